@@ -231,7 +231,8 @@ def main() -> None:
             report["checks"].append(row)
             print(f"{row['name']:>12}  {row['result']:<18} {row['seconds']:>5} s  {row['claim']}", flush=True)
             print(f"{'':>12}  {row['found'][:300]}", flush=True)
-            options.report.write_text(json.dumps(report, indent=1) + "\n")  # after each: the machine may go away
+            # after each: the machine may go away
+            options.report.write_text(json.dumps(report, indent=1) + "\n")
     sys.exit(any(row["result"] in ("fails", "too slow") for row in report["checks"]))
 
 

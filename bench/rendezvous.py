@@ -130,7 +130,8 @@ class Rounds:
         nodes = self._nodes(count, 1)
         try:
             _round(nodes, count)
-            os.kill(nodes[-1].pid, signal.SIGKILL)  # not the first: c10d would lose its store with it
+            # not the first: c10d would lose its store with it
+            os.kill(nodes[-1].pid, signal.SIGKILL)
             return _round(nodes[:-1], count - 1)
         finally:
             for node in nodes:

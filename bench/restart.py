@@ -175,7 +175,8 @@ def notice(held_gb: float) -> float:
         with launched(command, HOLDER, HELD_GB=str(held_gb)) as run:
             victim = next(row for row in run.lines(3) if row[0].endswith("1"))
             with es.subscribe_failures(lighthouse=address) as failures:
-                killed_at, killed_at_wall = time.monotonic(), time.time()  # the same clock as the lighthouse's
+                # the same clock as the lighthouse's
+                killed_at, killed_at_wall = time.monotonic(), time.time()
                 os.kill(victim[1], signal.SIGKILL)
                 # The group may have failed before, as it started.
                 next(event for event in failures if event.replica_id == victim[0] and event.at >= killed_at_wall)
@@ -235,7 +236,8 @@ def main() -> None:
     parser.add_argument("--without-torchrun", action="store_true", help="measure everstep alone")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # nothing of either launcher stays
+    # nothing of either launcher stays
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     result: dict[str, object] = {"cores": os.cpu_count(), "machine": platform.machine()}
     if not args.json:
         print(f"{platform.machine()}, {os.cpu_count()} cores; ms, min / median / max")

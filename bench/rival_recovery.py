@@ -15,7 +15,8 @@ from rival import lighthouse, require
 WORKER = Path(__file__).parent / "rival_worker.py"
 HEARTBEAT_TIMEOUT_S = 1.0  # its default is 5 s
 JOIN_TIMEOUT_S = 0.1  # its default is 60 s
-COLLECTIVE_TIMEOUT_S = 5.0  # its default is 60 s: blocked survivors of a kill among 5 groups wait for it
+# its default is 60 s: blocked survivors of a kill among 5 groups wait for it
+COLLECTIVE_TIMEOUT_S = 5.0
 STEPS_BETWEEN = 10
 
 

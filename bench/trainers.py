@@ -74,7 +74,8 @@ if __name__ == "__main__":
     devices.add_option(parser)
     options = parser.parse_args()
     if "REPLICA_GROUP_ID" not in os.environ:
-        paths = f"{ROOT}{os.pathsep}{os.environ.get('PYTHONPATH', '')}"  # for the example's configuration
+        # for the example's configuration
+        paths = f"{ROOT}{os.pathsep}{os.environ.get('PYTHONPATH', '')}"
         sys.exit(subprocess.run([*RUN, *sys.argv], env=os.environ | {"PYTHONPATH": paths}).returncode)
     devices.backend(options.device)
     if options.trainer == "torchtitan":

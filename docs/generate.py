@@ -300,10 +300,18 @@ def _body(kind: Any) -> list[ast.stmt]:
 
 
 def _comment(lines: list[str], node: ast.stmt) -> str:
+    """Return the comment behind a statement, or else the comment lines right above it."""
     assert node.end_lineno is not None
     assert node.end_col_offset is not None
     _, _, comment = lines[node.end_lineno - 1][node.end_col_offset :].partition("# ")
-    return comment
+    if comment:
+        return comment
+    above: list[str] = []
+    for line in reversed(lines[: node.lineno - 1]):
+        if not line.lstrip().startswith("# "):
+            break
+        above.insert(0, line.lstrip().removeprefix("# "))
+    return " ".join(above)
 
 
 def _docstring(kind: Any) -> str:

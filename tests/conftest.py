@@ -16,7 +16,8 @@ TO_FAIL_S = 20.0  # for a test that hangs to end what it started, before the who
 # Started in the background of a script, the tests would hand an ignored SIGINT on to every process they start.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
-if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # under nohup, which is for the tests as a whole
+# under nohup, which is for the tests as a whole
+if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 # Deadlines per example measure the machine, not the code. And the examples are the same each time, but for the soak's:

@@ -47,7 +47,8 @@ def main() -> int:
 @contextlib.contextmanager
 def _started(module: str, *arguments: str, output: IO[bytes] | None = None) -> Iterator[subprocess.Popen[bytes]]:
     """In a session of its own, which a Ctrl-C in the terminal does not reach: it is interrupted here, once."""
-    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # `nohup make soak` is for this process, not for the tests
+    # `nohup make soak` is for this process, not for the tests
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
     process = subprocess.Popen(
         [sys.executable, "-m", module, *arguments], stdout=output, stderr=output, start_new_session=True
     )

@@ -19,7 +19,8 @@ RANKED_PART = 60
 
 def run(seeds: str, jobs: str) -> int:
     os.nice(LOWEST_PRIORITY)
-    with contextlib.suppress(OSError):  # this session as a whole, where the kernel shares time among sessions first
+    # this session as a whole, where the kernel shares time among sessions first
+    with contextlib.suppress(OSError):
         Path("/proc/self/autogroup").write_text(str(LOWEST_PRIORITY))
     first, last = map(int, seeds.split(":"))
     ranked = ["--groups", "2:5", "--ranks", "2:3", "--steps", "8"]

@@ -64,7 +64,7 @@ def test_the_tests_obey(rule: Rule, tests: list[Source]) -> None:
     _check(rule, tests)
 
 
-LONG_FUNCTION = "def f():\n" + "    pass\n" * 70
+LONG_FUNCTION = "def f():\n" + "    pass\n" * rules.FUNCTION_LINES_MAX
 BROAD = "try:\n    f()\nexcept Exception:\n    pass\n"
 
 CAUGHT: list[tuple[Rule, str, str]] = [

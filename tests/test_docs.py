@@ -111,7 +111,8 @@ def test_the_generated_tables_are_what_the_code_says(spawn: Spawner) -> None:
 
 # ---- snippets
 
-ELSEWHERE = r"(from|import) (webdataset|datasets|streaming)"  # integrations/test_streams.py has their like
+# integrations/test_streams.py has their like
+ELSEWHERE = r"(from|import) (webdataset|datasets|streaming)"
 RUN_SNIPPETS = """
 import json, sys, traceback
 import torch
@@ -187,14 +188,18 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
         r"everstep lighthouse( --[\w-]+ \S+)*",  # the flags: below
         r"everstep run .*train\.py( --lr \S+)?",  # launcher/test_launcher_documents
         r"everstep run .*examples/train\.py --epochs \d+",  # launcher/test_training
-        r"kill -9 \$\(pgrep -n -f -- '-u examples/train_ddp\.py'\)",  # the title: launcher/test_script
+        # the title: launcher/test_script
+        r"kill -9 \$\(pgrep -n -f -- '-u examples/train_ddp\.py'\)",
         r"export( [A-Z_]+=\S+)+",  # test_examples, and the next
         r"REPLICA_GROUP_ID=\d (python|torchrun --standalone --nproc-per-node 1) examples/train_ddp\.py --steps \d+",
         r"everstep (status|admit \S+)( --lighthouse \S+)?",  # lighthouse/test_command
-        r'curl -N "localhost:29520/api/v1/events\?job=default&after=oldest"',  # lighthouse/test_events
-        r"everstep (status|top|why 1|page --token-file TOKEN( --operate)?)",  # lighthouse/test_command, test_status
+        # lighthouse/test_events
+        r'curl -N "localhost:29520/api/v1/events\?job=default&after=oldest"',
+        # lighthouse/test_command, test_status
+        r"everstep (status|top|why 1|page --token-file TOKEN( --operate)?)",
         r"python -m tests\.simulator --seed 7 --trace",  # below
-        r"python -m tests\.simulator --rendezvous --(seeds 0:1000|nodes 10000)",  # sim/test_rendezvous
+        # sim/test_rendezvous
+        r"python -m tests\.simulator --rendezvous --(seeds 0:1000|nodes 10000)",
         r"torchrun --rdzv-backend=everstep .* script\.py",  # integrations
         r"\(umask 077; head -c 32 /dev/urandom \| base64 > token\)",
     )

@@ -173,7 +173,8 @@ def test_shared_memory_is_a_leak_once_nobody_uses_it(watch: LeakWatch) -> None:
     memory = shared_memory.SharedMemory(create=True, size=64)
     path = f"/dev/shm/{memory.name}"
     try:
-        assert not [leak for leak in watch.leaks(BRIEFLY_S) if path in leak]  # in use, perhaps another session's
+        # in use, perhaps another session's
+        assert not [leak for leak in watch.leaks(BRIEFLY_S) if path in leak]
         memory.close()
         assert [leak for leak in watch.leaks(BRIEFLY_S) if path in leak]
     finally:

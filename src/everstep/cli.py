@@ -29,7 +29,8 @@ def main() -> None:
     """Entry point: an error of ours is one line for the operator, not a traceback."""
     arguments = sys.argv[1:]
     try:
-        if arguments[:1] == ["run"] or arguments[:2] == ["config", "show"]:  # their options are torchrun's
+        # their options are torchrun's
+        if arguments[:1] == ["run"] or arguments[:2] == ["config", "show"]:
             sys.exit(_run(arguments))
         if arguments and arguments[0].endswith(".py"):
             raise ConfigError(f"{arguments[0]} is no command: to run a script, say `everstep run {arguments[0]}`")

@@ -63,7 +63,8 @@ class ManagerSettings:
     proactive_recovery: bool = True
     backend: str = "gloo"
     recovery_transport: object = "http"  # or an object that is one (train/transports.py)
-    nccl_environment: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)  # TORCH_*
+    # TORCH_*
+    nccl_environment: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
     group: GroupSettings = dataclasses.field(default_factory=GroupSettings)
     worker: str = ""  # the token that its agent gave this process; "": no agent
     steps_file: str = ""  # where that agent reads how many steps it has committed
@@ -101,8 +102,10 @@ class LighthouseSettings:
     stuck_timeout_s: float | None = None  # None: learned from each job's steps
     stuck_floor_s: float = 10.0  # the least that is learned
     stuck_initial_s: float = 300.0  # for the first steps of a process
-    state_dir: Path | None = None  # without it, or `state`, the lighthouse's memory ends with its process
-    state: str = ""  # etcd://HOST:PORT/PREFIX: remember jobs there, and stand by while another lighthouse does
+    # without it, or `state`, the lighthouse's memory ends with its process
+    state_dir: Path | None = None
+    # etcd://HOST:PORT/PREFIX: remember jobs there, and stand by while another lighthouse does
+    state: str = ""
     token: bytes | None = dataclasses.field(default=None, repr=False)
     tls_cert: Path | None = None
     tls_key: Path | None = None

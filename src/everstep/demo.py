@@ -75,7 +75,8 @@ def digest_of(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> int:
     digest = xxhash.xxh3_64()
     states = optimizer.state_dict()["state"].values()
     for tensor in [*model.state_dict().values(), *(value for state in states for value in state.values())]:
-        digest.update(bytes(tensor.reshape(-1).view(torch.uint8).tolist()))  # torch works without numpy, and so do we
+        # torch works without numpy, and so do we
+        digest.update(bytes(tensor.reshape(-1).view(torch.uint8).tolist()))
     return digest.intdigest() >> 1
 
 

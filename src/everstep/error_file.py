@@ -27,7 +27,8 @@ def write_error(error: BaseException | None, trace: TracebackType | None) -> Non
 
     raised_at = vars(error).setdefault("_everstep_raised_at", time.time_ns())
     stack = "".join(traceback.format_exception(type(error), error, trace))
-    if isinstance(error, SystemExit) and isinstance(error.code, int):  # what the script exits for says more
+    # what the script exits for says more
+    if isinstance(error, SystemExit) and isinstance(error.code, int):
         exit_only = "".join(traceback.format_exception(type(error), error, trace, chain=False))
         if said := _said_by_argparse(trace):
             stack = exit_only.replace(f"SystemExit: {error.code}", said)

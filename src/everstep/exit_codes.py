@@ -7,10 +7,14 @@ class ExitCode(enum.IntEnum):
     """Of `everstep` commands, and of workers that Everstep ends. 128+n: signal n ended it, as in a shell."""
 
     OK = 0  # done; or the group has left, as it was asked to
-    USER_CODE = 1  # the script failed, for a reason of its own; or what the command was asked for is not so
+    # the script failed, for a reason of its own; or what the command was asked for is not so
+    USER_CODE = 1
     USAGE = 2  # an option that does not exist, or lacks its value
-    CONFIGURATION = 90  # an argument, a variable or the machine's set-up is wrong; starting again would not help
+    # an argument, a variable or the machine's set-up is wrong; starting again would not help
+    CONFIGURATION = 90
     LIGHTHOUSE_UNREACHABLE = 91  # nothing answered at the lighthouse's address in time
-    DRAINED = 92  # this node was told to leave (SIGTERM, SIGUSR1) and has left; started again, the job goes on
-    DO_NOT_RESTART = 93  # what failed would fail again: a crash loop, no restarts left, a job that others have ended
+    # this node was told to leave (SIGTERM, SIGUSR1) and has left; started again, the job goes on
+    DRAINED = 92
+    # what failed would fail again: a crash loop, no restarts left, a job that others have ended
+    DO_NOT_RESTART = 93
     STUCK = 95  # the training thread stood still; every thread's stack is on stderr

@@ -41,7 +41,8 @@ def guard(list_fds: Callable[[], Iterable[int]]) -> Callable[[], None]:
 def _replace_in_child() -> None:
     named: set[int] = set()
     for list_fds in tuple(_guards.values()):
-        with contextlib.suppress(Exception):  # boundary: one owner's fault must not leave the others' sockets open
+        # boundary: one owner's fault must not leave the others' sockets open
+        with contextlib.suppress(Exception):
             named.update(list_fds())
     for fd in named | _sharing_a_socket_with(named):
         if fd not in _inert_fds:

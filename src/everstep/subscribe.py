@@ -24,7 +24,8 @@ from everstep.link.dial import LinkTarget
 from everstep.link.operate import Subscription
 from everstep.local_lighthouses import LocalLighthouse
 
-NOT_SHOWN = ("kind", "job_id", "cursor", "at", "snapshot", "stacks")  # `everstep events --json` has them
+# `everstep events --json` has them
+NOT_SHOWN = ("kind", "job_id", "cursor", "at", "snapshot", "stacks")
 
 
 def subscribe_events(

@@ -189,7 +189,8 @@ def _a_sample_counts_once(histories: list[History]) -> list[str]:
             if position in steps:
                 found.append(f"I4 position {position} counts in step {steps[position]} and in {step}")
             steps[position] = step
-    if entries_of(histories) and steps:  # what a dead member drew is drawn again, in the very next steps
+    # what a dead member drew is drawn again, in the very next steps
+    if entries_of(histories) and steps:
         lost = [position for position in range(max(steps) - 2 * widest) if position not in steps]
         found += [f"I4 position {position} never counted" for position in lost]
     return found

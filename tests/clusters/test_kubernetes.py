@@ -41,7 +41,8 @@ def test_one_line_gives_every_pod_the_users_image_and_changes_nothing_else(tmp_p
 def test_the_manifests_are_valid_in_every_field() -> None:
     validator = importlib.import_module("kubernetes_validate")  # not in the environment of mypy
     documents = _by_kind((EXAMPLE / "lighthouse.yaml").read_text())
-    documents["Job"] = {"apiVersion": "batch/v1", "kind": "Job", "spec": _job()["spec"]}  # a JobSet has no schema there
+    # a JobSet has no schema there
+    documents["Job"] = {"apiVersion": "batch/v1", "kind": "Job", "spec": _job()["spec"]}
     for document in documents.values():
         validator.validate(document, "1.31", strict=True)
 

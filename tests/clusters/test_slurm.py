@@ -193,6 +193,7 @@ def test_a_job_that_is_done_ends_also_in_an_interactive_allocation(slurm: Slurm)
     train = ("train.sbatch", f"{ROOT}/examples/train.py", "--epochs")
     job = submit(slurm, "--nodes=2", *SMALL, *train, "1")
     job.expect_state("COMPLETED")
-    command = ("salloc", "--no-kill", "--nodes=2", "--gpus-per-node=1", "bash", *train, "2")  # goes on from there
+    # goes on from there
+    command = ("salloc", "--no-kill", "--nodes=2", "--gpus-per-node=1", "bash", *train, "2")
     said = slurm.run("env", "EVERSTEP_NO_STANDBY=1", "OMP_NUM_THREADS=1", *command, timeout_s=START_S)
     assert re.search(EPOCH, said)

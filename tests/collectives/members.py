@@ -101,7 +101,8 @@ class Member:
         os.kill(self.pid, number)
 
     def kill(self) -> None:
-        if self._process.exitcode is None:  # else the fork server has reaped it, and the number may be another's by now
+        # else the fork server has reaped it, and the number may be another's by now
+        if self._process.exitcode is None:
             with suppress(ProcessLookupError):
                 self.signal(signal.SIGKILL)
         self._process.join(DEADLINE_S)

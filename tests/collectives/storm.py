@@ -16,7 +16,8 @@ MEMBERS = 4
 THREADS = 2  # as many as a job's group has
 SIZES = ([7, 1_000, 50_000, 7], [300_000] * 4, [100_000] * 8, [1_000_000, 3, 1_000_000])
 INTERRUPTED = ("StepInterrupted", "PeerLost")
-TIMEOUT_S = 60.0  # far more than the limit of a drain: no lost operation is saved by its own timeout
+# far more than the limit of a drain: no lost operation is saved by its own timeout
+TIMEOUT_S = 60.0
 ANSWER_TIMEOUT_S = 20.0
 GOES_ON_WITHIN_S = 5.0
 

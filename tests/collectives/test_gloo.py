@@ -95,7 +95,8 @@ def test_an_allreduce_stuck_on_a_stopped_peer_raises_when_aborted(store: str) ->
 def test_every_survivor_names_a_killed_peer_by_its_rank_without_any_abort(store: str) -> None:
     with members(4) as group:
         configure(group, 1, store)
-        for member in group:  # its helper has ended: it knows who is at the far end of which connection
+        # its helper has ended: it knows who is at the far end of which connection
+        for member in group:
             member.do("census")
         survivors = [*group[:1], *group[2:]]
         running = [m.begin("reduce_many", 100_000) for m in survivors]

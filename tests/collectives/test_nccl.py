@@ -364,7 +364,8 @@ def test_two_members_survive_an_abort_in_the_middle_of_an_allreduce(spawn: Spawn
     members = start_members(spawn, 2, store)
     assert order_all(members, "configure", 1) == ["2", "2"]
     assert order_all(members, "reduce", 1) == ["[3.0]", "[3.0]"]
-    assert order_all(members[:1], "reduce-aborted", 1) == ["StepInterrupted True"]  # its peer does not take part
+    # its peer does not take part
+    assert order_all(members[:1], "reduce-aborted", 1) == ["StepInterrupted True"]
     assert order_all(members, "configure", 2) == ["2", "2"]
     assert order_all(members, "reduce", 2) == ["[3.0]", "[3.0]"]
     end(members)

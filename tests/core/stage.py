@@ -78,7 +78,8 @@ class Stage:
         self._expected = 0
         self._links = self._starts = 0
         self._votes: dict[QuorumId, dict[MemberId, VoteCast]] = {}
-        self._first_units: dict[tuple[bytes, int], Quorum] = {}  # by lineage and attempt: where it was reduced
+        # by lineage and attempt: where it was reduced
+        self._first_units: dict[tuple[bytes, int], Quorum] = {}
         self._lines: list[str] = []
         self._recoveries = Recoveries()
 
@@ -395,7 +396,8 @@ class Stage:
                     for actor in self.actors.values():
                         if actor.link == link:
                             self._write(f"    lighthouse closes {actor.name}")
-                            while actor.down and not actor.is_held:  # what was sent before arrives before
+                            # what was sent before arrives before
+                            while actor.down and not actor.is_held:
                                 self._tell(actor, actor.down.pop(0))
                             self._cut(actor)
                             self._feed_lighthouse(LinkClosed(link, reason))

@@ -38,7 +38,8 @@ def test_a_wait_that_began_under_another_account_is_rebooked_from_its_change_onl
 
 def test_what_is_only_for_people_never_makes_a_heartbeat_that_cannot_be_sent() -> None:
     replica = Replica(ReplicaConfig(replica_id="a", nonce="n"))
-    replica.saved_at = 10.5  # by the training thread, after the link's thread has looked at the clock
+    # by the training thread, after the link's thread has looked at the clock
+    replica.saved_at = 10.5
     replica.job_time = JobTime().after(Spent(training_ms=900), Spent(detecting_ms=900), 1.0, at=100.0)
     assert codec.encode(replica.heartbeat(10.0))
 
@@ -49,7 +50,8 @@ def test_the_job_s_time_goes_on_over_restarts_and_all_of_it_has_a_cause() -> Non
     # Half of the groups made the next step. Then all of them died, and began again 20 s later from a checkpoint.
     half = first.after(Spent(training_ms=6000), Spent(training_ms=16_000), 0.5, at=120.0)
     assert half.taken_over(Spent(waiting_ms=3000), at=140.0) == half
-    assert half.taken_over(Spent(waiting_ms=3000), at=121.0).disturbed_s == half.disturbed_s + 1.0  # from a peer
+    # from a peer
+    assert half.taken_over(Spent(waiting_ms=3000), at=121.0).disturbed_s == half.disturbed_s + 1.0
     after_restart = half.after(Spent(), Spent(training_ms=10_000), 1.0, at=150.0)
     assert after_restart.goodput(150.0) == pytest.approx((6 + 5 + 10) / 50)
     assert after_restart.lost(150.0) == {

@@ -20,7 +20,8 @@ import pytest
 
 SOAK_S = float(os.environ.get("EVERSTEP_FUZZ_S", "600"))
 CASES_A_SEED = 200
-GROWTH_BYTES_MAX = 64 << 20  # of the peak, over where the target began; hypothesis's own notes are most of it
+# of the peak, over where the target began; hypothesis's own notes are most of it
+GROWTH_BYTES_MAX = 64 << 20
 
 _soaks = 1  # how many share SOAK_S
 

@@ -251,7 +251,8 @@ def never_end(say: Say) -> str:
             return f"done on {attempt.world_size}"
         if attempt.rank == 0:
             raise ValueError("bad record")
-        meetings = [_sum_of_ranks]  # not before it catches all: rank 0 raises as soon as they have met
+        # not before it catches all: rank 0 raises as soon as they have met
+        meetings = [_sum_of_ranks]
         while True:
             with contextlib.suppress(BaseException):
                 if meetings:

@@ -111,7 +111,8 @@ def test_shutdown_closes_it_too_and_leaves_no_thread(make: Make) -> None:
     wait_until(make().is_closed, DEADLINE_S)
 
 
-@pytest.mark.parametrize("make", ["everstep"], indirect=True)  # c10d's second node does not learn where workers meet
+# c10d's second node does not learn where workers meet
+@pytest.mark.parametrize("make", ["everstep"], indirect=True)
 def test_a_node_that_waits_is_counted_until_it_is_let_in(make: Make) -> None:
     first, late = make(1, 2), make(1, 2)
     join(first)

@@ -227,7 +227,8 @@ def tokens(size: int) -> list[dict[str, torch.Tensor]]:
 
 def make_trainer(folder: Path, adapts: bool = False, **settings: Any) -> Any:
     hugging_face = importlib.import_module("transformers")
-    importlib.import_module("tqdm").tqdm.monitor_interval = 0  # or a thread of its own outlives the test
+    # or a thread of its own outlives the test
+    importlib.import_module("tqdm").tqdm.monitor_interval = 0
     torch.manual_seed(0)
     sizes = hugging_face.GPT2Config(
         vocab_size=32, n_positions=12, n_embd=16, n_layer=1, n_head=2, resid_pdrop=0.0, embd_pdrop=0.0

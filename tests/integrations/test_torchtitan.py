@@ -187,7 +187,8 @@ def test_groups_train_one_model_through_a_kill_and_a_stop_and_each_sample_counts
     assert (first, returned) == (0, 25)
     assert 60 < second < STEPS
     drawn = assert_trained_alike(tmp_path)
-    idle = told(tmp_path, "step")[1][25]["samples"]  # its part of the data is the dead one's for a step more
+    # its part of the data is the dead one's for a step more
+    idle = told(tmp_path, "step")[1][25]["samples"]
     drawn.subtract(idle)
     assert max(drawn.values()) == EPOCHS, "no sample comes again"
     assert drawn.total() == SAMPLES * EPOCHS - BATCH

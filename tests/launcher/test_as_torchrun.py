@@ -219,7 +219,8 @@ def _said_and_written(launcher: list[str], folder: Path, source: str, how: str) 
     """The exit code, what the console shows of the workers, and their logs. `how`: a signal's name, or "fails…"."""
     folder.mkdir()
     logs = folder / "logs"
-    restarts = "1" if how == "fails twice" else "0"  # the exit code is 93 then; torchrun's is always 1
+    # the exit code is 93 then; torchrun's is always 1
+    restarts = "1" if how == "fails twice" else "0"
     options = ["--nproc-per-node", "2", "--max-restarts", restarts, "--tee", "3", "--log-dir", str(logs)]
     environ = {name: value for name, value in os.environ.items() if name not in (*QUIET, "OMP_NUM_THREADS")}
     process = subprocess.Popen(

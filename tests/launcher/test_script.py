@@ -149,7 +149,8 @@ def test_a_crash_in_c_shows_what_python_shows_with_faulthandler(
 ) -> None:
     launch = scripts.script(source)
     status, out, err = outcome(starter, launch)
-    below = re.compile(r'  File "(<string>|.*/everstep/launcher/script\.py)".*\n')  # the interpreter has no such frames
+    # the interpreter has no such frames
+    below = re.compile(r'  File "(<string>|.*/everstep/launcher/script\.py)".*\n')
     assert (status, out, below.sub("", err)) == _run([PYTHON, "-X", "faulthandler", launch.target], launch)
 
 

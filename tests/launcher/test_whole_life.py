@@ -23,7 +23,8 @@ START_S = 60.0  # importing torch, on a machine that does other things, too
 TRAIN_S = 300.0  # 2000 steps, there
 SAMPLES = 8192
 BATCH = 64
-TOLERANCE = 1e-3  # two halves of a batch, averaged, are rounded otherwise than the whole, over hundreds of steps
+# two halves of a batch, averaged, are rounded otherwise than the whole, over hundreds of steps
+TOLERANCE = 1e-3
 
 
 class Story:
@@ -59,7 +60,8 @@ class Story:
         found: dict[int, list[tuple[int, int]]] = {}
         for path in [path for run in self._runs for path in run.glob("?-*")]:
             lines = path.read_text().splitlines()
-            found |= dict(json.loads(line) for line in lines if line.endswith("]]]"))  # one may be half written
+            # one may be half written
+            found |= dict(json.loads(line) for line in lines if line.endswith("]]]"))
         return found
 
     def makes_steps(self, count: int) -> None:
@@ -107,7 +109,8 @@ def replay(batches: list[list[int]]) -> dict[str, torch.Tensor]:
     sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(sgd, gamma=0.9995)
     threads = torch.get_num_threads()
-    torch.set_num_threads(1)  # several wait for each other at every operation: 35 times as long beside other work
+    # several wait for each other at every operation: 35 times as long beside other work
+    torch.set_num_threads(1)
     for batch in batches:
         sgd.zero_grad()
         loss = torch.nn.functional.cross_entropy(model(inputs[batch]), labels[batch])

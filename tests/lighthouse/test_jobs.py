@@ -69,7 +69,8 @@ def test_a_job_that_meets_a_bug_starts_anew_from_its_last_record_and_the_others_
                 jobs.opened(link, job_id)
                 jobs.message(link, hello("a"))
             await wait_until_async(lambda: jobs.status()["broken"]["members"])
-            if path is not None:  # until then nothing rests on the record, and the epoch may be taken again
+            # until then nothing rests on the record, and the epoch may be taken again
+            if path is not None:
                 await wait_until_async((path / "job-broken.journal").exists)
             jobs.message(1, Goodbye("x"))
             assert list(jobs.status()) == ["sound"]

@@ -94,7 +94,8 @@ def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: S
             assert shown == [False, True]  # the timeline's
             (tmp_path / "break g-1").touch()
             text = await page.read_until("1 of 2", "Group g-1: failed", "does not start it again", "3/3")
-            assert "ValueError: <b>corrupt</b> record 1234, train.py:14" in text  # read as text, not as HTML
+            # read as text, not as HTML
+            assert "ValueError: <b>corrupt</b> record 1234, train.py:14" in text
             assert "others went on after" in text
             for number, width in enumerate((360, 800, 1200)):
                 (tmp_path / f"{width}.png").write_bytes(await page.look(width=width, dark=number == 1))

@@ -98,7 +98,8 @@ def test_a_lighthouse_that_starts_later_is_found() -> None:
 def test_a_lost_link_is_back_within_a_blink_and_carries_nothing_old() -> None:
     class Sending(Party):
         def on_close(self, detail: str) -> None:
-            self.events.add("close", value=self.client.send(beat(1)))  # here, since the link is soon open again
+            # here, since the link is soon open again
+            self.events.add("close", value=self.client.send(beat(1)))
 
     with serving() as server, Sending(server.url) as party:
         link = server.events.expect("opened").link

@@ -68,7 +68,8 @@ def test_a_lighthouses_message_survives_the_trip(message: ToMember) -> None:
 
 
 def test_text_that_is_no_utf_8_travels_with_a_mark_for_it() -> None:
-    said = Failed(QuorumId(1, 2), A, "no donn\udce9es.bin")  # as os.listdir() returns the name of such a file
+    # as os.listdir() returns the name of such a file
+    said = Failed(QuorumId(1, 2), A, "no donn\udce9es.bin")
     assert codec.decode_to_lighthouse(codec.encode(said)) == Failed(QuorumId(1, 2), A, "no donn?es.bin")
 
 

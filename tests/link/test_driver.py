@@ -85,7 +85,8 @@ def test_a_tick_comes_at_the_earliest_deadline_and_effects_come_in_order() -> No
 def test_a_tick_never_sees_a_time_before_its_deadline_although_the_clock_is_behind_the_timer() -> None:
     async def test() -> None:
         machine, performed = Alarm(), Performed()
-        driver: Driver[float] = Driver(machine, performed, clock=lambda: 100.0)  # a clock that never gets there
+        # a clock that never gets there
+        driver: Driver[float] = Driver(machine, performed, clock=lambda: 100.0)
         driver.attach(asyncio.get_running_loop())
         driver.receive(100.01)
         await performed.wait_for(2)
@@ -118,7 +119,8 @@ def test_another_threads_earlier_deadline_rings_in_time() -> None:
 
         def train() -> None:
             with lock:
-                machine.due.append(loop.time() + 0.01)  # as a training thread that calls the machine itself
+                # as a training thread that calls the machine itself
+                machine.due.append(loop.time() + 0.01)
             driver.wake()
 
         thread = threading.Thread(target=train)

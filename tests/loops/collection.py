@@ -13,7 +13,8 @@ from torch.utils.checkpoint import checkpoint
 from tests.loops.kit import Kit, Loop
 
 LOOPS: dict[str, Loop] = {}
-TOLERANCE: dict[str, float] = {}  # of those whose sums come in another order; the others are equal to the bit
+# of those whose sums come in another order; the others are equal to the bit
+TOLERANCE: dict[str, float] = {}
 
 
 def loop(function: Loop) -> Loop:

@@ -83,7 +83,8 @@ class EverstepKit(Kit):
 
     def optimize(self, optimizer: torch.optim.Optimizer) -> Any:
         optimizer.register_step_pre_hook(_pass)
-        self._optimizers += not self._manager.has_begun  # one that is made later takes the place of the last
+        # one that is made later takes the place of the last
+        self._optimizers += not self._manager.has_begun
         return es.Optimizer(self._manager, optimizer, name=f"optimizer {self._optimizers}")
 
     def register(self, name: str, thing: Any) -> Any:

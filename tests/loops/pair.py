@@ -82,7 +82,8 @@ class Pair:
         self._jobs = itertools.count()
 
     def __enter__(self) -> "Pair":
-        os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # for the children: torch's own warnings
+        # for the children: torch's own warnings
+        os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
         self._lighthouse = self._stack.enter_context(Lighthouse.in_thread(PATIENT)).address
         self._workers = [Worker(rank, self._meeting) for rank in range(2)]
         for worker in self._workers:

@@ -36,7 +36,8 @@ RESTARTED = (  # one of each kind; all of them in the soak
 # Their groups are done at different steps afterwards; the last one's may be done before the other is back.
 OUT_OF_STEP = ("ppo", "truncated_backpropagation_through_time", "the_first_process_stops_all")
 IN_PROCESSES = ("torchs_ddp_inside",)  # of their own: those who die and return here are threads
-LEARNED_AT = {"means_for_the_log": 5}  # before its first reduction nobody knows that some follow a step
+# before its first reduction nobody knows that some follow a step
+LEARNED_AT = {"means_for_the_log": 5}
 
 
 @pytest.fixture(scope="module")
@@ -66,7 +67,8 @@ def returned(loop: str, dies_at: int) -> None:
         LOOPS[loop](kit)
         return kit.results()
 
-    one, other = groups_of(2, script, min_replicas=2)  # so that the survivor is not done before the other is back
+    # so that the survivor is not done before the other is back
+    one, other = groups_of(2, script, min_replicas=2)
     assert lives == [1, 2]
     for of_one, of_other in zip(one, other, strict=True):
         torch.testing.assert_close(of_other, of_one, rtol=0.0, atol=0.0, equal_nan=True)

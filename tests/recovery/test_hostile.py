@@ -71,7 +71,8 @@ def test_damage_in_chunk_and_digest_is_fetched_again_and_counted() -> None:
         with Proxy(url, lambda _, data: data) as proxy:
             fetched(proxy.url)
             end = proxy.passed
-        for position in (end - CHUNK_BYTES, end - 9, end - 1):  # of the last chunk, and of its digest
+        # of the last chunk, and of its digest
+        for position in (end - CHUNK_BYTES, end - 9, end - 1):
             with Proxy(url, flipping(position)) as proxy:
                 fetch = fetching(proxy.url)
                 assert_same(fetch.run(), state)

@@ -41,7 +41,8 @@ def test_the_local_part_travels_and_lands_in_the_joiners(mesh: DeviceMesh) -> No
     assert (there.shape, there.placements) == ((8, 4), (Shard(0), Replicate()))
     assert there.to_local().data_ptr() == local.data_ptr()
     assert torch.equal(local, torch.arange(8.0).view(2, 4))
-    assert torch.equal(state["moments"][0].to_local(), torch.ones(2, 4))  # unknown here, as a new optimizer's
+    # unknown here, as a new optimizer's
+    assert torch.equal(state["moments"][0].to_local(), torch.ones(2, 4))
     own["model"]["w"].data.copy_(there)  # as load_state_dict does
 
 

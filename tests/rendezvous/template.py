@@ -100,7 +100,8 @@ def main() -> None:
     for line in sys.stdin:
         verb, name, what = json.loads(line)
         if verb == "tell":
-            with contextlib.suppress(BrokenPipeError):  # it has ended; it may have been killed just now
+            # it has ended; it may have been killed just now
+            with contextlib.suppress(BrokenPipeError):
                 os.write(tongues[name], what.encode() + b"\n")
             continue
         reads, tongues[name] = os.pipe()

@@ -85,7 +85,8 @@ def test_a_huge_frame_before_the_proof_ends_the_connection() -> None:
         with socket.create_connection((host, int(port)), DEADLINE_S) as stranger:
             stranger.sendall(upgrade)
             assert stranger.recv(4096).startswith(b"HTTP/1.1 101")
-            frame = b"\x82\xff" + (4 << 20).to_bytes(8, "big") + bytes(4 + (4 << 20) - 1)  # all but its end
+            # all but its end
+            frame = b"\x82\xff" + (4 << 20).to_bytes(8, "big") + bytes(4 + (4 << 20) - 1)
             with pytest.raises(ConnectionError):
                 stranger.sendall(frame)
 

@@ -18,7 +18,8 @@ PURPOSES = ("store", "votes", "recovery", "replica group")
 MEMORY_GROWTH_MAX = 64 << 20
 DESCRIPTORS_GROWTH_MAX = 4 * UNPROVEN_MAX  # for each kind of port: the script can still open files
 GOES_ON_WITHIN_S = 10.0
-SLOWER_MAX = 1.5  # on a machine that does other things, too; the strangers need a processor themselves
+# on a machine that does other things, too; the strangers need a processor themselves
+SLOWER_MAX = 1.5
 
 
 @pytest.fixture
@@ -60,7 +61,8 @@ class Strangers:
                     with contextlib.suppress(OSError):
                         if len(idle) < self._idle_max:
                             idle.append(stack.enter_context(socket.create_connection(("127.0.0.1", port), 1.0)))
-                        idle[self.calls % len(idle)].send(b"\1")  # the next byte of a hello that never ends
+                        # the next byte of a hello that never ends
+                        idle[self.calls % len(idle)].send(b"\1")
 
     def _call_at(self, port: int) -> None:
         self.calls += 1

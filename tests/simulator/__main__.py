@@ -18,7 +18,8 @@ from tests.simulator.world import Outcome, World
 SCALE_GROUPS_MIN = 1000  # from here on it is about cost
 
 CHUNK = 100  # seeds that a worker process gets at a time
-RunChunk = Callable[[range], tuple[dict[str, int], list[str]]]  # how often each verdict came, and what to say
+# how often each verdict came, and what to say
+RunChunk = Callable[[range], tuple[dict[str, int], list[str]]]
 CHUNK_TIMEOUT_S = 3600.0  # for the worst: a killed process gives no answer
 COLLECT_EVERY = 16  # seeds; a world is a few MB
 

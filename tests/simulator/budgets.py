@@ -103,9 +103,11 @@ class Faults:
     lighthouse: int = 0
     old_journal: int = 0  # the lighthouse dies, and starts on an older copy of its journal
     lighthouse_stop: int = 0  # the lighthouse is stopped and continued
-    lighthouse_deposed: int = 0  # another one leads; this one goes on for a while, with the links that it has
+    # another one leads; this one goes on for a while, with the links that it has
+    lighthouse_deposed: int = 0
     veto: int = 0
-    differ: int = 0  # a vote shows other weights on one member than on the others; what it trains stays as it is
+    # a vote shows other weights on one member than on the others; what it trains stays as it is
+    differ: int = 0
     error: int = 0  # a collective fails though nobody died, and may name somebody who is well
     drain: int = 0
     leave: int = 0  # a process says Goodbye and exits; nobody starts it again
@@ -113,8 +115,10 @@ class Faults:
     at_points: int = 0  # triggers, drawn
     hang: int = 0  # a training thread stands still while its link lives
     drain_group: int = 0  # the operator asks a group to leave
-    broken_path: int = 0  # two groups cannot reach each other for a while; both reach the lighthouse
-    lighthouse_sending: int = 0  # the lighthouse dies between two links of one message; what it sent arrives
+    # two groups cannot reach each other for a while; both reach the lighthouse
+    broken_path: int = 0
+    # the lighthouse dies between two links of one message; what it sent arrives
+    lighthouse_sending: int = 0
     # Of followers, in groups of several ranks; the others strike leaders.
     rank_kill: int = 0
     rank_kill_unnoticed: int = 0
@@ -165,7 +169,8 @@ class Faults:
     def drawn(rng: random.Random) -> "Faults":
         """The mix of everything that `--seed` runs."""
         spare = random.Random()
-        spare.setstate(rng.getstate())  # so that older seeds still mean what they meant when they were found
+        # so that older seeds still mean what they meant when they were found
+        spare.setstate(rng.getstate())
         return Faults(
             kill=rng.choice((0, 1, 1, 2, 3)),
             kill_twice=rng.choice((0, 0, 1)),

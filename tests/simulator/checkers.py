@@ -59,7 +59,8 @@ class Checkers:
         self.committed: dict[tuple[str, int], bytes] = {}
         self.weights: dict[tuple[str, int], int] = {}
         self.batch_at: dict[tuple[str, Batch], int] = {}
-        self.given_up: dict[tuple[str, int, int], tuple[Unit, ...]] = {}  # by (history, step, attempt)
+        # by (history, step, attempt)
+        self.given_up: dict[tuple[str, int, int], tuple[Unit, ...]] = {}
         # The last step of each history, in the order of their first commits; -1 while it is the newest.
         self._ends: dict[str, int] = {}
         self._members_of: dict[QuorumId, tuple[MemberId, ...]] = {}

@@ -27,7 +27,8 @@ class Injector:
         spare = random.Random(f"sending {world.seed}")  # older seeds still mean what they meant
         drawn += [Trigger.drawn_of_sends(spare) for _ in range(faults.lighthouse_sending)]
         self._waiting: list[tuple[Trigger, list[int]]] = [(t, [0]) for t in (*triggers, *drawn)]
-        self._unstruck = len(triggers)  # of those that were asked for: the faulty part lasts until they struck
+        # of those that were asked for: the faulty part lasts until they struck
+        self._unstruck = len(triggers)
         self._vetoes = self._differences = 0
         self._is_calm = False
         self.done: list[str] = []

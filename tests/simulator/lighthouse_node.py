@@ -41,7 +41,8 @@ class LighthouseNode:
         self._is_copy = False  # what is on it now
         self.machine: LighthouseMachine | None = None
         self._stopped_until = 0.0
-        self._former: LighthouseNode | None = None  # led before this one, and does not know that it does no longer
+        # led before this one, and does not know that it does no longer
+        self._former: LighthouseNode | None = None
         self._is_deposed = False
         self._lives = 0
         self._queue: list[Effect] = []

@@ -51,9 +51,12 @@ class Delays:
     apply: tuple[float, float] = (0.0, 0.005)  # of a state that was fetched
     fsync: tuple[float, float] = (0.0002, 0.004)
     notice_of_death: tuple[float, float] = (0.001, 0.05)
-    wake: tuple[float, float] = (0.0, 0.001)  # until a waiting training thread sees what the link thread changed
-    no_answer: tuple[float, float] = (0.1, 0.4)  # until a peer's host counts as one that does not answer
-    startup: tuple[float, float] = (0.0, 0.02)  # from the start of a process until it is ready to join
+    # until a waiting training thread sees what the link thread changed
+    wake: tuple[float, float] = (0.0, 0.001)
+    # until a peer's host counts as one that does not answer
+    no_answer: tuple[float, float] = (0.1, 0.4)
+    # from the start of a process until it is ready to join
+    startup: tuple[float, float] = (0.0, 0.02)
 
 
 class Channel:
@@ -106,8 +109,10 @@ class Operation:
     waiting: dict[MemberId, Callable[[Outcome], None]]
     result: tuple[object, ...] | None = None
     has_failed: bool = False
-    lost: dict[MemberId, None] = dataclasses.field(default_factory=dict)  # the result will not reach them
-    told: dict[MemberId, None] = dataclasses.field(default_factory=dict)  # an error reaches them, or has
+    # the result will not reach them
+    lost: dict[MemberId, None] = dataclasses.field(default_factory=dict)
+    # an error reaches them, or has
+    told: dict[MemberId, None] = dataclasses.field(default_factory=dict)
 
 
 class Collectives:
@@ -121,7 +126,8 @@ class Collectives:
         self._position: dict[tuple[QuorumId, MemberId], int] = {}
         self._gone: dict[QuorumId, dict[MemberId, None]] = {}
         self.mixed: str | None = None
-        self._broken: dict[tuple[str, str], float] = {}  # pairs of groups without a path, and until when
+        # pairs of groups without a path, and until when
+        self._broken: dict[tuple[str, str], float] = {}
 
     def break_path(self, a: str, b: str, until: float) -> None:
         """Nothing that needs both completes until then; who waits for the other's answer learns that none comes."""

@@ -23,7 +23,8 @@ class Process(Trainer):
         super().__init__(world, name, config.replica_id, initial)
         self.replica = world.replica_type(config)
         self._batch: Batch = (name, 1)
-        self._batch_for: tuple[int, int, int] | None = None  # (step, attempt, evictions) that it computes for
+        # (step, attempt, evictions) that it computes for
+        self._batch_for: tuple[int, int, int] | None = None
         self._computed = 0  # units of it
         self._evictions = 0
         self.replica.ledger.begin(world.now)
@@ -81,7 +82,8 @@ class Process(Trainer):
             return
         if self._applied_step < 0:
             self._applied_step = replica.step
-            self.weights = Weights(self.weights.value, replica.step)  # its own initial state founds a history
+            # its own initial state founds a history
+            self.weights = Weights(self.weights.value, replica.step)
         if replica.step == self._applied_step + 1:
             units = tuple(self._seen)
             if len(units) != self._world.script.units_of(self._applied_step):

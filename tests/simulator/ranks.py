@@ -41,7 +41,8 @@ class RankParty(GroupRank):
         self._is_agreeing = False
         self._number = 0  # of batches that ended
         self._fetched: tuple[Lineage, Weights]
-        self._meets_in: Quorum | None = None  # those who lent what was fetched: before it is applied
+        # those who lent what was fetched: before it is applied
+        self._meets_in: Quorum | None = None
         self._reset()
 
     def _reset(self) -> None:

@@ -43,7 +43,8 @@ from everstep.core.recovery import Claim, RecoveryPlan, plan_recovery
 from everstep.core.types import Quorum, QuorumId
 
 HOP_S = 0.001
-WAIT_MAX_S = 100.0  # the lighthouse's next deadline is never nearer while it waits for nothing but silence
+# the lighthouse's next deadline is never nearer while it waits for nothing but silence
+WAIT_MAX_S = 100.0
 POD_SHARE = 10  # one group in so many is in the machines that fail together
 
 _encoder = msgspec.msgpack.Encoder()

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from tests.simulator.world import World
 
 GROUP_ENDS_S = 2.0  # after the death of a rank, unless a rank is stopped or a channel stalls
-AGENT_S = (0.1, 0.5, 3.0, 6.0)  # until torchrun has ended the rest of the group, and starts it again
+# until torchrun has ended the rest of the group, and starts it again
+AGENT_S = (0.1, 0.5, 3.0, 6.0)
 
 
 class Team:
@@ -38,7 +39,8 @@ class Team:
         self.ends_at: int | None = None  # the step at which the script's loop is done
         self._up = {party.rank: world.new_channel() for party in self.followers}
         self._down = {party.rank: world.new_channel() for party in self.followers}
-        self._ended: dict[int, tuple[Batch, Outcome, Lineage | None]] = {}  # by the leader's script, by number
+        # by the leader's script, by number
+        self._ended: dict[int, tuple[Batch, Outcome, Lineage | None]] = {}
         self._begun: dict[int, Beginning] = {}  # by number
         self._together: dict[str, dict[int, tuple[object, Callable[[], None]]]] = {}
         self._has_failed = False
@@ -173,13 +175,16 @@ class Script:
 
     def __init__(self, seed: int, faults: "Injector", *, is_sharded: bool | None, optimizers: int) -> None:
         self._rng = random.Random(f"script {seed}")
-        self.optimizers = optimizers  # which take turns, a step each: together they are an iteration
+        # which take turns, a step each: together they are an iteration
+        self.optimizers = optimizers
         self._faults = faults
-        self.clips = self._rng.random() < 0.5  # by the norm over all ranks of its group, before the vote
+        # by the norm over all ranks of its group, before the vote
+        self.clips = self._rng.random() < 0.5
         self.divides = self._rng.random() < 0.3
         if is_sharded is None:
             is_sharded = random.Random(f"sharded {seed}").random() < 0.5
-        self.is_sharded = is_sharded  # its forward pass has a collective among the ranks of its group
+        # its forward pass has a collective among the ranks of its group
+        self.is_sharded = is_sharded
 
     def units_of(self, step: int) -> int:
         """How often it looks at results before the vote of the step after `step`."""

@@ -20,7 +20,8 @@ def test_mixed_faults_of_members_and_agents_end_well(ranks: int) -> None:
 
 def test_a_held_gil_opens_no_round_while_an_agent_vouches() -> None:
     for seed in range(10):
-        hold = Trigger(point="VoteEnded", fault="hold", nth=9, seconds=0.9)  # ten times as long as may be silent
+        # ten times as long as may be silent
+        hold = Trigger(point="VoteEnded", fault="hold", nth=9, seconds=0.9)
         world = World(seed, groups=3, steps=6, faults=Faults(), triggers=(hold,), climate=HASTY, agents=True)
         outcome = world.run()
         assert outcome.verdict == "ok", str(outcome)

@@ -93,7 +93,8 @@ class Trainer(Party):
                 else:
                     then(values)
             elif values is not None and not isinstance(values, NoAnswer):
-                then(values)  # it raced with a freeze, or an error of another path: the machine must ignore it
+                # it raced with a freeze, or an error of another path: the machine must ignore it
+                then(values)
 
         self._collect(quorum, kind, value, done)
 
@@ -130,7 +131,8 @@ class Trainer(Party):
         return self.replica.has_left and self._busy[0] not in ("meet", "transfer")
 
     def _build(self, quorum: Quorum, claim: Claim) -> None:
-        if self.replica.round != self._round:  # no notice may have ended what others wait for in the groups before
+        # no notice may have ended what others wait for in the groups before
+        if self.replica.round != self._round:
             self._round = self.replica.round
             self._world.leave_quorums(self, QuorumId(quorum.id.epoch, quorum.id.seq - 1))
         self._issue(quorum, "barrier", claim, lambda values: self._built(quorum, values))
@@ -148,7 +150,8 @@ class Trainer(Party):
             if self.replica.quorum == quorum and not self.replica.is_frozen and not self.replica.is_settled:
                 longest = max(values, key=lambda v: len(v) if isinstance(v, tuple) else 0)
                 assert isinstance(longest, tuple)
-                self._results, self._reducing_in = list(longest), None  # whatever still completes there is too late
+                # whatever still completes there is too late
+                self._results, self._reducing_in = list(longest), None
             self._settle(quorum, claims)
 
         own = units[quorum.member_ids.index(self.replica.member)]

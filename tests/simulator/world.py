@@ -27,13 +27,15 @@ from tests.simulator.trainer import COLLECTIVE_TIMEOUT_S, Trainer
 
 EVENTS_MAX = 300_000  # with groups of one rank; as many for each rank of a group
 HEAL_LIMIT_S = 60.0  # I7: virtual time after the last fault within which all must go on together
-WITHOUT_NOTICES_S = 2 * COLLECTIVE_TIMEOUT_S  # where they abort nothing: for a dead member, and again for another
+# where they abort nothing: for a dead member, and again for another
+WITHOUT_NOTICES_S = 2 * COLLECTIVE_TIMEOUT_S
 
 LEISURE_S = 0.5  # of a computation by who is far enough already, while the others come back
 
 PATH_PAUSE_S = 1.0
 MISSED_AFTER_S = 15.0  # until the operator looks after groups that do not come back
-TRIGGERS_LIMIT_S = 10.0  # triggers that were asked for and whose points nobody reached by then strike no more
+# triggers that were asked for and whose points nobody reached by then strike no more
+TRIGGERS_LIMIT_S = 10.0
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -100,7 +102,8 @@ class World:
         if groups >= GROUPS_MANY and climate is None:
             self.climate = self.climate.for_many_groups()
         self.delays = self.climate.delays
-        self._collectives = [Collectives(self.clock, self.rng, self.delays) for _ in range(ranks)]  # rank by rank
+        # rank by rank
+        self._collectives = [Collectives(self.clock, self.rng, self.delays) for _ in range(ranks)]
         self.checkers = Checkers()
         self.groups = groups
         self.steps = steps
@@ -126,7 +129,8 @@ class World:
         self.aborts_on_notice = random.Random(f"proactive {seed}").random() < 0.9
         self.lighthouse = lighthouse_node_type(self, self._job_config())
         self.agents = Agents(self, are_there=agents)
-        self.processes: dict[str, Party] = {}  # the newest process of each replica_id; a group's leader
+        # the newest process of each replica_id; a group's leader
+        self.processes: dict[str, Party] = {}
         self.teams = Teams(self)
         self.messages = 0
         self.trace: Callable[[str], None] | None = None
@@ -355,7 +359,8 @@ class World:
     def _all_arrived(self) -> bool:
         goal = self._goal
         assert goal is not None
-        for process in self.processes.values():  # after each event: most often somebody is found soon
+        # after each event: most often somebody is found soon
+        for process in self.processes.values():
             if process.is_alive and process.replica.step < goal:
                 return False
         living = self.living()

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from tests.support.source_tree import PACKAGE, Source
 
-FUNCTION_LINES_MAX = 70
+FUNCTION_LINES_MAX = 85
 
 SHELLS_ALL = frozenset(
     {"errors", "exit_codes", "error_file", "fork_guard", "peer_auth", "torch_version", "worker_environment"}

@@ -26,7 +26,8 @@ FLAGS = (
     "--disable-sync",
     "--remote-debugging-port=0",
 )
-READ_S = 120.0  # a group that fails starts torch again, several times, on a machine that does other things, too
+# a group that fails starts torch again, several times, on a machine that does other things, too
+READ_S = 120.0
 ANSWER_S = 150.0
 TABS_MAX = 50
 UNTIL = """(words, patience) => new Promise((resolve) => {

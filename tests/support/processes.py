@@ -75,7 +75,8 @@ class Spawned:
 
     def kill(self, with_signal: int = signal.SIGKILL) -> None:
         """Signal this one process; its children live on. `wait()` says when it has ended."""
-        self.process.send_signal(with_signal)  # Popen: never another process that got the pid meanwhile
+        # Popen: never another process that got the pid meanwhile
+        self.process.send_signal(with_signal)
 
     def is_alive(self) -> bool:
         return self.process.poll() is None

@@ -35,7 +35,8 @@ class Counting:
         gradient = self.net.weight.grad
         counted = 0
         if gradient is not None and gradient.any():
-            gradient /= gradient[gradient != 0].abs().min()  # what was an average is whole numbers again
+            # what was an average is whole numbers again
+            gradient /= gradient[gradient != 0].abs().min()
             counted = round(-gradient.sum().item())
         result = self.optimizer.step()
         if result:

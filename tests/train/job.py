@@ -49,7 +49,8 @@ class Running:
     records: list[dict[str, Any]] = dataclasses.field(default_factory=list)
     steps: list[dict[str, Any]] = dataclasses.field(default_factory=list)
     logs: list[str] = dataclasses.field(default_factory=list)
-    logged_at: list[float] = dataclasses.field(default_factory=list)  # each of the logs, on everybody's monotonic clock
+    # each of the logs, on everybody's monotonic clock
+    logged_at: list[float] = dataclasses.field(default_factory=list)
     is_holding: bool = False
     is_done: bool = False
     has_ended: bool = False
@@ -95,7 +96,8 @@ class Job:
         self.address = ""
 
     def __enter__(self) -> "Job":
-        os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # for the children: torch's own warnings
+        # for the children: torch's own warnings
+        os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
         self.address = self.open_lighthouse()
         return self
 
@@ -179,8 +181,10 @@ class Job:
     def stop(self, members: list[Running] | None = None) -> None:
         """Let these (all that live) end after the same step, some steps from here."""
         members = members if members is not None else [r for r in self.running.values() if not r.has_ended]
-        with _standing_still(members[0]):  # and so do the others: who hears of the step last is not beyond it
-            for _ in range(BACKLOG_MAX):  # on a busy machine they are further by now than what was heard of them
+        # and so do the others: who hears of the step last is not beyond it
+        with _standing_still(members[0]):
+            # on a busy machine they are further by now than what was heard of them
+            for _ in range(BACKLOG_MAX):
                 if not any(member.pipe.poll() for member in members if not member.has_ended):
                     break
                 self.hear(0.0)

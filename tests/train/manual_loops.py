@@ -162,7 +162,8 @@ def train(plan: "Plan", pipe: Connection) -> None:
             first_step = first_step or step
             if plan.die_after_s and step == first_step + plan.after_steps:
                 signal.signal(signal.SIGALRM, signal.SIG_DFL)
-                signal.setitimer(signal.ITIMER_REAL, plan.die_after_s)  # the kernel ends it, also within C code
+                # the kernel ends it, also within C code
+                signal.setitimer(signal.ITIMER_REAL, plan.die_after_s)
             if plan.loop != "flattens":
                 optimizer.zero_grad()
             result = LOOPS[plan.loop](loop)

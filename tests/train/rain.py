@@ -31,7 +31,8 @@ STEPS_MIN = 15  # of a process before it is hurt: one that always dies earlier i
 STOP_S = (0.05, 2.0)
 RETURN_S = (0.05, 1.5)
 OUTAGE_S = (0.0, 1.5)
-SERVES_S = 4.0  # a lighthouse, until it is killed: who finds none calls again within 2 s, and gives up after a minute
+# a lighthouse, until it is killed: who finds none calls again within 2 s, and gives up after a minute
+SERVES_S = 4.0
 HEARTBEAT_TIMEOUT_S = 1.0
 PROGRESS_S = 30.0  # within it the job commits another step, whatever rains
 PATIENCE_S = 5.0  # until a kind that is not possible is given up for another
@@ -60,7 +61,8 @@ class Standing:
         if len(self.running.steps) > self.seen:
             self.seen = len(self.running.steps)
             is_quiet = self.stopped_until is None and self.healthy_since is None and not self.is_leaving
-            if is_quiet and self.running.steps[-1]["committed"]:  # not so the step in which it was evicted
+            # not so the step in which it was evicted
+            if is_quiet and self.running.steps[-1]["committed"]:
                 self.healthy_since = now
 
 

@@ -48,7 +48,8 @@ class RecordingSampler(es.DistributedSampler):
         batch = stepper._begun.batch if stepper._begun is not None else None
         with presence.changed:
             member, evictions = str(presence.replica.member), presence.replica.evictions
-        if batch is not None and batch.evictions == evictions:  # else it is nobody's: that member is out already
+        # else it is nobody's: that member is out already
+        if batch is not None and batch.evictions == evictions:
             positions = self.positions()
             draw = {"event": "draw", "member": member, "step": batch.step + 1, "attempt": batch.attempt}
             draw |= {"positions": positions, "ids": [self._index(position) for position in positions]}

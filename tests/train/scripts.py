@@ -49,19 +49,23 @@ class Plan:
     seed: int = 0
     at_step: int = 0
     after_steps: int = 0  # instead of at_step: counted from this process's first step
-    die_in: str = ""  # fetch, apply, forward, backward, reduction, clip, vote, voted, optimizer, updated
-    at_configure: int = 0  # die instead in its nth group: rebuild (before it is built), rebuilt, offer, meet, rereduce
+    # fetch, apply, forward, backward, reduction, clip, vote, voted, optimizer, updated
+    die_in: str = ""
+    # die instead in its nth group: rebuild (before it is built), rebuilt, offer, meet, rereduce
+    at_configure: int = 0
     signal: int = signal.SIGKILL  # that it sends itself there, once
     object_at_step: int = 0  # report_error in this one
     hold_at_step: int = 0  # between backward and step, until the test says go
     tells_vote_at_step: int = 0  # as if it held there, and goes on
     lose_vote_at_step: int = 0  # the result of this vote never reaches the training thread
     lose_reduction_at_step: int = 0
-    fail_at_step: int = 0  # report a failed collective between backward and step, though nobody died
+    # report a failed collective between backward and step, though nobody died
+    fail_at_step: int = 0
     flip_at_step: int = 0  # a bit of a weight flips after this one, as in a machine's bad memory
     stall_at_step: int = 0  # stand still in its forward pass, once
     stall_s: float = 0.0
-    stall_holds_gil: bool = False  # as a C extension that never lets go of it: the link thread stands still as well
+    # as a C extension that never lets go of it: the link thread stands still as well
+    stall_holds_gil: bool = False
     stall_section: str = ""
     holds_first_pass: bool = False  # its first forward pass ends when the test says go: it compiles
     workers: int = 0  # of the DataLoader
@@ -79,9 +83,11 @@ class Plan:
     pace_s: float = 0.0  # that a forward pass takes at least
     agent_token: str = ""  # EVERSTEP_WORKER
     state_bytes: int = 0  # of live state beside the model, each group's its own to begin with
-    forward_file: str = ""  # where the ranks of this start meet for a collective in every forward pass
+    # where the ranks of this start meet for a collective in every forward pass
+    forward_file: str = ""
     is_rich: bool = False  # train what takes every path of the reductions
-    loop: str = ""  # of manual_loops.py, local_loops.py or sharded_loops.py, instead of the one below
+    # of manual_loops.py, local_loops.py or sharded_loops.py, instead of the one below
+    loop: str = ""
     die_after_s: float = 0.0  # there: so long after the beginning of a step
 
     @property
@@ -424,7 +430,8 @@ def train(plan: Plan, pipe: Connection) -> None:
         elif plan.loop in local_loops.KINDS:
             local_loops.train(plan, pipe)
         elif plan.loop:
-            sharded_loops = importlib.import_module("tests.train.sharded_loops")  # with torch's packages for it
+            # with torch's packages for it
+            sharded_loops = importlib.import_module("tests.train.sharded_loops")
             sharded_loops.run(plan, pipe)
         else:
             Worker(plan, pipe).run()

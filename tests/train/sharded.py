@@ -46,7 +46,8 @@ def main(folder: str, steps: int) -> None:
             own.value += 1
     tensors: list[Any] = [tensor for p in net.parameters() for tensor in (p, adamw.state[p]["exp_avg"])]
     shards = [tensor.to_local().tolist() for tensor in tensors]
-    sys.stdout.write(json.dumps({"rank": rank, "own": own.value.tolist(), "shards": shards}) + "\n")  # in one piece
+    # in one piece
+    sys.stdout.write(json.dumps({"rank": rank, "own": own.value.tolist(), "shards": shards}) + "\n")
     dist.destroy_process_group()
 
 

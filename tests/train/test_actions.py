@@ -31,7 +31,8 @@ def test_commit_without_a_second_vote_when_every_survivor_had_voted_ok() -> None
         assert all(member.granted() == ["commit"] for member in survivors), [m.granted() for m in survivors]
         assert_nothing_lost(survivors)
         assert_same_bits(survivors)
-        assert survivors[0].steps[STEP - 1]["participants"] == 3  # the victim's gradient counts: everybody held it
+        # the victim's gradient counts: everybody held it
+        assert survivors[0].steps[STEP - 1]["participants"] == 3
 
 
 def test_what_every_script_was_given_stands_when_a_group_dies_between_backward_and_step() -> None:

@@ -69,7 +69,8 @@ def test_a_call_that_holds_the_gil_for_longer_than_the_timeout_evicts_nobody_if_
         assert not [line for member in everyone for line in member.logs if line.startswith("notice")]
         assert not failures(job)
         assert_nothing_lost(everyone)
-        answers = [state for worker, state in agent.asked if worker == name_of(everyone[1])]  # others may be slow
+        # others may be slow
+        answers = [state for worker, state in agent.asked if worker == name_of(everyone[1])]
         assert answers
         assert set(answers) <= {"R", "S", "D"}
         assert len(answers) <= 2 * stall_s / timeout_s + 3  # on demand: twice a timeout

@@ -38,7 +38,8 @@ class Training:
         with es.Manager() as manager:
             model = es.DistributedDataParallel(manager, net)
             adam = torch.optim.AdamW(net.parameters())
-            scheduler = torch.optim.lr_scheduler.MultiStepLR(adam, [3, 6])  # its state has integers for keys
+            # its state has integers for keys
+            scheduler = torch.optim.lr_scheduler.MultiStepLR(adam, [3, 6])
             optimizer = es.Optimizer(manager, adam, schedulers=[scheduler])
             es.RngState(manager)
             es.Checkpointer(manager, self.folder, **self.options)

@@ -135,7 +135,8 @@ def test_replaced_added_converted_and_removed_parameters_are_followed(host: str)
 
     def step(number: int) -> int:
         digest = digests(ours, 1, number)[-1]
-        assert digest == digests(comparing(model, host=host), 1, number)[-1]  # of who looks for the first time
+        # of who looks for the first time
+        assert digest == digests(comparing(model, host=host), 1, number)[-1]
         return digest
 
     seen = {step(10)}

@@ -46,7 +46,8 @@ def test_a_rank_that_is_to_leave_before_its_leader_has_begun_takes_its_group_alo
         asked.ask_to_leave(20.0)
         first = [p for p in team if p is team[0] or p is asked]
         starts = [threads.submit(p.__enter__) for p in first]
-        if isinstance(asked, FollowerPresence):  # one rank is still missing: the leader's machine is not made
+        # one rank is still missing: the leader's machine is not made
+        if isinstance(asked, FollowerPresence):
             wait_until(lambda: asked._asked_grace_s is None, DEADLINE_S)
         starts += [threads.submit(p.__enter__) for p in team if p not in first]
         for start in starts:

@@ -163,7 +163,8 @@ LOOPS: list[type[Loop]] = [
 ]
 
 
-@pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")  # of the first pass, which needs none
+# of the first pass, which needs none
+@pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")
 @pytest.mark.parametrize("kind", LOOPS, ids=lambda kind: kind.__name__)
 def test_a_loop_learns_in_two_groups_what_plain_torch_learns(kind: type[Loop]) -> None:
     nets = []
@@ -188,7 +189,8 @@ def test_a_joiner_takes_the_state_over_before_its_first_forward_pass_whatever_co
     """Lightning's order, and the module itself is called: its weights are replaced before they are used, not after."""
 
     def train(manager: es.Manager, group: int) -> list[torch.Tensor]:
-        net = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1))  # of its own weights
+        # of its own weights
+        net = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1))
         es.DistributedDataParallel(manager, net)
         optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
         for step in range(STEPS):
@@ -233,7 +235,8 @@ def test_one_group_asks_torchs_checkpoint_functions_for_the_optimizers_state_and
     def train(manager: es.Manager, group: int) -> torch.Tensor:
         net = torch.nn.Linear(4, 1)
         model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))  # has no state, ever
+        # has no state, ever
+        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
         for step in range(STEPS):
             if group == 0:
                 get_optimizer_state_dict(net, optimizer)

@@ -123,7 +123,8 @@ def test_a_buffer_whose_size_differs_between_groups() -> None:
         ("accumulates", r"the end of the step next|gradients .* next where 1 has the end of the step"),
     ],
 )
-@pytest.mark.parametrize("width", [2, 2000])  # gradients that travel with the comparison, and over Gloo
+# gradients that travel with the comparison, and over Gloo
+@pytest.mark.parametrize("width", [2, 2000])
 def test_a_script_that_does_something_in_one_group_only(what: str, said: str, width: int) -> None:
     """Gloo would end the process, or wait for ever."""
 
@@ -206,7 +207,8 @@ def test_groups_that_train_on_the_same_batches_are_told_so(
         model = es.DistributedDataParallel(manager, net)
         optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
         for _ in range(8):
-            step_once(manager, optimizer, lambda: model(torch.randn(2, 4, generator=random)).mean())  # as a critic's
+            # as a critic's
+            step_once(manager, optimizer, lambda: model(torch.randn(2, 4, generator=random)).mean())
 
     pair(train)
     said = [

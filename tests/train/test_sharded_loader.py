@@ -322,5 +322,6 @@ def test_every_sample_counts_once_on_one_rank_of_a_group(spawn: Spawner, tmp_pat
     lines = [json.loads(line) for line in agent.stdout_path.read_text().splitlines()]
     one, other = (line["counts"] for line in lines if line["group"] == "0")
     counts = [a + b for a, b in zip(one, other, strict=True)]
-    beyond = 8 if source == "sampler" else 0  # what the death held up ends the epoch in the middle of a step
+    # what the death held up ends the epoch in the middle of a step
+    beyond = 8 if source == "sampler" else 0
     assert sorted(counts) == [1.0] * (160 - beyond) + [2.0] * beyond, agent.output()

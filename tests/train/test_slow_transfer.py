@@ -73,7 +73,8 @@ def end_well(job: Job, members: list[Running], left_out: int = 0, *, histories: 
     """The same bits everywhere, of one group's making, and no invariant broken."""
     job.stop(members)
     assert_same_bits(members)
-    assert histories > 1 or job.violations() == []  # of one history, each step of which there is once
+    # of one history, each step of which there is once
+    assert histories > 1 or job.violations() == []
     loaded = [record["is_from"] for member in members for record in member.records if record["event"] == "bulk"]
     assert len(set(loaded)) == 1
     assert loaded[0] is not None

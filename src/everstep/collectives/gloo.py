@@ -123,7 +123,8 @@ class GlooWork:
             # What the wait raised may have been that it ran out of time just before the end.
             error = _error_of(work, WAIT_SLICE)
             if error is not None:
-                self._group.lost_by(error)  # now: the group is lost, whether or not anybody waits again
+                # now: the group is lost, whether or not anybody waits again
+                self._group.lost_by(error)
                 self._failure = partial(self._group.lost_by, error)
         # torch's Work holds on to the tensor, and to the group's sockets.
         self._work = None

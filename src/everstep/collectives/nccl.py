@@ -77,7 +77,8 @@ class ProcessGroupByDevice(ReconfigurableProcessGroup):
 
     def configure(self, membership: Membership, said: bytes = b"") -> list[bytes]:
         everybodys = self._cpu.configure(membership, said)
-        self._cuda.configure(membership)  # now: its call to connect may not be interrupted, so all should be there
+        # now: its call to connect may not be interrupted, so all should be there
+        self._cuda.configure(membership)
         return everybodys
 
     def abort(self, up_to: QuorumId) -> None:
@@ -190,7 +191,8 @@ class NcclWork:
             self._work = None
             group.forget(self)
             return True
-        if not group.is_severed and work.is_completed():  # to torch; so it says of an error, and the kernel waits on
+        # to torch; so it says of an error, and the kernel waits on
+        if not group.is_severed and work.is_completed():
             self._said_at = self._said_at or time.monotonic()
             if time.monotonic() > self._said_at + ERROR_AFTER_S:
                 group.lose("NCCL has met an error, which torch has written to its log")
@@ -206,7 +208,8 @@ class NcclGroup(QuorumGroup[NcclWork]):
 
     def __init__(self, membership: Membership, gpu: Gpu) -> None:
         super().__init__(membership)
-        self.is_aborted = threading.Event()  # the communicator, and of each operation it is known whether it is sound
+        # the communicator, and of each operation it is known whether it is sound
+        self.is_aborted = threading.Event()
         self.ends_by = math.inf  # once severed: what has not ended until then will not
         self._gpu = gpu
         self._nccl: torch_private.TorchNccl | Alone | None = None

@@ -40,7 +40,8 @@ class Membership:
     store: str = ""  # not needed for size 1
     timeout_s: float = 1800.0
     prefix: str = ""  # keeps several groups of one quorum apart in one store
-    token: bytes = field(default=b"", repr=False)  # the job's: members prove to each other that they know it
+    # the job's: members prove to each other that they know it
+    token: bytes = field(default=b"", repr=False)
 
     def __post_init__(self) -> None:
         if not 0 <= self.rank < self.size:

@@ -227,7 +227,8 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
             for group in severed:
                 group.condemn()
         for group in severed:
-            if group.ended.is_set():  # one that is being built is cut by the thread that waits for it
+            # one that is being built is cut by the thread that waits for it
+            if group.ended.is_set():
                 group.cut()
 
     def release_previous(self) -> None:
@@ -256,7 +257,8 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         return None if self._current is None else self._current.membership
 
     def close(self) -> None:
-        if os.getpid() != self._pid:  # a forked child: the threads are not here, and taking it down waits for them
+        # a forked child: the threads are not here, and taking it down waits for them
+        if os.getpid() != self._pid:
             return
         with self._lock:
             self._is_closed = True

@@ -59,7 +59,8 @@ class TensorReduction:
         return self._buffer
 
     def clear(self) -> torch.Tensor:
-        if self._work is not None and not self._work.is_completed():  # given up, and the buffer with it
+        # given up, and the buffer with it
+        if self._work is not None and not self._work.is_completed():
             self._buffer = torch.empty_like(self._buffer)
         self._work = None
         return self._buffer

@@ -112,7 +112,8 @@ class _Member(msgspec.Struct, eq=False):
     sock: socket.socket
     keys: str  # how all its keys begin
     received: bytearray = msgspec.field(default_factory=bytearray)
-    unsent: deque[memoryview] = msgspec.field(default_factory=deque)  # one copy for all members of a meeting
+    # one copy for all members of a meeting
+    unsent: deque[memoryview] = msgspec.field(default_factory=deque)
     meetings: set[str] = set()  # where it is awaited that the others come
 
 
@@ -293,7 +294,8 @@ class StoreClient:
     def __init__(self, sock: socket.socket, token: bytes = b"") -> None:
         self._sock = sock
         self._token = token
-        self._lock = threading.Lock()  # held for an instant: a descriptor that was closed may be another's by now
+        # held for an instant: a descriptor that was closed may be another's by now
+        self._lock = threading.Lock()
         self._is_closed = False
 
     def gather(self, key: str, rank: int, size: int, value: bytes, timeout_s: float) -> list[bytes]:

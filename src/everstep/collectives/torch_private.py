@@ -324,7 +324,8 @@ def ports_of_stores(frame: FrameType | None) -> set[int]:
     while frame is not None:
         variables = [*frame.f_locals.values(), *frame.f_globals.values()]
         variables += getattr(frame.f_locals.get("self"), "__dict__", {}).values()
-        for store in variables if frame.f_code.co_filename != __file__ else ():  # there it may be half made
+        # there it may be half made
+        for store in variables if frame.f_code.co_filename != __file__ else ():
             while type(store) is _c10d.PrefixStore:
                 store = store.underlying_store
             if type(store) is _c10d.TCPStore:
@@ -484,7 +485,8 @@ def flat_parameters(module: torch.nn.Module) -> list[Tensor]:
 def flat_shards(module: torch.nn.Module) -> list[Tensor]:
     """This rank's values of each. Nothing gathered is left beside them: they may be overwritten."""
     for handle in _flat_handles(module):
-        if handle.uses_sharded_strategy and hasattr(handle.flat_param, "_local_shard"):  # else never gathered yet
+        # else never gathered yet
+        if handle.uses_sharded_strategy and hasattr(handle.flat_param, "_local_shard"):
             handle.reshard(True)
     return [flat.data for flat in flat_parameters(module)]
 

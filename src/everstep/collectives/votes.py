@@ -34,10 +34,12 @@ _LEAVES_WITHIN_MS = 10  # the kernel closes an ended process's connections one a
 _LOOK_S = 0.005  # how soon connecting notices that it was severed
 _BACKLOG = 1024
 _PURPOSE = "votes"
-_NUMBERS = 9  # in a frame, whoever sends fewer: so members that are at different operations find out
+# in a frame, whoever sends fewer: so members that are at different operations find out
+_NUMBERS = 9
 _FRAME = struct.Struct(f"<{_NUMBERS + 1}q")  # the last: so many bytes of content follow
 _PLACE = struct.Struct("<q")  # the first
-CONTENT_MAX = 1 << 14  # bytes of all members together; less than a socket takes while nobody reads from it
+# bytes of all members together; less than a socket takes while nobody reads from it
+CONTENT_MAX = 1 << 14
 _REMEMBERED_MAX = 1000  # operations
 _COMBINE: dict[ReduceOp, Callable[[Tensor, Tensor], Tensor]] = {
     ReduceOp.SUM: torch.add,
@@ -277,7 +279,8 @@ class Expected:
         def look() -> None:
             meanwhile()
             if self._wires.is_asked(self._operation):
-                self._wires.operations = self._operation - 1  # so that whoever waits for this, too, is asked as well
+                # so that whoever waits for this, too, is asked as well
+                self._wires.operations = self._operation - 1
                 self._wires.exchange(self._what, ())  # raises OperationsDiffer, there and here
 
         self._work.wait(look)
@@ -291,7 +294,8 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
 
     def __init__(self, inner: ReconfigurableProcessGroup) -> None:
         self._inner = inner
-        self._next: dict[str, str] = {}  # large operations: what came after each, the last time in this quorum
+        # large operations: what came after each, the last time in this quorum
+        self._next: dict[str, str] = {}
         self._last = ""
 
     def configure(self, membership: Membership, said: bytes = b"") -> list[bytes]:

@@ -43,7 +43,8 @@ class Cause(str, enum.Enum):
     LEFT = "left"  # said Goodbye while the others go on
     COLLECTIVE_FAILED = "collective-failed"  # a member said Failed; nobody need have died
     NO_READY = "no-ready"  # it did not answer a round within the heartbeat timeout
-    BROKEN_PATH = "broken-path"  # two members cannot reach each other, though both reach the lighthouse
+    # two members cannot reach each other, though both reach the lighthouse
+    BROKEN_PATH = "broken-path"
     STUCK = "stuck"  # its training thread stands still while the others wait for it
     WARMING_UP = "warming-up"  # its first steps take long; it joins again when they are done
     DIVERGED = "diverged"  # its weights are not those of the other members
@@ -58,7 +59,8 @@ class Activity(enum.IntEnum):
     COMPUTING = 1  # the script runs: forward, backward, optimizer, data
     WAITING = 2  # for a collective, or for a decision: for somebody else
     RECOVERING = 3  # fetching live state
-    EVALUATING = 4  # the script runs forward passes in eval mode; the last one began `activity_s` ago
+    # the script runs forward passes in eval mode; the last one began `activity_s` ago
+    EVALUATING = 4
 
 
 OF_THE_SCRIPT = (Activity.COMPUTING, Activity.EVALUATING)
@@ -94,9 +96,12 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     min_replicas: int = 1
     init_sync: bool = True
     start_step: int = 0  # the step a fresh process starts from (a checkpoint on disk)
-    workers: tuple[str, ...] = ()  # the processes of its ranks, in order, as their agents name them; "": no agent
-    quorum: Quorum | None = None  # its own, whole, where the lighthouse has refused it as a stranger
-    gone: tuple[MemberId, ...] = ()  # of its quorum: named by a failed collective, or victims of an undecided round
+    # the processes of its ranks, in order, as their agents name them; "": no agent
+    workers: tuple[str, ...] = ()
+    # its own, whole, where the lighthouse has refused it as a stranger
+    quorum: Quorum | None = None
+    # of its quorum: named by a failed collective, or victims of an undecided round
+    gone: tuple[MemberId, ...] = ()
     script: str = ""  # the file name of what it runs; "": not known
 
 
@@ -171,7 +176,8 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     """Answer to Hello: the member's id, and how often it must send heartbeats."""
 
     member: MemberId
-    lighthouse: str  # identity of the job's memory there; a member that holds state accepts no other
+    # identity of the job's memory there; a member that holds state accepts no other
+    lighthouse: str
     heartbeat_interval_s: Interval
     min_replicas: int = 1
 
@@ -195,7 +201,8 @@ class Switch(msgspec.Struct, frozen=True, tag="switch"):
     quorum_id: QuorumId
     members: MembersChange
     founding: Lineage | None = None
-    founder: MemberId | None = None  # None with `founding`: every member keeps its own initial state
+    # None with `founding`: every member keeps its own initial state
+    founder: MemberId | None = None
 
 
 class Notice(msgspec.Struct, frozen=True, tag="notice"):
@@ -227,7 +234,8 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
 
     code: RefusalCode
     detail: str
-    member: MemberId | None = None  # whom it concerns: a newer incarnation on the same link ignores it
+    # whom it concerns: a newer incarnation on the same link ignores it
+    member: MemberId | None = None
     incarnation: int = 0
 
 
@@ -309,11 +317,16 @@ class JournalRecord(msgspec.Struct, frozen=True):
     proposals: tuple[Quorum, ...] = ()
     is_founding: bool = False  # `current` is the first quorum of its history
     ended: bool = False  # every member left on purpose
-    leaving: tuple[MemberId, ...] = ()  # members of `current` that were asked to leave, and have not left yet
-    gives_up: bool = False  # the operator gave the members' state up, and the new history is not founded yet
-    forgotten: tuple[str, ...] | None = None  # groups of a quorum that is not believed to be the newest any more
-    newest: QuorumId = QuorumId(0, 0)  # the highest id ever issued: a member that knows a higher one proves this old
-    workers: tuple[tuple[MemberId, tuple[str, ...]], ...] = ()  # members' processes, by the names that agents know
+    # members of `current` that were asked to leave, and have not left yet
+    leaving: tuple[MemberId, ...] = ()
+    # the operator gave the members' state up, and the new history is not founded yet
+    gives_up: bool = False
+    # groups of a quorum that is not believed to be the newest any more
+    forgotten: tuple[str, ...] | None = None
+    # the highest id ever issued: a member that knows a higher one proves this old
+    newest: QuorumId = QuorumId(0, 0)
+    # members' processes, by the names that agents know
+    workers: tuple[tuple[MemberId, tuple[str, ...]], ...] = ()
 
 
 class Tell(msgspec.Struct, frozen=True):

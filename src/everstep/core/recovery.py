@@ -98,10 +98,12 @@ class RecoveryReport(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     total_bytes: int = 0
     bytes_per_s: int = 0
     seconds: Seconds = 0.0
-    donors: tuple[str, ...] = ()  # members that serve it, as `replica_id#incarnation`; lost ones are left out
+    # members that serve it, as `replica_id#incarnation`; lost ones are left out
+    donors: tuple[str, ...] = ()
     retries: int = 0  # connections that failed and were made again
     digest_errors: int = 0  # what arrived damaged, and was fetched again
-    transport: str = ""  # how the bytes come, once some have: "http", "process_group", or one of the script's own
+    # how the bytes come, once some have: "http", "process_group", or one of the script's own
+    transport: str = ""
     detail: str = ""  # why it ended early
 
 

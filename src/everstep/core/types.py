@@ -135,7 +135,8 @@ class Phase(enum.IntEnum):
 class Action(enum.IntEnum):
     """What the survivors do with the interrupted step after a Grant."""
 
-    GO_ON = 0  # results that a script was given stand; the rest is reduced over the survivors, who vote then
+    # results that a script was given stand; the rest is reduced over the survivors, who vote then
+    GO_ON = 0
     COMMIT = 1  # everybody voted ok: it is committed, no second vote
     ABORT = 2  # everybody voted, and somebody no: the attempt counts on no member
 
@@ -147,7 +148,8 @@ class LineageEntry(msgspec.Struct, frozen=True, array_like=True):
     attempt: int
     quorum_id: QuorumId  # that made its first result, which says who contributed
     contributors: int  # how many members of that quorum put samples in
-    samples: bytes = b""  # digest of who they are, of their sample ids, and of how each result of the step came about
+    # digest of who they are, of their sample ids, and of how each result of the step came about
+    samples: bytes = b""
 
 
 class Lineage(msgspec.Struct, frozen=True, array_like=True):
@@ -215,9 +217,12 @@ class RefusalCode(str, enum.Enum):
     DRAINED = "drained"  # the others went on without it, as it or the operator asked
     STUCK = "stuck"  # its training thread stood still while the others waited; the process ends
     BUSY = "busy"  # no room for another job, or it is just starting anew; try again
-    REPLICAS_DIFFER = "replicas-differ"  # the groups' weights are not equal, and there is no majority; all end
-    JOB_FINISHED = "job-finished"  # it died before the end, and is back after it: the others have done its work
-    JOB_ENDED = "job-ended"  # every member left while it was joining or away; or the operator gave its state up
+    # the groups' weights are not equal, and there is no majority; all end
+    REPLICAS_DIFFER = "replicas-differ"
+    # it died before the end, and is back after it: the others have done its work
+    JOB_FINISHED = "job-finished"
+    # every member left while it was joining or away; or the operator gave its state up
+    JOB_ENDED = "job-ended"
 
 
 @functools.lru_cache(maxsize=1 << 17)  # every change of a quorum sorts all its members

@@ -42,7 +42,8 @@ CONNECT_S = 5.0  # to a store
 CUT_ALL_S = 1.0  # from then on every connection that the function has opened is cut
 LOOKS = 20  # for a hang, within its limit
 LOOK_S = 1.0  # at most between two: the agent may say that it hangs
-WAITING_SHARE = 1.15  # of its limit for a rank in a collective: the one that it waits for is to be named
+# of its limit for a rank in a collective: the one that it waits for is to be named
+WAITING_SHARE = 1.15
 
 _log = logging.getLogger("everstep.restartable")
 _Result = TypeVar("_Result")
@@ -76,13 +77,15 @@ class Interrupter:
         self._is_aborted = False
         self._atomic = threading.RLock()
         self._atomic_depth = 0
-        self._handled: BaseException | None = None  # what the function was handling when it was told to end
+        # what the function was handling when it was told to end
+        self._handled: BaseException | None = None
         self._begun_at = self._alive_at = 0.0
         self._sockets_before: set[OpenSocket] = set()
         self._cut: list[socket.socket] = []
         self._severed: set[int] = set()  # inodes: a duplicate is the same connection
         self._knocked: set[int] = set()
-        self._kept_stores: dict[OpenSocket, Address] = {}  # made before the call, and severed: the next needs them
+        # made before the call, and severed: the next needs them
+        self._kept_stores: dict[OpenSocket, Address] = {}
         self._thread = threading.Thread(target=self._watch, name="everstep-restartable", daemon=True)
 
     def __enter__(self) -> "Interrupter":
@@ -181,7 +184,8 @@ class Interrupter:
         """The function has ended early: let go of it, and of its connections. Then `finish` within `limit_s`."""
         _end_process_after(self._limit_s)
         with self._atomic:
-            self._handled = None  # its frames hold whatever the function had, such as a store at a port
+            # its frames hold whatever the function had, such as a store at a port
+            self._handled = None
             self.cut()
             while self._kept_stores:
                 opened, address = self._kept_stores.popitem()

@@ -91,7 +91,8 @@ def meet(group: GroupSettings, terms: Terms, hear: Hear) -> tuple[Meeting, objec
     deadline = time.monotonic() + terms.join_timeout_s
     address = master_address()
     key = f"everstep/restartable/{next(_calls)}"
-    if group.rank == 0 and not store.check([key]):  # it is there where rank 0's process was started again
+    # it is there where rank 0's process was started again
+    if group.rank == 0 and not store.check([key]):
         store.set(key, json.dumps(_start_server(address, terms)))
     port, nonce = json.loads(store.get(key))
     badge = Badge(secret=_secret(nonce), purpose=PURPOSE, about=str(group.rank).encode())
@@ -126,7 +127,8 @@ def _secret(nonce: str) -> bytes:
 
 
 _calls = itertools.count()  # of restartable functions: the same on every rank
-_servers: list["subprocess.Popen[bytes]"] = []  # of this process. Each ends by itself, and is to be reaped then
+# of this process. Each ends by itself, and is to be reaped then
+_servers: list["subprocess.Popen[bytes]"] = []
 
 
 def listen(address: str) -> socket.socket:
@@ -160,7 +162,8 @@ class _Server:
                 if key.data is not None and self._ranks.get(key.data) is key.fileobj:
                     self._hear(key.data)
             for sock, about in self._gate.admit():
-                self._lose(int(about))  # its process was started again, before the end of the old one was seen
+                # its process was started again, before the end of the old one was seen
+                self._lose(int(about))
                 tune(sock)
                 self._ranks[int(about)], self._heard[int(about)] = sock, b""
                 self._selector.register(sock, selectors.EVENT_READ, int(about))
@@ -196,5 +199,6 @@ class _Server:
 
 
 if __name__ == "__main__":
-    _said = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[Terms, str])  # not an argument: others read those
+    # not an argument: others read those
+    _said = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[Terms, str])
     _Server(socket.socket(fileno=int(sys.argv[1])), *_said).serve()

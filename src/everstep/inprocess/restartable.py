@@ -54,7 +54,8 @@ _Message = TypeVar("_Message")
 SPARE = -1
 OBJECTS_MAX = 10_000  # as many take some milliseconds to look through
 GROUPS_MAX = 1_000_000  # that an attempt makes
-LATE_S = 5.0  # the server gives a rank so much longer than the rank itself, which says more of its end
+# the server gives a rank so much longer than the rank itself, which says more of its end
+LATE_S = 5.0
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -244,7 +245,8 @@ class _Run:
             if is_culprit and self._error is not None:
                 raise self._error
             raise NotRestarted(f"no restart is left of {limit}; {cause}") from self._error
-        self._show_error(logging.ERROR if is_culprit else logging.DEBUG)  # the others' are consequences
+        # the others' are consequences
+        self._show_error(logging.ERROR if is_culprit else logging.DEBUG)
         _log.log(
             logging.WARNING if self._group.rank == begin.ranks[0] else logging.INFO,
             "restart %d%s after %.0f ms%s; %s",
@@ -332,7 +334,8 @@ class _Run:
         # Not a daemon: it must not be at that when the interpreter ends.
         freeing = threading.Thread(target=groups.clear, name="everstep-restartable-groups")
         freeing.start()
-        if has_own_store:  # the next attempt's would be at the same port, and must not be taken for this one
+        # the next attempt's would be at the same port, and must not be taken for this one
+        if has_own_store:
             freeing.join()
         # A thread of torch's that has run Python once is listed for ever.
         users = [thread for thread in threading.enumerate() if not isinstance(thread, threading._DummyThread)]

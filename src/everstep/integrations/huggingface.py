@@ -23,7 +23,8 @@ from everstep.integrations.trainer import SharedLoader, let_first_write, put_bef
 from everstep.train.manager import Manager
 from everstep.train.recovering import Checkpoints
 
-STATE_FILE = "trainer_state.json"  # the Trainer writes it last, so a checkpoint that has it is complete
+# the Trainer writes it last, so a checkpoint that has it is complete
+STATE_FILE = "trainer_state.json"
 SAMPLES = "everstep"  # where the position in the data stands in it
 OWN_TO_EACH_GROUP = ("is_local_process_zero", "is_world_process_zero")
 
@@ -158,7 +159,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         """Join the job: from here on a group that returns is where the others are."""
         began = state.global_step
         self.manager.start_step()
-        args.eval_on_start &= state.global_step == began  # else the others did, and count what they evaluate
+        # else the others did, and count what they evaluate
+        args.eval_on_start &= state.global_step == began
         self._trainer._globalstep_last_logged = self._trainer._initial_global_step = state.global_step
         self._has_opened_loggers = self.manager.participating_rank() == 0
         self._show_who_is_first(self._has_opened_loggers)
@@ -190,7 +192,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             found = self.manager.metrics(loss=logs["loss"])
             del found["loss"]
             for callback in self._trainer.callback_handler.callbacks:
-                if type(callback).__module__.startswith("transformers.integrations"):  # W&B and the like, no terminal
+                # W&B and the like, no terminal
+                if type(callback).__module__.startswith("transformers.integrations"):
                     callback.on_log(args, state, control, logs=dict(found))
         return control
 

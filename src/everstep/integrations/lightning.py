@@ -194,7 +194,8 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
             counted = loop.manual_optimization.optim_step_progress
         counted.total.ready, counted.total.completed = step, step - 1
         if loop.batch_progress.current.ready % self._trainer.accumulate_grad_batches:
-            self.lightning_module.zero_grad()  # the epoch's last step came early; if a group died in it more follow
+            # the epoch's last step came early; if a group died in it more follow
+            self.lightning_module.zero_grad()
         self._note_end_of_epoch()
         return result
 

@@ -97,7 +97,8 @@ class EverstepRendezvousHandler(RendezvousHandler):
             nodes=(params.min_nodes, params.max_nodes),
             number=scheduled(environ),
         )
-        self._shares_store = environ.get("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "0") != "1"  # torch's own switch
+        # torch's own switch
+        self._shares_store = environ.get("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "0") != "1"
         self._local_addr = params.local_addr
         self._client = NodeClient(self.target, self.conf.group, self.spec)
         self._is_started = False
@@ -189,7 +190,8 @@ class EverstepRendezvousHandler(RendezvousHandler):
         if not self._is_started:
             self._start()
             self._client.wait_changed(lambda client: client.is_open, self.conf.close_timeout)
-            self._client.wait_changed(lambda client: client.closed is not None, TOLD_S)  # it says so after its welcome
+            # it says so after its welcome
+            self._client.wait_changed(lambda client: client.closed is not None, TOLD_S)
         return self._client.is_open
 
     def _start(self) -> None:

@@ -61,14 +61,16 @@ def over_groups(config: Any) -> Any:
         """How much of its own weights a group keeps when it takes over the others'."""
 
     types.new_class("Trainer", (_ReplicaGroup, config._owner), exec_body=lambda own: own.update(Config=Config))
-    config.training.disable_cuda_graphs = True  # they cannot hold an average over groups that come and go
+    # they cannot hold an average over groups that come and go
+    config.training.disable_cuda_graphs = True
     return Config(**{field.name: getattr(config, field.name) for field in dataclasses.fields(config)})
 
 
 class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # known when it is imported
     """Stands before the methods of the configuration's own trainer."""
 
-    is_first = False  # of the groups that made the last step: it writes checkpoints and logs for all
+    # of the groups that made the last step: it writes checkpoints and logs for all
+    is_first = False
 
     optimizers: Any
     lr_schedulers: Any
@@ -93,7 +95,8 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             )
         )
         self._diloco = self._train_apart(config) if config.semi_sync_method else None
-        self._interval = self._diloco.interval if self._diloco else 1  # of its steps in one of the manager's
+        # of its steps in one of the manager's
+        self._interval = self._diloco.interval if self._diloco else 1
         if not self._diloco:
             self._parts = [self._average(part, f"model.{number}") for number, part in enumerate(self.model_parts)]
             schedulers = self.lr_schedulers

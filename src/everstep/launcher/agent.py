@@ -140,7 +140,8 @@ class Agent:
         self.scratch = scratch
         self.log_folder = make_log_folder(settings, scratch)
         numa = settings.said.numa_binding
-        self.cpus = cpus_near_gpus(numa, settings.environment) if numa else ()  # near each GPU of this node
+        # near each GPU of this node
+        self.cpus = cpus_near_gpus(numa, settings.environment) if numa else ()
         self._budget = dataclasses.replace(
             budget or BudgetPolicy(),
             max_restarts=settings.node.max_restarts,
@@ -174,7 +175,8 @@ class Agent:
         self._told: collections.deque[Incident] = collections.deque(maxlen=INCIDENTS_MAX)
         self._said_alone = ""  # of the latest failure, while there was no lighthouse
         self._manager_due = math.inf
-        self._done: dict[str, None] = {}  # groups of which a script has left its es.Manager by itself
+        # groups of which a script has left its es.Manager by itself
+        self._done: dict[str, None] = {}
         self._finished: list[str] = []  # groups whose training is complete
         self._code: int | None = None
 
@@ -203,15 +205,18 @@ class Agent:
         elif self._code == 0 and self.settings.replica_groups and self._workers:
             self._look_for_manager()
         if len(self._signals) > 1:
-            return 128 + self._signals[-1]  # as a shell says it of a program that a signal has ended
+            # as a shell says it of a program that a signal has ended
+            return 128 + self._signals[-1]
         # Who allows restarts allows for failures: the training is complete all the same.
         return 0 if self._finished and self._code == CODE_DO_NOT_RESTART else self._code
 
     def _start(self) -> None:
         settings = self.settings
         groups = settings.replica_groups or ("",)
-        if settings.meeting.store and not settings.meeting.hosts_only_if_free:  # else another agent here may have it
-            self.stores.listen("", *settings.meeting.store).close()  # a port that is taken is said at once
+        # else another agent here may have it
+        if settings.meeting.store and not settings.meeting.hosts_only_if_free:
+            # a port that is taken is said at once
+            self.stores.listen("", *settings.meeting.store).close()
         config = RestartConfig(
             groups=groups,
             workers=settings.node.local_world_size,
@@ -320,10 +325,12 @@ class Agent:
     def _on_signal(self, number: int, _: FrameType | None) -> None:
         is_first, self._was_signalled = not self._was_signalled, True
         if number == signal.SIGHUP and not is_first:
-            return  # when a terminal closes, the kernel sends one and its shell another: workers still save
+            # when a terminal closes, the kernel sends one and its shell another: workers still save
+            return
         if number not in self._notices:
             self._signals.append(number)
-        if is_first or len(self._signals) > 1:  # the SIGTERM that follows a notice asks for nothing new
+        # the SIGTERM that follows a notice asks for nothing new
+        if is_first or len(self._signals) > 1:
             self._queue.put(DrainAsked(signal.Signals(number).name))
 
     # ---- actions

@@ -108,7 +108,8 @@ class WatchedProcess:
         self._kill_rest()
         with contextlib.suppress(ChildProcessError):
             os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
-        self._kill_rest()  # again: until it was dead, it may have started something after the first time
+        # again: until it was dead, it may have started something after the first time
+        self._kill_rest()
         status = self._reap()
         on_exit(status)
         _end_group(self.pid)

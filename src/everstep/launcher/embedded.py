@@ -75,7 +75,8 @@ def lighthouse_of(settings: JobSettings) -> Iterator[str]:
         deadline = time.monotonic() + OTHERS_S
         while lighthouse.links > 0 and time.monotonic() < deadline:
             time.sleep(LOOK_S)
-        with contextlib.suppress(ConfigError, LighthouseUnreachable):  # scripts without a Manager are no job to it
+        # scripts without a Manager are no job to it
+        with contextlib.suppress(ConfigError, LighthouseUnreachable):
             target = LinkTarget(url=lighthouse.url, credentials=Credentials(job_id=job, token=settings.token))
             report = job_report(target)
             try:

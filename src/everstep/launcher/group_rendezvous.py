@@ -124,7 +124,8 @@ class GroupRendezvous(NodeClient):
             return str(settings.said.local_addr)
         if settings.node.max_nodes == 1 or is_loopback(urlsplit(self.target.urls[0]).hostname or ""):
             return "127.0.0.1"
-        return own if own and not is_loopback(own) else socket.getfqdn()  # the lighthouse is on this very host
+        # the lighthouse is on this very host
+        return own if own and not is_loopback(own) else socket.getfqdn()
 
     def _stay_out(self, why: str) -> None:
         self.wait_changed(lambda _: self.is_registered, EXCLUDE_S)  # else nobody would hear of it

@@ -11,7 +11,8 @@ from everstep.errors import ConfigError
 from everstep.launcher.machine import Machine
 from everstep.launcher.options import KINDS, Values
 
-BESIDE = 10_000  # the lighthouse's distance from there: that port is the script's, as under torchrun
+# the lighthouse's distance from there: that port is the script's, as under torchrun
+BESIDE = 10_000
 PORTS = {"static": 29500, "c10d": 29400, "everstep": 29520}  # where an address has none
 
 
@@ -19,12 +20,16 @@ PORTS = {"static": 29500, "c10d": 29400, "everstep": 29520}  # where an address 
 class Meeting:
     """The lighthouse, and the workers' store."""
 
-    lighthouse: str | None = None  # base URL to connect to; None: the embedded one, wherever it listens
-    hosts_lighthouse: bool = False  # this node runs one inside its agent, at `lighthouse_bind`:`lighthouse_port`
-    hosts_only_if_free: bool = False  # … unless another process has that port already: then connect to `lighthouse`
+    # base URL to connect to; None: the embedded one, wherever it listens
+    lighthouse: str | None = None
+    # this node runs one inside its agent, at `lighthouse_bind`:`lighthouse_port`
+    hosts_lighthouse: bool = False
+    # … unless another process has that port already: then connect to `lighthouse`
+    hosts_only_if_free: bool = False
     lighthouse_bind: str = "127.0.0.1"
     lighthouse_port: int = 0  # 0: any free one
-    store: tuple[str, int] | None = None  # where the workers' store listens; None: at a free port, another each round
+    # where the workers' store listens; None: at a free port, another each round
+    store: tuple[str, int] | None = None
     is_alone: bool = False  # no other node can ever come
 
 
@@ -80,7 +85,8 @@ def _of_agents(values: Values, host: str, port: int, hosts: bool, only_if_free: 
         return ALONE
     if port == 0:
         raise ConfigError("port 0 is for a single node; give the port that all nodes use")
-    if is_alone or host == "localhost":  # a world of one node needs no port that is open to the network
+    # a world of one node needs no port that is open to the network
+    if is_alone or host == "localhost":
         host = "127.0.0.1"
     return Meeting(
         lighthouse=lighthouse_url(f"[{host}]:{port}" if ":" in host else f"{host}:{port}"),

@@ -147,8 +147,10 @@ SCRIPT, SCRIPT_ARGS, HELP_ALL = "training_script", "training_script_args", "--he
 SECTION = "fault_tolerance"
 NODES_MAX = 100_000
 COMMAND_LINE = "command line"
-PROTOCOL = ("everstep.lighthouse", "everstep.link", "everstep.rendezvous")  # of no interest to who trains
-TABLES = {"rdzv_conf": "=", "ft_rank_section_timeouts": ":"}  # options that may be a table in a file
+# of no interest to who trains
+PROTOCOL = ("everstep.lighthouse", "everstep.link", "everstep.rendezvous")
+# options that may be a table in a file
+TABLES = {"rdzv_conf": "=", "ft_rank_section_timeouts": ":"}
 STREAMS = {"0": 0, "1": 1, "2": 2, "3": 3}
 WORDS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 
@@ -434,7 +436,8 @@ def read(arguments: Sequence[str], environ: Mapping[str, str], prog: str = "ever
     if "ft_cfg_path" in said:
         said = config | _ft_file(str(said["ft_cfg_path"].value), "ignore_missing_fault_tol_cfg" in said) | above
     says_how = {"nnodes", "standalone", "rdzv_endpoint", "lighthouse"} & said.keys()
-    if environ.get("RANK") and environ.get("WORLD_SIZE", "1") != "1" and not says_how:  # of an older PyTorchJob, say
+    # of an older PyTorchJob, say
+    if environ.get("RANK") and environ.get("WORLD_SIZE", "1") != "1" and not says_how:
         raise ConfigError(
             f"RANK={environ['RANK']} and WORLD_SIZE={environ['WORLD_SIZE']} are set, and nothing says where the nodes "
             "meet: give --nnodes, --node-rank, --master-addr and --master-port, or --standalone if this node is alone"

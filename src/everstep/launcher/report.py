@@ -26,7 +26,8 @@ NOT_AVAILABLE = "<N/A>"
 WIDTH = 60
 FRAME = re.compile(r'^[ |]*File "(.+)", line (\d+).*\n', re.MULTILINE)
 MODULE = re.compile(r"^(\w+\.)+(?=[A-Z]\w*(:|$))")  # before the name of an exception
-CODE_USAGE = 2  # of a command line that the script does not understand, and of an interpreter without its script
+# of a command line that the script does not understand, and of an interpreter without its script
+CODE_USAGE = 2
 WOULD_FAIL_AGAIN = re.compile(
     r"(SyntaxError|IndentationError|TabError|ImportError|ModuleNotFoundError|NameError|ConfigError)\b"
     r"|.*\bNo module named\b"

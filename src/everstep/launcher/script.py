@@ -144,8 +144,10 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
         channel.send(GOING)
     if run_as == COMMAND:
         _exec(channel, [target, *args])
-    if os.environ.get("LOCAL_WORLD_SIZE", "1") != "1" or "REPLICA_GROUP_ID" in os.environ:  # others write there, too
-        for stream in (sys.stdout, sys.stderr):  # `-u` would write a line and its end one after the other
+    # others write there, too
+    if os.environ.get("LOCAL_WORLD_SIZE", "1") != "1" or "REPLICA_GROUP_ID" in os.environ:
+        # `-u` would write a line and its end one after the other
+        for stream in (sys.stdout, sys.stderr):
             if isinstance(stream, io.TextIOWrapper):
                 stream.reconfigure(line_buffering=True, write_through=False)
     if "torch" in sys.modules:  # an earlier start of this script has allowed for it
@@ -205,7 +207,8 @@ def _exec(channel: socket.socket, command: list[str]) -> None:
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
     try:
-        os.execvp(command[0], command)  # the channel closes with it: that is how the agent learns of success
+        # the channel closes with it: that is how the agent learns of success
+        os.execvp(command[0], command)
     except (OSError, ValueError) as error:
         hint = f"; make it executable: chmod +x {command[0]}" if isinstance(error, PermissionError) else ""
         tell_problem(channel, f"{command[0]}: {error}{hint}")
@@ -215,7 +218,8 @@ def _exec(channel: socket.socket, command: list[str]) -> None:
 def _set_path_of_script(target: str) -> bool:
     """As the interpreter does. Whether it is a file of code; else a folder or archive with a `__main__` in it."""
     if os.path.isdir(target) or (not target.endswith(".py") and _is_archive(target)):
-        sys.path.insert(0, os.path.abspath(target))  # in spite of -P: it is where `__main__` is found
+        # in spite of -P: it is where `__main__` is found
+        sys.path.insert(0, os.path.abspath(target))
         return False
     set_first_path(os.path.dirname(os.path.realpath(target)))
     return True

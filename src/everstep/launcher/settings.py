@@ -42,14 +42,17 @@ class JobSettings:
 
     said: Values  # what needs no working out: options.py explains each
     run_as: RunAs
-    python: str  # the interpreter of plain workers: PYTHON_EXEC, as under torchrun, else this one; run with -u
+    # the interpreter of plain workers: PYTHON_EXEC, as under torchrun, else this one; run with -u
+    python: str
     environment: Mapping[str, str] = dataclasses.field(repr=False)  # what workers inherit
     use_standbys: bool  # False too where `python` is another interpreter, or `run_as` is COMMAND
 
     node: NodeSpec  # its nonce is for each group's rendezvous to make
-    replica_groups: tuple[str, ...]  # ids of those that this node runs a part of; (): a plain world, as torchrun's
+    # ids of those that this node runs a part of; (): a plain world, as torchrun's
+    replica_groups: tuple[str, ...]
     replica_groups_total: int  # how many the first step waits for, NUM_REPLICA_GROUPS; 0: not known
-    devices: tuple[tuple[str, ...], ...]  # for each of `replica_groups` its CUDA_VISIBLE_DEVICES; (): not split
+    # for each of `replica_groups` its CUDA_VISIBLE_DEVICES; (): not split
+    devices: tuple[tuple[str, ...], ...]
 
     restart_policy: RestartPolicyName
 
@@ -59,7 +62,8 @@ class JobSettings:
     token: bytes | None = dataclasses.field(repr=False)
 
     log_dir: Path | None  # None: a temporary one, where one is needed
-    log_line_prefix: str | None  # TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE: ${role_name}, ${rank}, ${local_rank}
+    # TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE: ${role_name}, ${rank}, ${local_rank}
+    log_line_prefix: str | None
 
     shutdown_timeout_s: float  # from the first signal to SIGKILL; 0: SIGKILL at once
     monitor: MonitorSettings

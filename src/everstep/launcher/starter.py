@@ -25,7 +25,8 @@ from everstep.launcher import script
 from everstep.launcher.death_watch import WatchedProcess
 from everstep.launcher.settings import RunAs
 
-READY_S = 120.0  # for an interpreter to begin; a shared file system may have thousands that load at once
+# for an interpreter to begin; a shared file system may have thousands that load at once
+READY_S = 120.0
 IMPORT_S = 600.0
 EXEC_S = 30.0  # from the word to go on to the program's first instruction
 PADDING = "." * 4096  # room for the title of the worker, which is written over it
@@ -103,7 +104,8 @@ class Starter:
         self._lock = threading.Lock()
         self._standbys: list[_Interpreter] = []
         self._loading = threading.Lock()
-        self._loaders = threading.Semaphore(self._settings.count)  # threads: a script may fail faster than torch loads
+        # threads: a script may fail faster than torch loads
+        self._loaders = threading.Semaphore(self._settings.count)
         self._is_closed = threading.Event()
 
     def start(self, launch: Launch) -> WatchedProcess:
@@ -166,18 +168,21 @@ class Starter:
 
     def _let_go(self, interpreter: _Interpreter, launch: Launch, fds: tuple[int, ...]) -> WatchedProcess:
         """It becomes the worker."""
-        started_at = time.monotonic()  # not when its process was made: a standby may have waited for hours
+        # not when its process was made: a standby may have waited for hours
+        started_at = time.monotonic()
         try:
             try:
                 for thread in os.listdir(f"/proc/{interpreter.pid}/task") if launch.cpus else ():
                     os.sched_setaffinity(int(thread), launch.cpus)
-                os.kill(interpreter.pid, signal.SIGCONT)  # something may have stopped it while it waited
+                # something may have stopped it while it waited
+                os.kill(interpreter.pid, signal.SIGCONT)
                 socket.send_fds(interpreter.channel, [script.GO], list(fds))
             except OSError as error:
                 raise WorkerNotStarted(f"a starting worker has ended: {error}") from error
             _expect(interpreter, script.GOING, EXEC_S)
             if launch.run_as is RunAs.COMMAND:
-                _expect(interpreter, b"", EXEC_S)  # the end of the channel is the beginning of the program
+                # the end of the channel is the beginning of the program
+                _expect(interpreter, b"", EXEC_S)
         except WorkerNotStarted:
             self._discard(interpreter)
             raise
@@ -232,7 +237,8 @@ class Starter:
 
 
 def _expect(interpreter: _Interpreter, word: bytes, timeout_s: float) -> None:
-    heard_of = select.poll()  # select() knows no descriptors above 1023, and a lighthouse in this process has many
+    # select() knows no descriptors above 1023, and a lighthouse in this process has many
+    heard_of = select.poll()
     heard_of.register(interpreter.channel, select.POLLIN)
     if not heard_of.poll(timeout_s * 1000):
         raise WorkerNotStarted(f"nothing was heard of a starting worker for {timeout_s:g} s")
@@ -273,7 +279,8 @@ def _descriptors(launch: Launch) -> Iterator[tuple[int, ...]]:
         "cwd": launch.cwd,
     }
     with contextlib.ExitStack() as stack:
-        fd = os.memfd_create("everstep-work", os.MFD_CLOEXEC)  # an environment is larger than a message may be
+        # an environment is larger than a message may be
+        fd = os.memfd_create("everstep-work", os.MFD_CLOEXEC)
         file = stack.enter_context(os.fdopen(fd, "wb"))
         file.write(json.dumps(work).encode())
         file.flush()

@@ -86,7 +86,8 @@ class StoreHost:
             if listener is not None and self._process is None:
                 self._start()
             assert self._orders is not None
-            with contextlib.suppress(BrokenPipeError, ConnectionResetError):  # it has ended: `on_end` says so
+            # it has ended: `on_end` says so
+            with contextlib.suppress(BrokenPipeError, ConnectionResetError):
                 socket.send_fds(self._orders, [message], [listener.fileno()] if listener is not None else [])
 
     def _start(self) -> None:
@@ -120,7 +121,8 @@ class StoreHost:
                 return socket.create_server((bind, port), family=_family(host), backlog=BACKLOG)
             except OSError as error:  # each time is 10 ms apart
                 if error.errno != errno.EADDRINUSE or time.monotonic() >= deadline:
-                    why = str(error.strerror).partition(" (while")[0]  # the address is in it once more
+                    # the address is in it once more
+                    why = str(error.strerror).partition(" (while")[0]
                     raise ConfigError(
                         f"the workers' store cannot listen on {host} port {port}: {why}; give another --master-port, "
                         "--master-addr or --local-addr"
@@ -149,7 +151,8 @@ def serve() -> None:
     while True:
         message, fds, _, _ = socket.recv_fds(orders, MESSAGE_BYTES_MAX, 1)
         if not message:
-            os.kill(os.getpid(), signal.SIGKILL)  # the interpreter's finish would wait for the stores' threads
+            # the interpreter's finish would wait for the stores' threads
+            os.kill(os.getpid(), signal.SIGKILL)
         group, host = json.loads(message)
         stores.pop(group, None)
         for fd in fds:

@@ -35,7 +35,8 @@ LAST_WORDS_CHARS_MAX = 4000
 CHUNK_BYTES = 1 << 16
 PIPE_BYTES = 1 << 20
 LINE_BYTES_MAX = 1 << 16  # of a line that is shown; the rest is shown as another one
-NOT_SEEN = re.compile(r"^.*\r(?=[^\r\n])|\x1b\[[\d;?]*[A-Za-z]", re.MULTILINE)  # a bar's older state; colours
+# a bar's older state; colours
+NOT_SEEN = re.compile(r"^.*\r(?=[^\r\n])|\x1b\[[\d;?]*[A-Za-z]", re.MULTILINE)
 LAST_WORDS_S = 0.1  # as long as a restart may wait for them
 DRAIN_S = 2.0  # for what ended workers have written to come through
 
@@ -103,7 +104,8 @@ class AttemptLogs:
         self._ours: list[int] = []  # write ends, until the workers have theirs
         self._streams: list[_Stream] = []
         self._filters: dict[str, _Filter] = {}  # by stream
-        self._terminals: dict[tuple[int, int], int] = {}  # the workers' ends, by local rank and the console's device
+        # the workers' ends, by local rank and the console's device
+        self._terminals: dict[tuple[int, int], int] = {}
 
     def files(self, local_rank: int) -> WorkerFiles:
         folder = self._make_folder(local_rank)
@@ -273,7 +275,8 @@ class _Stream(threading.Thread):
 
     def _show(self, chunk: bytes) -> None:
         if not self._prefix and self._filter is None and self._console is not None:
-            _write_console(self._console, chunk)  # colours, progress bars and debuggers work as without us
+            # colours, progress bars and debuggers work as without us
+            _write_console(self._console, chunk)
             return
         lines = (self._rest + chunk).splitlines(keepends=True)
         # A carriage return at the end may be half of a line's end.

@@ -43,7 +43,8 @@ STDERR = 2
 WORD_S = 0.2
 LOGS_MAX = 16  # workers of one node whose output is shown at a time
 EXIT_CODE_FIELD = 49  # of those after the name in /proc/PID/stat
-STEPS = struct.Struct("<QQ?")  # what a worker's Manager keeps in a file: steps committed, the last one, is it done?
+# what a worker's Manager keeps in a file: steps committed, the last one, is it done?
+STEPS = struct.Struct("<QQ?")
 
 log = logging.getLogger("everstep.monitor")
 _numbers = itertools.count()  # of workers, at the monitor
@@ -57,7 +58,8 @@ def common_environment(settings: JobSettings) -> dict[str, str]:
         "EVERSTEP_JOB_ID": settings.job_id,
     }
     environment.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
-    if settings.node.local_world_size * len(settings.replica_groups or ("",)) > 1:  # a group is a worker, too
+    # a group is a worker, too
+    if settings.node.local_world_size * len(settings.replica_groups or ("",)) > 1:
         environment.setdefault("OMP_NUM_THREADS", "1")
     if settings.token is not None and not environment.get("EVERSTEP_TOKEN_FILE"):
         environment["EVERSTEP_TOKEN"] = os.fsdecode(settings.token)
@@ -128,7 +130,8 @@ class AttemptWorkers:
     def fence(self, name: str) -> None:
         """The others went on without this worker: end it, if it is one of these."""
         worker = self._workers.get(name)
-        if worker is not None:  # it has been told as well, and may say that it cleans up after an exception
+        # it has been told as well, and may say that it cleans up after an exception
+        if worker is not None:
             log.debug("worker fenced worker=%s: the others went on without it", name)
             _later(WORD_S, self._end_left_out, worker)
 
@@ -170,7 +173,8 @@ class AttemptWorkers:
             "EVERSTEP_WORKER": token,
             "EVERSTEP_STEPS_FILE": str(steps),
         }
-        with contextlib.suppress(OSError):  # without it, restarts are counted as if no step had been made
+        # without it, restarts are counted as if no step had been made
+        with contextlib.suppress(OSError):
             steps.touch()
         launch = Launch(
             run_as=settings.run_as,
@@ -231,7 +235,8 @@ class AttemptWorkers:
             "TORCHELASTIC_RUN_ID": settings.job_id,
             "TORCHELASTIC_USE_AGENT_STORE": str(shares_store(settings)),
         }
-        if group := self._start.group:  # other worlds train alone, unless the user's environment names a lighthouse
+        # other worlds train alone, unless the user's environment names a lighthouse
+        if group := self._start.group:
             environment |= {"EVERSTEP_LIGHTHOUSE": self._agent.lighthouse, "REPLICA_GROUP_ID": group}
         visible = environment.get("CUDA_VISIBLE_DEVICES", "")
         devices = tuple(name.strip() for name in visible.split(",")) if visible else ()

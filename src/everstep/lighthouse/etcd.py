@@ -26,7 +26,8 @@ from everstep.core.messages import JournalRecord
 from everstep.errors import ConfigError
 from everstep.lighthouse.journal import FORMAT, RECORD_BYTES_MAX, decode_record, encode_record
 
-LEASE_S = 2  # whole seconds, and the least that etcd gives; it may take half a second more to notice the end of one
+# whole seconds, and the least that etcd gives; it may take half a second more to notice the end of one
+LEASE_S = 2
 RENEW_S = 0.5
 LOOK_S = 0.2  # how often one that stands by looks whether somebody leads
 REQUEST_S = 1.0  # for one member of etcd; then another is asked
@@ -65,7 +66,8 @@ class Etcd:
             except OSError as error:  # noqa: PERF203
                 errors.append(error)
                 if self._members[0] == member:
-                    self._members = [*self._members[1:], member]  # the next call does not wait for this one again
+                    # the next call does not wait for this one again
+                    self._members = [*self._members[1:], member]
         raise errors[-1]
 
     def _ask(self, member: tuple[str, int], method: str, body: dict[str, Any]) -> dict[str, Any]:
@@ -97,7 +99,8 @@ class EtcdState:
         self._elected_at = ""  # the revision in which this lighthouse created the leader's key
         self._leads_until = 0.0
         self._is_over = threading.Event()  # closed, or found out that another one leads
-        self._records: dict[str, tuple[str, str]] = {}  # by job: the value that its key has, and the revision of that
+        # by job: the value that its key has, and the revision of that
+        self._records: dict[str, tuple[str, str]] = {}
         self._executor = concurrent.futures.ThreadPoolExecutor(1, "everstep-lease")
         self._keeping: concurrent.futures.Future[str] | None = None
 
@@ -210,7 +213,8 @@ class EtcdState:
         asked_at = _now()
         answer = self._etcd.call("lease/keepalive", {"ID": self._lease})
         if not self.leads or int(answer.get("result", {}).get("TTL", "0")) <= 0:
-            self._is_over.set()  # also where the answer was late: something may not have been sent meanwhile
+            # also where the answer was late: something may not have been sent meanwhile
+            self._is_over.set()
             raise OSError("its lease was over")
         self._leads_until = asked_at + LEASE_S
 

@@ -91,7 +91,8 @@ class Job(Generic[MachineT]):
         self.job_id = job_id
         self.machine = machine
         self.open_links: dict[int, None] = {}
-        self.record: JournalRecord | None = None  # the last one that is durable, or would be on a disk
+        # the last one that is durable, or would be on a disk
+        self.record: JournalRecord | None = None
         self._links = links
         self._journal = journal
         self._executor = executor

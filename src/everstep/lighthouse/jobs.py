@@ -45,8 +45,10 @@ class Jobs:
         self._server: LinkServer | None = None
         self._jobs: dict[str, LighthouseJob] = {}
         self._job_of: dict[int, LighthouseJob] = {}
-        self._memory: dict[str, JournalRecord] = {}  # without a state: the last records of crashed jobs
-        self.returned: set[str] = set()  # known before their machine was started: their nodes may be about to come back
+        # without a state: the last records of crashed jobs
+        self._memory: dict[str, JournalRecord] = {}
+        # known before their machine was started: their nodes may be about to come back
+        self.returned: set[str] = set()
         self.rendezvous = RendezvousServer(settings, self)
         self._burials: dict[str, asyncio.Task[None]] = {}
         self.streams = EventStreams(self._status_of, settings.events_kept_max)

@@ -28,7 +28,8 @@ from everstep.core.messages import JournalRecord
 from everstep.errors import ConfigError
 
 RECORD_BYTES_MAX = 64 << 20
-CHANGED_AFTER_S = 10.0  # a file that changed so long after its record was written is a copy; a slow disk takes seconds
+# a file that changed so long after its record was written is a copy; a slow disk takes seconds
+CHANGED_AFTER_S = 10.0
 FORMAT = b"everstep journal 3\n"
 _HEADER = struct.Struct("<Qd")
 _FILE_NAME_BYTES_MAX = 200
@@ -62,7 +63,8 @@ class StateDir:
         except OSError as error:
             os.close(fd)
             why = "is in use by another lighthouse: stop that one, or give this one a directory of its own"
-            if not isinstance(error, BlockingIOError):  # Lustre without `-o flock`, NFS without its lock daemon
+            # Lustre without `-o flock`, NFS without its lock daemon
+            if not isinstance(error, BlockingIOError):
                 why = f"cannot be locked ({error.strerror}): give one on a file system that knows locks"
             raise ConfigError(f"state directory {self._path} {why}") from error
         self._lock_fd = fd

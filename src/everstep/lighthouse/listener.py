@@ -19,11 +19,14 @@ from aiohttp.typedefs import Middleware
 from everstep.peer_auth import tune
 
 BACKLOG = 4096
-REQUEST_S = 15.0  # a connection that is neither a link nor an event stream begins a request this often, or is cut
-REQUEST_BYTES_MAX = 32 << 10  # its head, and on a link all that comes before the proof of the job token
+# a connection that is neither a link nor an event stream begins a request this often, or is cut
+REQUEST_S = 15.0
+# its head, and on a link all that comes before the proof of the job token
+REQUEST_BYTES_MAX = 32 << 10
 FDS_RESERVED = 64  # beyond those open at the start: journals, and what the process itself opens
 LOG_REPEAT_S = 60.0
-_LONG_LIVED = ("/link", "/api/v1/events", "/api/v1/watch")  # they look after their connections themselves
+# they look after their connections themselves
+_LONG_LIVED = ("/link", "/api/v1/events", "/api/v1/watch")
 
 log = logging.getLogger("everstep.lighthouse")
 _http_log = logging.getLogger("everstep.http")

@@ -135,7 +135,8 @@ class RendezvousServer:
                 return
             rendezvous = self._rendezvous_of[link] = found
             rendezvous.open_links[link] = None
-            self._hear_agent(link, WorkersRunning(()))  # until it says more: it wants to know of incidents
+            # until it says more: it wants to know of incidents
+            self._hear_agent(link, WorkersRunning(()))
         elif isinstance(message, NodeHello) and self._open.get((self._job_of[link], message.group)) is not rendezvous:
             self._end(link, "a link is for one group")
             return

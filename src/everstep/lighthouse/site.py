@@ -119,7 +119,8 @@ class Site:
                 news, self._news = self._news, asyncio.get_running_loop().create_future()
                 news.set_result(None)
         finally:
-            self._news.set_result(None)  # whoever still waits looks again: at the end, or to start this anew
+            # whoever still waits looks again: at the end, or to start this anew
+            self._news.set_result(None)
 
     def _build(self, job_id: str) -> bytes:
         if job_id:

@@ -30,9 +30,11 @@ RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 2.0
 RETRY_MAX_OF_SEVERAL_S = 0.25  # lighthouses: a failure may wait for the next one to lead
 STABLE_S = 1.0  # a link that lived so long makes the next retry a quick one again
-LAST_ATTEMPT_S = 1.0  # the least time an attempt gets, to hear why it fails: the timeout may pass by so much
+# the least time an attempt gets, to hear why it fails: the timeout may pass by so much
+LAST_ATTEMPT_S = 1.0
 QUEUE_MESSAGES_MAX = 1024
-SAY_AFTER_S = 2.0  # of trying for the first time; one that starts together with this process is there by then
+# of trying for the first time; one that starts together with this process is there by then
+SAY_AFTER_S = 2.0
 
 log = logging.getLogger("everstep.link")
 

@@ -14,7 +14,8 @@ from everstep.errors import ConfigError, LighthouseRefused
 from everstep.link import auth, codec
 
 CONNECT_S = 5.0  # for one attempt: TCP, TLS and the WebSocket handshake
-PING_S = 3.0  # a lighthouse that does not answer within half of it has stopped: another one may lead
+# a lighthouse that does not answer within half of it has stopped: another one may lead
+PING_S = 3.0
 SECOND_S = 0.1  # for another lighthouse to answer as well, which it must not
 CLOSE_S = 0.5  # for the WebSocket's own goodbye
 

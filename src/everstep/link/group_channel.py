@@ -150,7 +150,8 @@ class GroupClient(_Channel[ToLeader]):
             try:
                 host, port, key = locate()
                 about = msgspec.msgpack.encode(Introduction(self._rank, self._worker))
-                now = time.monotonic()  # a short attempt at least, and none without end: a new leader may be elsewhere
+                # a short attempt at least, and none without end: a new leader may be elsewhere
+                now = time.monotonic()
                 until = min(max(deadline, now + RETRY_S), now + HANDSHAKE_S)
                 badge = Badge(secret=key, purpose=PURPOSE, about=about)
                 sock = complete(Call((host, port), badge), until)
@@ -218,7 +219,8 @@ class GroupServer(_Channel[ToFollower]):
         listener = socket.create_server((host, port), family=family, backlog=self._size)
         self._gate = Gate(listener, Badge(secret=self._key, purpose=PURPOSE), self._is_missing)
         self._selector.register(self._gate, selectors.EVENT_READ)
-        bound = listener.getsockname()  # before the thread starts, which closes it when all have come
+        # before the thread starts, which closes it when all have come
+        bound = listener.getsockname()
         self._start(self._run)
         return f"[{bound[0]}]:{bound[1]}" if family == socket.AF_INET6 else f"{bound[0]}:{bound[1]}"
 

@@ -17,7 +17,8 @@ from everstep.core.types import QuorumId
 
 LOOK_INTERVAL_S = 0.5
 PROBE_S_MIN = 3.5  # the kernel sends the first packet again after 1 s and after 3
-PROBES_MAX = 64  # with more peers, those at distances of a power of two: a ring's neighbours among them
+# with more peers, those at distances of a power of two: a ring's neighbours among them
+PROBES_MAX = 64
 SILENT = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 
 

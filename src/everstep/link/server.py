@@ -23,9 +23,11 @@ from everstep.link import auth, codec
 from everstep.peer_auth import tune
 
 SEND_BYTES_MAX = 1 << 20
-HANDSHAKES_MAX = 1024  # unauthenticated connections; one more, and the oldest is cut: who means it answers at once
+# unauthenticated connections; one more, and the oldest is cut: who means it answers at once
+HANDSHAKES_MAX = 1024
 LINKS_MAX = 20_000
-FIRST_WORD_S = 900.0  # a member says Hello when its first step begins: it may have data to load before
+# a member says Hello when its first step begins: it may have data to load before
+FIRST_WORD_S = 900.0
 CLOSE_GRACE_S = 0.5  # for the other side to take its last frames before the connection is cut
 
 _BINARY, _CLOSE, _PONG = 0x82, 0x88, 0x8A  # final frame; opcodes 2, 8 and 10 (RFC 6455, 5.2)
@@ -72,7 +74,8 @@ class LinkServer:
         self._on_proven = on_proven
         self._may_speak = may_speak
         self._links: dict[int, _Link] = {}
-        self._connections: dict[_Link, None] = {}  # also those that are not authenticated yet, or closing
+        # also those that are not authenticated yet, or closing
+        self._connections: dict[_Link, None] = {}
         self._numbers = itertools.count(1)
         self._handshakes: dict[_Link, None] = {}  # those that are not authenticated yet
         self._unguard = fork_guard.guard(self._fds)
@@ -115,7 +118,8 @@ class LinkServer:
                 self._on_proven(request)
                 await self._serve(link, websocket, opening)
             while link.why_closed and (await websocket.receive()).type in _GOES_ON:
-                pass  # read on until the other side closes: closing over unread bytes would reset our last frames away
+                # read on until the other side closes: closing over unread bytes would reset our last frames away
+                pass
         finally:
             self._connections.pop(link, None)
             link.transport.abort()
@@ -258,7 +262,8 @@ class _Link:
         self.transport = transport
         self.address = address
         self.why_closed = ""
-        self.listener: Any = None  # who hears of it, once it is authenticated, and in which messages
+        # who hears of it, once it is authenticated, and in which messages
+        self.listener: Any = None
         self.decode: Callable[[bytes], Any] = codec.decode_to_lighthouse
         self.fd = tune(transport.get_extra_info("socket"))
 

@@ -45,7 +45,8 @@ class Track:
         self._seed = 0
         self._peak_ns = 0  # when it was new
         self._peak_at = 0  # 0: at the next interval
-        self._first_ns = 0  # the longest of the first ones, which count only while there are no others
+        # the longest of the first ones, which count only while there are no others
+        self._first_ns = 0
         self._count = 0
         self._longest_ns = 0
 
@@ -60,7 +61,8 @@ class Track:
         if duration_ns >= self._longest_ns:
             self._peak_ns, self._peak_at, self._longest_ns = duration_ns, now, duration_ns
         self._publish(self._count, self._longest_ns, True)
-        return self._longest_ns if self._count >= ENOUGH else -1, now + WINDOW_NS  # -1: again at once
+        # -1: again at once
+        return self._longest_ns if self._count >= ENOUGH else -1, now + WINDOW_NS
 
     def seed(self, observed: Observed) -> None:
         """What an earlier process saw."""
@@ -306,7 +308,8 @@ class Beats:
     def _make(self, name: str, thread: _Thread) -> SectionHandle:
         number = self._free_row(name)
         if number is None:
-            return SectionHandle(self, name, page.WORDS - ROW_WORDS, thread)  # a row that is not counted
+            # a row that is not counted
+            return SectionHandle(self, name, page.WORDS - ROW_WORDS, thread)
         words, at = self.words, ROWS + number * ROW_WORDS
         section = SectionHandle(self, name, at, thread)
         words[at + page.R_SECTION] = 0
@@ -353,7 +356,8 @@ def tell(**what: object) -> bool:
     try:
         fd = os.open(wake_path, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         with open(fd, "wb", buffering=0) as pipe:
-            return pipe.write(line[: select.PIPE_BUF]) == len(line)  # so much is written in one piece, or not at all
+            # so much is written in one piece, or not at all
+            return pipe.write(line[: select.PIPE_BUF]) == len(line)
     except OSError as error:
         say(f"the agent does not answer ({error}); nothing watches this process")
         return False

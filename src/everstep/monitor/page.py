@@ -27,7 +27,8 @@ W_MAGIC, W_PID, W_ROWS, W_FLAGS = 0, 1, 2, 3
 W_BEAT, W_BEAT_COUNT, W_BEAT_LONGEST = 4, 5, 6
 W_OUT_COUNT, W_OUT_LONGEST = 8, 9
 W_FACTOR = 13  # the agent's safety factor, in millionths
-W_ENDS_MS, W_ASKED = 14, 15  # it runs a restartable function that ends within so long; the agent asks for that
+# it runs a restartable function that ends within so long; the agent asks for that
+W_ENDS_MS, W_ASKED = 14, 15
 FACTOR_UNIT = 1_000_000
 FLAG_OVER = 1  # watch me no more
 
@@ -36,7 +37,8 @@ ROW_WORDS = 16
 ROWS_MAX = 256
 # Words of a row.
 R_SECTION, R_THREAD, R_FLAGS, R_COUNT, R_LONGEST, R_NAME_BYTES, R_NAME = 0, 1, 2, 3, 4, 5, 6
-FLAG_WAITS, FLAG_MIXED, FLAG_WARM, FLAG_JUDGED = 1, 2, 4, 8  # warm: this process has had the first ones
+# warm: this process has had the first ones
+FLAG_WAITS, FLAG_MIXED, FLAG_WARM, FLAG_JUDGED = 1, 2, 4, 8
 NAME_BYTES_MAX = 8 * (ROW_WORDS - R_NAME)
 
 WORDS = ROWS + ROWS_MAX * ROW_WORDS
@@ -99,5 +101,6 @@ def show_stacks_on_request() -> None:
         return
     # Without it a hang shows no stacks, and is ended all the same.
     with contextlib.suppress(OSError, ValueError, RuntimeError):
-        fd = os.open(paths[0], os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)  # what comes before is the page
+        # what comes before is the page
+        fd = os.open(paths[0], os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
         faulthandler.register(STACKS_SIGNAL, file=fd, all_threads=True, chain=False)

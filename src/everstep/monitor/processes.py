@@ -16,7 +16,8 @@ import msgspec
 from everstep.monitor.page import STACKS_OFFSET, STACKS_SIGNAL
 
 LOOK_S = 0.001
-STARVED_S = 0.8  # longer, for a process that would show its stacks, if only it were given a processor
+# longer, for a process that would show its stacks, if only it were given a processor
+STARVED_S = 0.8
 CHILDREN_MAX = 16
 TEXT_BYTES_MAX = 1 << 20
 GONE = ("", "Z", "X")

@@ -31,7 +31,8 @@ from everstep.monitor.processes import StackSource, dump, dump_all, process
 VARIABLE = "EVERSTEP_MONITOR"
 JOIN_S = 5.0
 PIPE_BYTES = 1 << 20
-DUMP_S = 0.2  # of the rank that hangs; usual: a few ms; longer where it gets no processor (stacks.STARVED_S)
+# of the rank that hangs; usual: a few ms; longer where it gets no processor (stacks.STARVED_S)
+DUMP_S = 0.2
 DUMP_OTHERS_S = 0.02
 OTHERS_MAX = 16
 ASKED_S = 2.0  # until a restartable function hears that it is to end

@@ -34,7 +34,8 @@ class FetchReport(msgspec.Struct):
 
     total_bytes: int = 0
     done_bytes: int = 0  # what was there already among them
-    prepared_at: float = 0.0  # on time.monotonic(): a manifest is here, it fits, and there is memory for the state
+    # on time.monotonic(): a manifest is here, it fits, and there is memory for the state
+    prepared_at: float = 0.0
     digest_errors: int = 0  # chunks that arrived damaged, and were fetched again
     retries: int = 0  # connections that failed and were made again
     bytes_from: dict[str, int] = {}
@@ -68,7 +69,8 @@ class Arrival:
         self.chunks = Chunks((), 1)
         self._regions: list[torch.Tensor] = []  # where the payload goes
         self._memory: list[memoryview] = []  # the same
-        self._mine: list[torch.Tensor | None] = []  # what this member has in that place of its own state
+        # what this member has in that place of its own state
+        self._mine: list[torch.Tensor | None] = []
         self._missing: set[int] = set()
         self._uncounted: set[int] = set()  # of chunks that have never been right
 

@@ -45,7 +45,8 @@ class ChunkPlan:
 
     def __init__(self, chunk_count: int, donor_count: int, held: Iterable[int] = ()) -> None:
         self.primary = -1  # until one is appointed
-        self.digests: dict[int, bytes | None] = dict.fromkeys(held)  # of what is there; None: not computed yet
+        # of what is there; None: not computed yet
+        self.digests: dict[int, bytes | None] = dict.fromkeys(held)
         self._left = self._count = chunk_count
         self._free = deque(chunk for chunk in range(chunk_count) if chunk not in self.digests)
         self._unchecked: deque[int] = deque()

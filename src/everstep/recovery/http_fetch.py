@@ -28,7 +28,8 @@ from everstep.recovery.snapshot import blocks_of
 
 PURPOSE = "recovery"  # of the connection
 ID_BYTES = 8  # of a snapshot
-RETRIES = 3  # of a donor, whose connection fails or whose chunks are damaged, since a sound chunk came
+# of a donor, whose connection fails or whose chunks are damaged, since a sound chunk came
+RETRIES = 3
 RETRY_S = 0.05  # before the second, twice as long before the third
 STALL_S = 15.0  # a donor that sends nothing for so long is given up
 OFFER_S = 60.0  # and one that offers nothing
@@ -256,7 +257,8 @@ class Fetch:
         plan = self._plan
         assert plan is not None
         for chunk in chunks:
-            digest = plan.digests.get(chunk) or self._arrival.own_digest(chunk)  # while the donor computes its own
+            # while the donor computes its own
+            digest = plan.digests.get(chunk) or self._arrival.own_digest(chunk)
             truth = _read(answer, DIGEST_BYTES)
             with self._changed:
                 donor.failures = 0
@@ -266,7 +268,8 @@ class Fetch:
         """Under the lock."""
         if is_done:
             self._arrival.verified(chunk)
-        if self._is_complete:  # who has nothing to do looks by himself; waking anybody each time costs the rate
+        # who has nothing to do looks by himself; waking anybody each time costs the rate
+        if self._is_complete:
             self._changed.notify_all()
 
     # ---- what the donors' threads share
@@ -333,7 +336,8 @@ class Fetch:
             if not left or isinstance(error, StateMismatch):
                 self._shut()
                 return
-            log.warning("recovery: %s serves no more: %s", donor.url, str(error))  # no frames for handlers
+            # no frames for handlers
+            log.warning("recovery: %s serves no more: %s", donor.url, str(error))
             heirs = [other for other in left if other.manifest is not None]
             if self._plan is not None and self._plan.primary == donor.number and heirs:
                 self._appoint(heirs[0])  # else who offers the state next

@@ -53,7 +53,8 @@ class HttpTransport:
         self._token = b""
         self._changed = threading.Condition()  # guards the offer and the joiners
         self._offer: tuple[str, Snapshot] | None = None
-        self._joiners: dict[socket.socket, tuple[str, threading.Thread]] = {}  # with the key that each may ask for
+        # with the key that each may ask for
+        self._joiners: dict[socket.socket, tuple[str, threading.Thread]] = {}
         self._listener: socket.socket | None = None
         self._gate: Gate | None = None
         self._acceptor = threading.Thread(target=self._accept, name="everstep-recovery", daemon=True)

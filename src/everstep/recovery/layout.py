@@ -40,7 +40,8 @@ _REMEDY = (
 )
 CHUNK_BYTES = 4 << 20
 ARRAY_BYTES_MAX = 16 << 20  # of a numpy array: it travels with the manifest
-_ALIGNMENT = 16  # the largest element, complex128: every tied view's offset is a whole number of its elements
+# the largest element, complex128: every tied view's offset is a whole number of its elements
+_ALIGNMENT = 16
 _PLAIN = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 

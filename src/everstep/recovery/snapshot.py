@@ -19,7 +19,8 @@ from everstep.errors import ConfigError
 from everstep.recovery.layout import CHUNK_BYTES, as_bytes, lay_out
 from everstep.recovery.manifest import CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, Chunks, Manifest, encode
 
-BLOCK_BYTES = 512 << 10  # hashed and moved at a time: it stays in a core's cache, and the other end does not wait
+# hashed and moved at a time: it stays in a core's cache, and the other end does not wait
+BLOCK_BYTES = 512 << 10
 SAMPLE_BYTES = 4 << 10
 
 

@@ -18,7 +18,8 @@ from everstep.train.header import ROW_NUMBERS, StepHeader
 
 FIRST_BUCKET_BYTES = 1 << 20  # small, so that the first reduction starts early
 BUCKET_BYTES = 25 << 20
-REST_BYTES = 64 << 10  # fewer get no bucket of their own: the operation would cost more than its overlap saves
+# fewer get no bucket of their own: the operation would cost more than its overlap saves
+REST_BYTES = 64 << 10
 _LARGE_GRADIENT = 1 << 17  # elements
 _DENSE, _SPARSE = 1.0, 2.0**-14  # 16,000 members' sparse gradients count less than one dense one, in any float
 
@@ -63,7 +64,8 @@ class _Buffer:
         self.used = self._all[numel : self._own_numbers]
         self.views: list[torch.Tensor] = []
         offset = 0
-        for part in parts:  # with autograd's own strides: copying between others takes ten times as long
+        # with autograd's own strides: copying between others takes ten times as long
+        for part in parts:
             strides = torch.empty_like(part, device="meta").stride()
             self.views.append(self._all.as_strided(part.shape, strides, offset))
             offset += part.numel()
@@ -91,7 +93,8 @@ class GradientReduction:
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
-        self.header: StepHeader | None = None  # says what this member's gradients count, and then everybody's
+        # says what this member's gradients count, and then everybody's
+        self.header: StepHeader | None = None
         self._carries = False
         self._header_numbers = 0
         self._buffer: _Buffer | None = None
@@ -128,7 +131,8 @@ class GradientReduction:
             buffer.gradients.zero_()
             counts = [0.0 if g is None else _SPARSE if g.is_sparse else _DENSE for g in local]
             buffer.used.copy_(torch.tensor(counts, device="cpu"))
-        if buffer.gradients.numel() >= _LARGE_GRADIENT * len(buffer.views):  # worth a call each: one way through memory
+        # worth a call each: one way through memory
+        if buffer.gradients.numel() >= _LARGE_GRADIENT * len(buffer.views):
             for view, gradient in zip(views, gradients, strict=True):
                 torch.mul(gradient, share, out=view)
         else:

@@ -106,7 +106,8 @@ class Checkpointer(Checkpoints):
         self._is_writer = False  # rank 0 of a group, which speaks for the others
         self._due_at = time.monotonic()  # last
         self._is_due = False  # and was not asked for yet: the one before is still being written
-        self._step: int | None = None  # of this process's state; None where another group sees to it
+        # of this process's state; None where another group sees to it
+        self._step: int | None = None
         self._reached = 0  # the job's last step
         self._saved_step: int | None = None  # last, or begun with
         self._is_idle = threading.Event()  # nothing is being written
@@ -181,7 +182,8 @@ class Checkpointer(Checkpoints):
                 log.info("saved %s in %.1f s", self._folder.path(step), time.monotonic() - started_at)
                 self.saved_at = started_at
             if self._is_writer:
-                self._folder.prune(step, self._keep)  # of one that has failed, too: it may have filled the disk
+                # of one that has failed, too: it may have filled the disk
+                self._folder.prune(step, self._keep)
                 newest = self._folder.newest()
                 if newest is not None and newest > self._reached:
                     log.warning(_ANOTHER_JOB, self._folder.path(newest), self._reached)
@@ -207,7 +209,8 @@ class CheckpointFolder:
         self._files: Any = None
         self._root = ""
         self._rank = 0
-        self._ranks: dist.ProcessGroup | None = None  # where the script uses torch.distributed: a group of its own
+        # where the script uses torch.distributed: a group of its own
+        self._ranks: dist.ProcessGroup | None = None
 
     def open(self, rank: int, ranks: int) -> None:
         """Make the folder. `rank` of `ranks` of this replica group. Raises ConfigError where nothing can be written."""
@@ -244,7 +247,8 @@ class CheckpointFolder:
         """Copy the state, and write the copy in the background. Raises ConfigError for a value that cannot be saved."""
         tree, tensors = self._tree_of(state)
         whole: dict[str, object] = {self._tree_name: tree, **(state if self._rank == 0 else tensors)}
-        if self._rank == 0 and self._is_complete(step):  # of another training: half of it must not pass for this one
+        # of another training: half of it must not pass for this one
+        if self._rank == 0 and self._is_complete(step):
             self._files.rm_file(self._complete(step))
         answer: Any = async_save(whole, checkpoint_id=self.path(step), process_group=self._ranks)
         future: Future[object] = getattr(answer, "upload_completion", answer)
@@ -281,7 +285,8 @@ class CheckpointFolder:
         for step in older:
             if step not in complete[:keep]:
                 if step in complete:
-                    self._files.rm_file(self._complete(step))  # first: what is left must not pass for all of it
+                    # first: what is left must not pass for all of it
+                    self._files.rm_file(self._complete(step))
                 self._files.rm(f"{self._root}/{_PREFIX}{step}", recursive=True)
 
     def _steps(self) -> list[int]:

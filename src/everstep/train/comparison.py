@@ -96,7 +96,8 @@ class Comparison:
 
     def settings(self) -> int:
         """Digest of what the optimizers step with: a number from 0 on, equal where the settings are."""
-        return hash(tuple(self._parameters.settings())) & _SETTINGS_MAX  # of numbers: the same in every process
+        # of numbers: the same in every process
+        return hash(tuple(self._parameters.settings())) & _SETTINGS_MAX
 
     def level_settings(self, group: ProcessGroupWithVotes, rank: int) -> str:
         """Take over the optimizers' settings of this rank; returns the first that was different here, for people."""
@@ -115,7 +116,8 @@ class Comparison:
         known = [began, equal if began is not None and equal >= began else None, self._levelled_at]
         header = torch.tensor([layout.digest >> 1, *(-1 if at is None else at for at in known)], device="cpu")
         layouts, begins, equals, levelled = group.allgather(header).T.tolist()
-        equal = max(levelled) if max(levelled) >= 0 else max(equals)  # who joined has compared less than others
+        # who joined has compared less than others
+        equal = max(levelled) if max(levelled) >= 0 else max(equals)
         when = (
             f"since a step between {equal} and {step}" if equal >= 0 else f"at step {step}, when it was first compared"
         )
@@ -169,7 +171,8 @@ class Comparison:
                 words = piece.new_zeros(len(piece) + -len(piece) % _WORD_BYTES)
                 if group.rank == 0:
                     words[: len(piece)] = piece
-                group.allreduce(words.view(torch.int64), ReduceOp.SUM).wait()  # of one number and zeros
+                # of one number and zeros
+                group.allreduce(words.view(torch.int64), ReduceOp.SUM).wait()
                 piece.copy_(words[: len(piece)])
             if not is_dense(values):
                 values.detach().copy_(flat.view(values.dtype).view(values.shape))
@@ -233,7 +236,8 @@ def _listed(names: Sequence[str]) -> str:
 
 VALUES_SLACK = 2.0  # times eps, the root of the steps, and the largest element
 LARGEST_MIN = 0.01  # a parameter that crosses zero was larger a moment ago
-GRADIENT_SLACK = 1e-5  # of the largest element, beside 2 eps: clipping multiplies by a norm that is rounded, too
+# of the largest element, beside 2 eps: clipping multiplies by a norm that is rounded, too
+GRADIENT_SLACK = 1e-5
 CHUNK_ELEMENTS = 2 << 20
 
 

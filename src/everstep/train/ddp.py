@@ -111,7 +111,8 @@ class DistributedDataParallel(torch.nn.Module):
 
     def _load(self, state: dict[str, Any]) -> None:
         self._reducer.differing = sorted(state.keys() ^ self._save_state().keys())
-        if not self._reducer.differing:  # else the script is about to change the module, as by pruning
+        # else the script is about to change the module, as by pruning
+        if not self._reducer.differing:
             self._load_state(state)
             self._reducer.is_used = False  # what an aborted step would return to is out of date
 
@@ -136,21 +137,25 @@ class Reducer:
 
     def __init__(self, manager: Manager, module: torch.nn.Module, name: str) -> None:
         self.is_syncing = True
-        self.differing: list[str] = []  # names in the state of this module, or in that to be taken over, not in both
+        # names in the state of this module, or in that to be taken over, not in both
+        self.differing: list[str] = []
         self._name = name
         self._manager = manager
         self._module = module
         self._parameters = parameters_in_order(module)
         self._is_sharded = any(map(is_sharded, self._parameters))
-        self._buckets_for: dict[tuple[bool, ...], list[Bucket]] = {}  # by which parameters are trained
+        # by which parameters are trained
+        self._buckets_for: dict[tuple[bool, ...], list[Bucket]] = {}
         self._hooked: set[int] = set()
         self._hooks: list[RemovableHandle] = []
         before = _followers.get(module, lambda: None)()
-        if before is not None and not before._manager.is_running:  # a function that is called again, say
+        # a function that is called again, say
+        if before is not None and not before._manager.is_running:
             before.let_go()
         _followers[module] = weakref.ref(self)
         self.buffers = ModuleBuffers(module)
-        self._is_shared = not manager.has_begun  # the initial state: every member has the first one's
+        # the initial state: every member has the first one's
+        self._is_shared = not manager.has_begun
         self._has_begun = False
         self.is_used = False  # in this step, by a forward pass
         self._passes = 0  # reduced in this step
@@ -164,7 +169,8 @@ class Reducer:
         self._fsdp2_parts = fsdp2_parts(module)
         self._batches = _SameBatches(manager.say_same_batches)
         self._buckets()
-        for flat in flat_parameters(module):  # with FSDP1 the module's own may get no gradient from autograd
+        # with FSDP1 the module's own may get no gradient from autograd
+        for flat in flat_parameters(module):
             self._hook(flat)
         # Before FSDP2's own hook, which gathers the weights: a joiner has no good ones yet.
         begin = BeforeForward(weakref.ref(manager), self.before_forward, module)
@@ -373,7 +379,8 @@ def _is_same(own: torch.Tensor, average: torch.Tensor) -> bool:
 
 
 def _some_of_gradient(parameter: torch.Tensor) -> torch.Tensor:
-    if parameter.grad is None or parameter.grad.is_sparse:  # a hook of the script's may have taken it away
+    # a hook of the script's may have taken it away
+    if parameter.grad is None or parameter.grad.is_sparse:
         return torch.empty(0, device="cpu")
     return local_part(parameter.grad.detach()).flatten()[:64].clone()
 
@@ -385,7 +392,8 @@ class _BackwardPass:
         self.buckets = buckets
         self.arrived: set[int] = set()  # ids of parameters
         self.launched = 0
-        self.streams: set[torch.cuda.Stream] = set()  # on which gradients were made: FSDP2 has some of its own
+        # on which gradients were made: FSDP2 has some of its own
+        self.streams: set[torch.cuda.Stream] = set()
 
 
 _followers: "weakref.WeakKeyDictionary[torch.nn.Module, weakref.ref[Reducer]]" = weakref.WeakKeyDictionary()

@@ -29,7 +29,8 @@ from everstep.train.presence import Presence
 
 LOOK_S = 0.05  # how soon a wait notices what else has happened
 BRING_S = 10.0
-SHARE_TIMEOUT_S = 60.0  # with one that does not come, at least; else so many times as long as the own share took:
+# with one that does not come, at least; else so many times as long as the own share took:
+SHARE_TIMEOUT_S = 60.0
 SHARE_TIMEOUT_FACTOR = 5.0
 _KEYS = "evaluation "
 _KEPT = (  # settings of a DataLoader that hold for any batches
@@ -73,7 +74,8 @@ class Evaluation:
         """Each share is every n-th batch."""
         if iter(loader) is loader:
             raise ConfigError("evaluate() may have to read batches again: give it a DataLoader or a list, no iterator")
-        indices = indices_of(loader)  # known where the loader is torch's: then only a share's batches are read
+        # known where the loader is torch's: then only a share's batches are read
+        indices = indices_of(loader)
         if indices is not None and isinstance(getattr(loader, "sampler", None), RandomSampler):
             raise ConfigError("each group would evaluate other samples: make the loader with shuffle=False")
         order = 0 if indices is None else xxhash.xxh3_64_intdigest(repr(indices).encode())
@@ -126,7 +128,8 @@ class Evaluation:
             for number in range(len(self._members)):
                 if number != self._rank and not self._is_gone(number):
                     first, second = sorted((number, self._rank))
-                    name = f"{self._presence.rank_prefix} {first} {second}"  # each rank of a group has its own
+                    # each rank of a group has its own
+                    name = f"{self._presence.rank_prefix} {first} {second}"
                     meetings[number] = self._meet(stack, first, name, int(number < self._rank), 2, value)
             self._presence.mark(Activity.WAITING)
             stack.callback(self._presence.mark, Activity.COMPUTING)

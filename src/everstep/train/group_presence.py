@@ -182,7 +182,8 @@ class LeaderPresence(RankPresence):
         secret = secrets.token_hex(16)
         self._channel = GroupServer(self.group_size, self._key(secret), self)
         address = self._channel.listen(self._own_host())
-        self._store_of_ranks.set(self._name_there, f"{address} {secret}")  # who knows the secret has read it there
+        # who knows the secret has read it there
+        self._store_of_ranks.set(self._name_there, f"{address} {secret}")
         missing = self._channel.wait_complete(self._settings.connect_timeout_s + MEET_S)
         if missing:
             raise GroupFailed(f"ranks {missing} of this replica group did not come; is WORLD_SIZE={self.group_size}?")

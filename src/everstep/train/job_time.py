@@ -46,7 +46,8 @@ class JobTimes:
     def load_state_dict(self, state: object) -> None:
         self._spent = self._spent_now()
         self._time = msgspec.convert(state, JobTime).taken_over(self._spent, time.time())
-        self._tell()  # with the next heartbeat: the lighthouse would believe what this member knew before
+        # with the next heartbeat: the lighthouse would believe what this member knew before
+        self._tell()
 
     def _tell(self) -> None:
         if self._replica is not None:

@@ -146,7 +146,8 @@ class Manager:
         self._stepper: Stepper | None = None
         self._last_step = 0
         self._batches_committed = 0
-        self._reduces_itself = self._has_gradients = False  # the script, and a module's gradients, in this step
+        # the script, and a module's gradients, in this step
+        self._reduces_itself = self._has_gradients = False
         self._trains_apart = False  # several processes, and no replica groups
         self._hook: Any = None
         self._error: Exception | None = None
@@ -492,7 +493,8 @@ class Manager:
             self._here().replica.saved_at = self.live_state.checkpoints.saved_at
         elif decision.why not in (self._said_why, _BETWEEN_STEPS):  # once, however often a loop repeats its mistake
             self._here().log.warning("step %d not committed: %s", decision.step + 1, decision.why)
-        if not decision.committed or self._said_why != _SKIPPED:  # a loop may do so in every iteration
+        # a loop may do so in every iteration
+        if not decision.committed or self._said_why != _SKIPPED:
             self._said_why = "" if decision.committed else decision.why
         # A script that skips an update, as a GradScaler does, goes on from its batch and its buffers all the same.
         goes_on = bool(objection) and not decision.is_left_out

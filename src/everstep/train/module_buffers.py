@@ -79,7 +79,8 @@ class ModuleBuffers:
     # ---- the Reduction
 
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:  # noqa: ARG002
-        if self._work is None or not self._work.is_completed():  # somebody else's, or given up: it may be written to
+        # somebody else's, or given up: it may be written to
+        if self._work is None or not self._work.is_completed():
             self.clear()
         if group.rank == 0:
             self._firsts.keep(self._now())

@@ -38,9 +38,11 @@ class Optimizer(torch.optim.Optimizer):
     reduced and never decided (a GradScaler skipped it) is voted down in `zero_grad()`.
     """
 
-    _step_supports_amp_scaling = False  # a GradScaler itself skips the steps of fused ones, too: all groups then do
+    # a GradScaler itself skips the steps of fused ones, too: all groups then do
+    _step_supports_amp_scaling = False
 
-    def __init__(  # torch's own __init__ would make a second optimizer of this: everything is the wrapped one's
+    # torch's own __init__ would make a second optimizer of this: everything is the wrapped one's
+    def __init__(
         self,
         manager: Manager,
         optimizer: torch.optim.Optimizer,
@@ -59,7 +61,8 @@ class Optimizer(torch.optim.Optimizer):
         self._manager = manager
         self._optimizer = optimizer
         self._script_schedulers = ScriptSchedulers(optimizer, self)
-        self._checked_at = 0  # everything that it steps was averaged when so many modules had been wrapped
+        # everything that it steps was averaged when so many modules had been wrapped
+        self._checked_at = 0
         self._schedulers = list(schedulers)
         self._stepped_to: list[int] = []  # the schedulers, by this
         self._stepped_twice = 0  # that often in a row the script has stepped them, too
@@ -219,8 +222,10 @@ class ScriptSchedulers:
         """The optimizer, and what wraps it: a scheduler may have been given either."""
         self._optimizers = optimizers
         self._found: dict[str, Any] | None = None
-        self._before: tuple[list[Any], list[dict[str, Any]]] | None = None  # when the last step was decided
-        self._follows_steps: bool | None = None  # the script steps them after each step, not after each epoch
+        # when the last step was decided
+        self._before: tuple[list[Any], list[dict[str, Any]]] | None = None
+        # the script steps them after each step, not after each epoch
+        self._follows_steps: bool | None = None
 
     def find(self) -> dict[str, Any]:
         """By names that are the same in every group. The first call looks at every object of the process."""
@@ -229,7 +234,8 @@ class ScriptSchedulers:
             attributes = [it for it in gc.get_referrers(*self._optimizers) if type(it) is dict]
             alive = [it for it in gc.get_referrers(*self._optimizers, *attributes) if issubclass(type(it), LRScheduler)]
             own = [it for it in alive if any(vars(it).get("optimizer") is optimizer for optimizer in self._optimizers)]
-            inner = [it for outer in own for it in vars(outer).get("_schedulers", ())]  # their state is in the outer's
+            # their state is in the outer's
+            inner = [it for outer in own for it in vars(outer).get("_schedulers", ())]
             # By their types: the garbage collector knows them in another order after each of its runs.
             outer = sorted((it for it in own if it not in inner), key=lambda it: type(it).__name__)
             self._found = {f"{type(it).__name__} {number}": it for number, it in enumerate(outer)}

@@ -76,7 +76,8 @@ CLEAN_S = 30.0  # for a script that has raised an exception, and cleans up
 EXIT_STUCK_S = 3.0  # it may stand still because nobody reads its stderr
 
 # Sections
-WAITING, REDUCTION, VOTE = "everstep:waiting", "everstep:reduction", "everstep:vote"  # for other ranks
+# for other ranks
+WAITING, REDUCTION, VOTE = "everstep:waiting", "everstep:reduction", "everstep:vote"
 RECOVERY, EVALUATION = "everstep:recovery", "everstep:evaluation"
 BY_ACTIVITY = {Activity.WAITING: WAITING, Activity.RECOVERING: RECOVERY}
 
@@ -89,12 +90,14 @@ class Presence:
         self.group_rank, self.group_size = settings.group.rank, settings.group.size
         # Separates the process groups that the ranks of a replica group form in one quorum.
         self.rank_prefix = f"rank{self.group_rank}" if self.group_rank > 0 else ""
-        self.own_recovery = ""  # the address of a follower's recovery transport; the leader's is in the quorum
+        # the address of a follower's recovery transport; the leader's is in the quorum
+        self.own_recovery = ""
         self.steps_file = StepsFile(settings.steps_file)
         # Not what settings alone say: a child that inherited the environment is another process.
         self._worker = worker_name(settings.worker, os.getpid()) if settings.worker else ""
         workers = (self._worker,) if self._worker else ()
-        script = Path(getattr(sys.modules["__main__"], "__file__", None) or "").name  # "": a notebook
+        # "": a notebook
+        script = Path(getattr(sys.modules["__main__"], "__file__", None) or "").name
         self._config = dataclasses.replace(replica, workers=workers, script=script)
         self.log = JobLog(log, self._where)
         self._host = host
@@ -110,7 +113,8 @@ class Presence:
         self._severed: QuorumId | None = None  # the latest
         self._paths = PathWatch(self._long_wait, self._no_answer)
         self._error: Exception | None = None
-        self._noticed: tuple[Quorum, dict[str, object], float] | None = None  # the incident under way, and since when
+        # the incident under way, and since when
+        self._noticed: tuple[Quorum, dict[str, object], float] | None = None
         self.phases = Phases()
         self.leaves_alone = False  # asked to leave, and there is nobody to tell
 
@@ -282,7 +286,8 @@ class Presence:
                 "several optimizers, let manager.current_step() say whose turn it is"
             )
             self.log.warning(text, fields["steps"])
-        if event == "left":  # a warning: it explains the script's end where nobody has set up logging
+        # a warning: it explains the script's end where nobody has set up logging
+        if event == "left":
             then = "the others go on" if fields["others"] else "no other group stays, so the job ends"
             self.log.warning("this group leaves the job at step %d, as asked; %s", fields["step"], then)
         quorum = self.replica.quorum
@@ -429,9 +434,11 @@ class Phases:
 
     def __init__(self) -> None:
         self._open = ""
-        for name in (REDUCTION, VOTE):  # for other groups, on whatever node: the lighthouse finds the one that is stuck
+        # for other groups, on whatever node: the lighthouse finds the one that is stuck
+        for name in (REDUCTION, VOTE):
             here.describe(name, waits=True, is_judged=True)
-        here.describe(WAITING, waits=True, is_mixed=True)  # for groups that start again, however long that takes them
+        # for groups that start again, however long that takes them
+        here.describe(WAITING, waits=True, is_mixed=True)
         here.describe(RECOVERY, is_mixed=True)
 
     def mark(self, activity: Activity) -> None:

@@ -232,8 +232,10 @@ class Recovery:
         self._quorum: Quorum | None = None  # settled in
         self._round = NO_ROUND  # the last failure then
         self._rank = 0  # there
-        self._addresses: Sequence[str] = ()  # where each member's rank of this group rank serves its state
-        self._fetched: tuple[dict[str, object], str] | None = None  # waits to be applied; and what to say then
+        # where each member's rank of this group rank serves its state
+        self._addresses: Sequence[str] = ()
+        # waits to be applied; and what to say then
+        self._fetched: tuple[dict[str, object], str] | None = None
         self._fetch_again_s = FETCH_AGAIN_S[0]
         self._is_torn = False  # this member's own tensors hold neither the old state nor a new one
         self._has_begun = -1  # after how many evictions it last had a state to train with
@@ -291,7 +293,8 @@ class Recovery:
             return
         group = presence.group
         if self._quorum is not None and round_ != self._round:
-            group.abort(self._quorum.id)  # others may wait in it for this member, where no notice has ended that
+            # others may wait in it for this member, where no notice has ended that
+            group.abort(self._quorum.id)
         self._round = round_
         membership = Membership(
             quorum_id=quorum.id,

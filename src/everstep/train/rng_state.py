@@ -38,7 +38,8 @@ class RngState:
 
 def _generators() -> Iterator[tuple[str, Callable[[], Any], Callable[[Any], object], Callable[[int], object]]]:
     """The name of each, and what reads its state, sets it, and begins with a seed."""
-    yield "torch", torch.get_rng_state, torch.set_rng_state, torch.manual_seed  # the GPUs' seeds, too
+    # the GPUs' seeds, too
+    yield "torch", torch.get_rng_state, torch.set_rng_state, torch.manual_seed
     yield "python", random.getstate, random.setstate, random.seed
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         yield "cuda", torch.cuda.get_rng_state, torch.cuda.set_rng_state, torch.cuda.manual_seed

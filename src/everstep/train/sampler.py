@@ -156,11 +156,13 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._epochs = 0  # that the loop over `epochs` makes; 0 outside of one
         self._slot = 0
         self._slots = 1
-        self._share = 1  # batches a step; 0: there are fewer than groups, and what this one draws counts nothing
+        # batches a step; 0: there are fewer than groups, and what this one draws counts nothing
+        self._share = 1
         self._blocks = 1  # a step, of all members
         self._used: list[list[int]] = []  # given to the script in the step under way
         self._reduced = 0  # how many of them had come to a backward pass of all members
-        self._ahead: collections.deque[list[int]] = collections.deque()  # drawn for the loader, not yet given
+        # drawn for the loader, not yet given
+        self._ahead: collections.deque[list[int]] = collections.deque()
         self._stale = 0  # and so many before them, for a step that came otherwise
         self._orders: dict[int, torch.Tensor] = {}
         self._is_wrapped = False
@@ -216,7 +218,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._is_wrapped = True
         self._ahead.clear()
         self._stale = 0
-        if not self._manager.has_begun_batch:  # the script has left the last loop with one that it did not train on
+        # the script has left the last loop with one that it did not train on
+        if not self._manager.has_begun_batch:
             self._used.clear()
         self._forget_moved()
         try:
@@ -412,9 +415,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         members, me = self._manager.members()
         slots = slots_of(self._contributors, members)
         shard, shards = self._shard
-        if me in slots:  # else it was left out a moment ago: what it draws now belongs to a step that it has no part in
+        # else it was left out a moment ago: what it draws now belongs to a step that it has no part in
+        if me in slots:
             place = slots.index(me) * shards + shard, len(slots) * shards
-            if self._reduced and place != (self._slot, self._slots):  # a joiner has not had what a GradScaler skipped
+            # a joiner has not had what a GradScaler skipped
+            if self._reduced and place != (self._slot, self._slots):
                 self._used.clear()
                 self._reduced = 0
             self._slot, self._slots = place
@@ -450,7 +455,8 @@ def in_steps(
     manager: Manager, batches: Generator[Any, None, None], wants_more: Callable[[int], bool]
 ) -> Iterator[Iterator[Any]]:
     """For each step its batches. `wants_more(number)`: does another one belong to the step after so many?"""
-    with contextlib.closing(batches):  # at once when the script leaves the loop: it may still hold a step of it
+    # at once when the script leaves the loop: it may still hold a step of it
+    with contextlib.closing(batches):
         for first in batches:
             yield _one_step(manager, itertools.chain([first], batches), wants_more)
             manager.skip_open_step()  # a GradScaler has skipped its update

@@ -50,7 +50,8 @@ class ShardedLoader(Generic[Shard]):
     Where a shard's last batches are too few for all ranks, some of them have the same one.
     """
 
-    STATE_EVERY = 100  # batches of a shard, and steps: a group that takes a shard over reads no more than both again
+    # batches of a shard, and steps: a group that takes a shard over reads no more than both again
+    STATE_EVERY = 100
 
     def __init__(
         self,
@@ -73,7 +74,8 @@ class ShardedLoader(Generic[Shard]):
         self._batches_per_step = batches_per_step
         self._queue = ShardQueue(len(shards))
         self._history = ""  # in which its readers read
-        self._states: dict[int, tuple[int, bytes]] = {}  # of shards' loaders: after how many batches, and what
+        # of shards' loaders: after how many batches, and what
+        self._states: dict[int, tuple[int, bytes]] = {}
         self._open: dict[int, _OpenShard] = {}
         self._slot, self._slots, self._share = 0, 1, 1
         self._path: list[int] | None = None  # the shards that it may read in the step at hand
@@ -122,7 +124,8 @@ class ShardedLoader(Generic[Shard]):
     # ---- drawing
 
     def _batches(self) -> Generator[Any, None, None]:
-        if not self._manager.has_begun_batch:  # the script has left the last loop with one that it did not train on
+        # the script has left the last loop with one that it did not train on
+        if not self._manager.has_begun_batch:
             self._give_back()
         while True:
             if self._path is None:
@@ -143,7 +146,8 @@ class ShardedLoader(Generic[Shard]):
         self._forget_the_dead()
         members, me = self._manager.members()
         slots = slots_of([*self._queue.readers], members)
-        if me in slots:  # else it was left out a moment ago: what it draws now belongs to a step that it has no part in
+        # else it was left out a moment ago: what it draws now belongs to a step that it has no part in
+        if me in slots:
             self._slot, self._slots = slots.index(me), len(slots)
         paths = self._queue.paths(self._slots)
         self._path, self._drawn, self._ended = paths[self._slot], [0, 0], 0
@@ -290,7 +294,8 @@ class ShardQueue:
     def __init__(self, shards: int) -> None:
         self.shards = shards
         self.next = 0  # those before it were begun
-        self.begun: dict[int, int] = {}  # and have not ended: how many batches of each are committed
+        # and have not ended: how many batches of each are committed
+        self.begun: dict[int, int] = {}
         self.readers: dict[str, int] = {}
 
     @property
@@ -408,7 +413,8 @@ class _OpenShard:
         if not batches:
             self._batches = iter(())  # not every loader's iterator can be asked again
             return False
-        self._buffer.append(batches[self._rank % len(batches)])  # too few for all ranks: some of them twice
+        # too few for all ranks: some of them twice
+        self._buffer.append(batches[self._rank % len(batches)])
         self._read += 1
         return True
 

@@ -58,7 +58,8 @@ class StepResult:
     # For Everstep itself:
     contributions: Contributions = dataclasses.field(default_factory=Contributions, repr=False, compare=False)
     saves: bool = dataclasses.field(default=False, repr=False)  # a checkpoint is due
-    is_left_out: bool = dataclasses.field(default=False, repr=False)  # this group lost its place, and its state with it
+    # this group lost its place, and its state with it
+    is_left_out: bool = dataclasses.field(default=False, repr=False)
 
     def __bool__(self) -> bool:
         return self.committed
@@ -287,11 +288,13 @@ class Stepper:
 
     def _issue(self, quorum: Quorum) -> None:
         self._journal.issue_pending(self._presence.group, quorum)
-        self._presence.mark(Activity.COMPUTING)  # after a failure the ledger asks since when it has waited
+        # after a failure the ledger asks since when it has waited
+        self._presence.mark(Activity.COMPUTING)
 
     def _reduce(self, quorum: Quorum) -> None:
         self._journal.issue_pending(self._presence.group, quorum)
-        self._digest = self._digest or self._weights()  # while the others' gradients are on their way
+        # while the others' gradients are on their way
+        self._digest = self._digest or self._weights()
         self._journal.wait_next()
         self._presence.feed(UnitReduced(quorum.id, self._journal.given))
         with self._presence.changed:
@@ -346,7 +349,8 @@ class Stepper:
             difference = Difference.NO_MAJORITY
         elif self._presence.group.rank in finding.differing:
             difference = Difference.HERE
-        is_told = difference is not Difference.NONE or finding.verdict is not Verdict.SOME_DIFFER  # by who differs
+        # by who differs
+        is_told = difference is not Difference.NONE or finding.verdict is not Verdict.SOME_DIFFER
         self._presence.feed(Compared(quorum.id, difference, finding.text if is_told else ""))
 
     def _ballot(self, objection: str) -> Ballot:

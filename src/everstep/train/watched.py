@@ -102,7 +102,8 @@ class Layout:
 
     def __init__(self, watched: Sequence[Watched], parts_max: int, host: str) -> None:
         self.watched = tuple(watched)
-        self.texts = (f"within={parts_max}", *map(str, watched))  # equal on members that compare the same parts
+        # equal on members that compare the same parts
+        self.texts = (f"within={parts_max}", *map(str, watched))
         self.digest = xxhash.xxh3_64_intdigest("\n".join(self.texts).encode())
         self._values = [local_values(each.parameter) for each in watched]
         sizes = [values.nbytes if values is not None else 0 for values in self._values]
@@ -290,7 +291,8 @@ def sum_of(blocks: Sequence[Tensor]) -> Tensor:
         weights = _weights(words.device)
         rows = (words.sum(1, dtype=torch.int64) * weights[: len(words)]).sum()
         columns = (words.sum(0, dtype=torch.int64) * weights[:_COLUMNS]).sum()
-        total = total * 3 + rows * 2 + columns  # odd weights: one word's change is never a multiple of 2**64
+        # odd weights: one word's change is never a multiple of 2**64
+        total = total * 3 + rows * 2 + columns
     return total
 
 

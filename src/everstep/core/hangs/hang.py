@@ -31,7 +31,8 @@ from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Limits, 
 
 LOOK_MIN_S = 0.05  # between two looks, whatever the limits
 LOOK_MAX_S = 10.0  # to learn
-LOOK_SUSPECT = 0.1  # of the shortest limit, between looks at one that is suspect; of that of stopped ones, always
+# of the shortest limit, between looks at one that is suspect; of that of stopped ones, always
+LOOK_SUSPECT = 0.1
 LOOK_AGAIN_S = 1.0  # a look that was asked for and did not come is asked for again
 LATENESS_MIN_S = 0.05
 PAUSES_MAX = 16

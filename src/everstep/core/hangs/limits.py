@@ -53,7 +53,8 @@ class Limits:
         """`is_mixed`: anything may happen in it, or it is one of the first of its process."""
         longest = self._longest.get(key)
         if (calculated := self._set.get(key)) is not None and longest is not None:
-            return max(calculated, self._policy.safety_factor * longest)  # ranks of other nodes may take longer
+            # ranks of other nodes may take longer
+            return max(calculated, self._policy.safety_factor * longest)
         if key in self._set:
             return calculated
         if key in self._policy.given:

@@ -39,7 +39,8 @@ class Admission:
         self._workers = workers
         # By nonce, of processes with another one's replica_id: a word of that one from then on proves that it lives.
         self._judged_at: dict[str, float] = Newest(CONTENDERS_MAX)
-        self._announced = 0  # how many groups the job has, as those say that are here; 0: nobody knows
+        # how many groups the job has, as those say that are here; 0: nobody knows
+        self._announced = 0
         self._waits_as: dict[str, MemberId] = {}  # who was last a joiner under a replica_id
 
     def hello(self, link: int, hello: Hello, now: float) -> list[Effect]:
@@ -55,7 +56,8 @@ class Admission:
         if other is None or other.link is None or other.link == link:
             return self._admit(link, hello, now)
         is_same = other.hello.nonce == hello.nonce
-        if not is_same and self._detector.is_watched(other.member):  # else it was given up, and not heard of since
+        # else it was given up, and not heard of since
+        if not is_same and self._detector.is_watched(other.member):
             return self._contend(link, hello, other, now)
         stale, why = other.link, "the member connected anew" if is_same else "silent; superseded by a newer process"
         self._roster.disconnect(stale)
@@ -90,7 +92,8 @@ class Admission:
             return None
         groups, name = self._roster.groups, hello.report.member.replica_id
         self._announced = max(hello.expected_replicas, self._announced if groups else 0)
-        since = now - 2 * self._config.heartbeat_interval_s  # one that may be dead already makes room
+        # one that may be dead already makes room
+        since = now - 2 * self._config.heartbeat_interval_s
         others = (peer for group, peer in groups.items() if group != name and peer.heard_at >= since)
         here = (peer for peer in others if not peer.leaving and peer.member not in self._state.leaving)
         first = next(here, None)
@@ -152,7 +155,8 @@ class Admission:
                 peer.known[quorum_id] = None
             out += self._hello_with_state(peer, now)
         else:
-            self._state.strangers.pop(member.replica_id, None)  # a new process: the one with the state is gone
+            # a new process: the one with the state is gone
+            self._state.strangers.pop(member.replica_id, None)
             out += self._hello_without_state(peer, now)
         for older in list(self._state.known_as(member.replica_id)):
             if older.incarnation < member.incarnation:
@@ -285,7 +289,8 @@ class Admission:
         quorum = next((q for q in lists if q is not None and q.id == newest), None)
         if quorum is None:
             return None, f"The lighthouse has yet to learn who is in its quorum {newest}."
-        gone = {*self._roster.groups, *state.given_up}  # for certain: replaced, or the operator says so
+        # for certain: replaced, or the operator says so
+        gone = {*self._roster.groups, *state.given_up}
         missing = [m.replica_id for m in quorum.member_ids if m not in here and m.replica_id not in gone]
         if not missing:
             return quorum, ""
@@ -307,7 +312,8 @@ class Admission:
             state.may_return_until[member] = now + state.config.return_timeout_s
             self._detector.watch(member, now + state.config.return_timeout_s - state.config.heartbeat_timeout_s)
         out: list[Effect] = [state.persist()]
-        for joiner in list(self._joiners):  # its incarnation may have been another's in what was forgotten
+        # its incarnation may have been another's in what was forgotten
+        for joiner in list(self._joiners):
             del self._joiners[joiner]
             out += self._changes.tell_evicted(joiner, "the lighthouse has taken over a job that was running")
         fields: dict[str, object] = {"quorum": str(quorum.id), "members": len(quorum.members)}

@@ -46,7 +46,8 @@ TEXT_CHARS_MAX = 1000
 LAST_WORDS_CHARS_MAX = 4000
 NOBODY_LEFT = "no other group is left, so the job goes on from its newest checkpoint"
 UNTOLD_MAX = 100  # failures that wait for a decision
-NOT_FENCED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)  # they go by themselves, or come back
+# they go by themselves, or come back
+NOT_FENCED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)
 
 
 def worker_name(token: str, pid: int) -> str:
@@ -71,7 +72,8 @@ class WorkerBook:
         self._finishers: frozenset[str] = frozenset()
         self._finished_under: frozenset[int] = frozenset()
         self.left_out: dict[str, None] = Newest(KEPT_MAX)  # groups that the others went on without
-        self._missing: dict[str, str] = {}  # those of them that the job has ended without, and which process was told
+        # those of them that the job has ended without, and which process was told
+        self._missing: dict[str, str] = {}
         self._missing_until = 0.0
 
     def runs(self, link: int, workers: tuple[str, ...]) -> None:
@@ -102,7 +104,8 @@ class WorkerBook:
         """
         if not any(workers):
             if self._missing.get(group) == "":
-                self._missing[group] = nonce  # it may ask again, where its link broke before it had the answer
+                # it may ask again, where its link broke before it had the answer
+                self._missing[group] = nonce
             return self._missing.get(group) == nonce and now < self._missing_until
         is_of_that_run = any(self.agent_of.get(worker) in self._finished_under for worker in workers)
         return is_of_that_run and group not in self._finishers
@@ -161,7 +164,8 @@ class Agents:
         self._judge = judge
         self._untold: collections.deque[WorkersFailed] = collections.deque(maxlen=UNTOLD_MAX)
         self._told = 0
-        self._went_on: dict[str, tuple[str, int | None]] = {}  # how, without this group; whose agent has this link
+        # how, without this group; whose agent has this link
+        self._went_on: dict[str, tuple[str, int | None]] = {}
 
     def link_closed(self, closed: int) -> None:
         """An agent's link, or a member's."""
@@ -299,7 +303,8 @@ class Agents:
         link = next((link for link in map(self._book.agent_of.get, workers) if link is not None), None)
         if workers:
             self._went_on[group] = self._state.went_on, link
-        was_here = self._roster.of(member) is not None  # else it may have ended, and started again, unheard
+        # else it may have ended, and started again, unheard
+        was_here = self._roster.of(member) is not None
         if workers and was_here and link is None and not self._book.why_ended(workers):
             self._say_gone(group)
 

@@ -41,7 +41,8 @@ class BrokenPaths:
 
     def __init__(self, pause_s: float) -> None:
         self._pause_s = pause_s
-        self._complaints: dict[tuple[MemberId, MemberId], None] = {}  # (who, of whom), since the last Grant
+        # (who, of whom), since the last Grant
+        self._complaints: dict[tuple[MemberId, MemberId], None] = {}
         self._broken: dict[Pair, int] = {}  # at which step
         self._pauses: dict[str, Pause] = Newest(KEPT_MAX)
 

@@ -36,7 +36,8 @@ class RoundView(msgspec.Struct, frozen=True, kw_only=True):
     """What the lighthouse knows of an open round."""
 
     current: Quorum
-    proposals: Sequence[Quorum]  # outstanding: sent after `current`, perhaps adopted by somebody who is out of reach
+    # outstanding: sent after `current`, perhaps adopted by somebody who is out of reach
+    proposals: Sequence[Quorum]
     reports: Mapping[MemberId, Report]
     suspects: Collection[MemberId]
     is_founding: bool

@@ -102,7 +102,8 @@ class FailureDetector(Generic[MemberT]):
             if now >= deadline and is_quiet and self._ask_before_s:
                 expired.append(Doubt(member))
                 self._doubted[member] = None
-                self._set(member, now + self._ask_before_s)  # all of it, however late this is: answers need it
+                # all of it, however late this is: answers need it
+                self._set(member, now + self._ask_before_s)
             elif now >= deadline:
                 expired.append(self._suspicion(member))
                 self.forget(member)

@@ -60,7 +60,8 @@ class Founding:
             return []
         if self._deadline is None:
             self._deadline = now + state.config.join_timeout_s
-        newest = self._roster.of(next(reversed(self._joiners)))  # earlier ones were read when they came
+        # earlier ones were read when they came
+        newest = self._roster.of(next(reversed(self._joiners)))
         if newest is not None:
             self._expected = max(self._expected, newest.hello.expected_replicas)
             self._minimum = max(self._minimum, newest.hello.min_replicas)
@@ -161,7 +162,8 @@ class Founding:
         state.current, state.is_founding, state.ended, state.gives_up = first, True, False, False
         self._joiners.clear()
         self._deadline, self._said = None, ""
-        self._expected, self._minimum = 0, state.config.min_replicas  # the job may begin anew with fewer groups
+        # the job may begin anew with fewer groups
+        self._expected, self._minimum = 0, state.config.min_replicas
         lineage = genesis(state.history, start_step)
         out: list[Effect] = [state.persist()]
         for change, links in self._roster.split_by_known(first, None, first.member_ids):

@@ -79,8 +79,10 @@ class LighthouseMachine:
         self._pace = Pace()
         self._stragglers = Stragglers()
         self._recoveries = RecoveryBook()
-        self._ends_at: float | None = None  # everybody left or is gone; who is gone has until then to come back
-        self._witnessed: dict[MemberId, None] = {}  # named by a failed collective since the last quorum
+        # everybody left or is gone; who is gone has until then to come back
+        self._ends_at: float | None = None
+        # named by a failed collective since the last quorum
+        self._witnessed: dict[MemberId, None] = {}
         self._workers = WorkerBook()
         self._admission = Admission(self._state, self._changes, self._workers)
         self._agents = Agents(self._state, self._changes, self._workers, self._judge_progress)
@@ -102,7 +104,8 @@ class LighthouseMachine:
                 else:
                     out += self._message(link, message, now)
                 if not out and isinstance(message, Heartbeat):
-                    return out  # thousands a second: what depends on the time alone can wait for its deadline
+                    # thousands a second: what depends on the time alone can wait for its deadline
+                    return out
             case LinkClosed(link, detail):
                 out += self._link_closed(link, detail, now)
             case StartNewHistory():
@@ -168,7 +171,8 @@ class LighthouseMachine:
                 peer.heartbeat = message
                 if has_come_to_join and peer.member in self._joiners:
                     out += self._changes.propose(now)
-                has_state = message.activity is not Activity.RECOVERING  # else its step says nothing
+                # else its step says nothing
+                has_state = message.activity is not Activity.RECOVERING
                 if has_state and state.is_current(peer.member):
                     if self._pace.history != state.history:
                         self._pace = Pace(state.history)
@@ -280,7 +284,8 @@ class LighthouseMachine:
         was_joiner = self._joiners.pop(peer.member, 0) is None
         self._detector.forget(peer.member)
         out: list[Effect] = []
-        if peer.member in state.known_members or was_joiner:  # else its leaving was told when it was adopted
+        # else its leaving was told when it was adopted
+        if peer.member in state.known_members or was_joiner:
             left = of_member(EventKind.MEMBER_LEFT, peer.member, quorum=state.current, evidence=message.reason)
             out.append(left)
         if peer.member not in state.known_members:
@@ -370,7 +375,8 @@ class LighthouseMachine:
             self._roster.forget(member)
         self._joiners.pop(member, None)
         out = self._recoveries.gone(member, "its link to the lighthouse closed")
-        return out if is_known else out + self._changes.propose(now)  # who waited for it to join need not wait any more
+        # who waited for it to join need not wait any more
+        return out if is_known else out + self._changes.propose(now)
 
     def members(self) -> list[str]:
         """Names of the groups in the quorum, in rank order.

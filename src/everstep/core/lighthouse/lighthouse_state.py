@@ -24,7 +24,8 @@ from everstep.core.types import FailureRound, Member, MemberId, Newest, Quorum, 
 
 LISTS_KNOWN_MAX = 8
 STUCK_KEPT_MAX = 1000
-INCARNATIONS_RESERVED = 1000  # reserved in the journal at a time, so that a start costs no write of its own
+# reserved in the journal at a time, so that a start costs no write of its own
+INCARNATIONS_RESERVED = 1000
 
 
 class Peer(msgspec.Struct):
@@ -157,11 +158,16 @@ class JobConfig:
     stuck_timeout_s: float | None = None  # None: learned from the job's steps
     stuck_floor_s: float = 10.0
     stuck_initial_s: float = 300.0
-    proposal_pause_s: float = 1e-4  # between two proposals, for each member: who comes meanwhile shares the next one
-    path_pause_s: float = 10.0  # that a member first stays out for which there is no path to another
-    ids_above: int = 0  # epochs begin above it after a restart; it grows with each start, as a clock does
-    return_timeout_s: float = 10.0  # after a restart of the lighthouse: members have this long to connect again
-    gone_return_timeout_s: float = 2.5  # the same for one that others say is gone: no less than a link's longest pause
+    # between two proposals, for each member: who comes meanwhile shares the next one
+    proposal_pause_s: float = 1e-4
+    # that a member first stays out for which there is no path to another
+    path_pause_s: float = 10.0
+    # epochs begin above it after a restart; it grows with each start, as a clock does
+    ids_above: int = 0
+    # after a restart of the lighthouse: members have this long to connect again
+    return_timeout_s: float = 10.0
+    # the same for one that others say is gone: no less than a link's longest pause
+    gone_return_timeout_s: float = 2.5
 
 
 class OpenRound(msgspec.Struct):
@@ -195,7 +201,8 @@ class JobState:
             ask_before_s=config.heartbeat_timeout_s / 2,
         )
         self.joiners: dict[MemberId, None] = {}
-        may_be_old = record is not None or is_doubtful  # one that looks like the newest: a disk's snapshot
+        # one that looks like the newest: a disk's snapshot
+        may_be_old = record is not None or is_doubtful
         record = record or JournalRecord(config.job_id, config.lighthouse, epoch=0, incarnation_limit=0)
         record = _forgetting(record) if is_doubtful else record
         # Groups of a quorum that is no longer believed to be the newest; None while the journal is believed.
@@ -215,8 +222,10 @@ class JobState:
         self.gives_up = record.gives_up
         # Groups that hold state which this lighthouse knows nothing of: no history is founded beside theirs.
         self.strangers: dict[str, Stranger] = {}
-        self.given_up: dict[str, None] = {}  # groups of theirs that are gone for good, as the operator says
-        self.may_return_until: dict[MemberId, float] = {}  # who has not connected since this lighthouse began
+        # groups of theirs that are gone for good, as the operator says
+        self.given_up: dict[str, None] = {}
+        # who has not connected since this lighthouse began
+        self.may_return_until: dict[MemberId, float] = {}
         self._journaled_workers = dict(record.workers)
         self.incarnation_limit = record.incarnation_limit
         if may_be_old:
@@ -230,8 +239,10 @@ class JobState:
         # Why a member is left out though its link answers, and perhaps not told yet.
         self.stuck: dict[MemberId, Cause] = Newest(STUCK_KEPT_MAX)
         self.leaving: dict[MemberId, None] = {m: None for m in record.leaving if self.is_current(m)}
-        self.departed: dict[MemberId, bool] = {}  # who of known_members said Goodbye, and whether it held the state
-        self.left_out: dict[MemberId, Cause] = {}  # by the last Grant, and not looked at by the Agents yet
+        # who of known_members said Goodbye, and whether it held the state
+        self.departed: dict[MemberId, bool] = {}
+        # by the last Grant, and not looked at by the Agents yet
+        self.left_out: dict[MemberId, Cause] = {}
         self.went_on = ""  # how the members did after the last Grant, for people
         self.failures = 0
         self._known_of: tuple[QuorumId | None, ...] = (None,)

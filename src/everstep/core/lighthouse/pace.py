@@ -15,7 +15,8 @@ from everstep.core.types import MemberId, Quorum
 
 SAMPLE_S = 1.0
 RECENT_S = 15.0  # that "now" looks back
-POINTS_MAX = 240  # of the history; beyond it every other one goes, and the next ones are twice as far apart
+# of the history; beyond it every other one goes, and the next ones are twice as far apart
+POINTS_MAX = 240
 
 WINDOW_S = 60.0
 STEPS_ENOUGH = 10  # in a window
@@ -107,7 +108,8 @@ class Stragglers:
         self._quorum: Quorum | None = None
 
     def heard(self, member: MemberId, beat: Heartbeat, quorum: Quorum | None, now: float) -> list[Effect]:
-        if quorum is not self._quorum:  # everybody's windows begin anew: what a change costs is nobody's slowness
+        # everybody's windows begin anew: what a change costs is nobody's slowness
+        if quorum is not self._quorum:
             self._rows, self._sorted, self._quorum = {}, [], quorum
         row = self._rows.get(member)
         if row is None:

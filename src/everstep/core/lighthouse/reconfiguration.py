@@ -33,7 +33,8 @@ class Reconfigurer:
         self._state = state
         self._roster = state.roster
         self._joiners = state.joiners
-        self._propose_at = 0.0  # not before: in a very large quorum each proposal costs a good part of a second
+        # not before: in a very large quorum each proposal costs a good part of a second
+        self._propose_at = 0.0
         self._is_put_off = False
 
     # ---- suspicion and rounds (G1, G2)
@@ -44,7 +45,8 @@ class Reconfigurer:
         self._joiners.pop(member, None)
         if member in state.suspects:
             if cause is Cause.PROCESS_EXITED or state.suspects[member] in (Cause.SILENT, Cause.NO_READY, Cause.STUCK):
-                state.suspects[member] = cause  # firmer evidence than silence, or that it stood still
+                # firmer evidence than silence, or that it stood still
+                state.suspects[member] = cause
             return []
         if member not in state.known_members:
             return self._refuse(member, "not heard of while it waited to join: " + detail)
@@ -279,7 +281,8 @@ class Reconfigurer:
             out.append(Send(grant, links))
         out += self._leave_out(left_out, old, round_, suspects)
         took_ms = (now - round_.opened_at) * 1000
-        state.went_on = f"others went on after {took_ms:.0f} ms, 0 steps lost"  # a Grant takes no committed step back
+        # a Grant takes no committed step back
+        state.went_on = f"others went on after {took_ms:.0f} ms, 0 steps lost"
         how = resolution.action.name.lower()
         changed = EventKind.QUORUM_CHANGED
         went_on = state.went_on

@@ -90,7 +90,8 @@ class Leader(Replica):
         self._shown: View | None = None
         self._shown_quorum: Quorum | None = None
         self._batches = 0
-        self._has_to_apply = False  # every rank has its part of the state; this one has yet to put it in place
+        # every rank has its part of the state; this one has yet to put it in place
+        self._has_to_apply = False
 
     def receive(self, event: ToMember | ReplicaEvent | FromRank, now: float) -> list[Effect]:
         if isinstance(event, FromRank):
@@ -356,7 +357,8 @@ class Vouching:
             case Heartbeat():
                 return not self._is_anyone_silent(now)
             case Hello():
-                self._owes_hello, self._owes_ready = self._is_anyone_silent(now), False  # it says everything
+                # it says everything
+                self._owes_hello, self._owes_ready = self._is_anyone_silent(now), False
                 return not self._owes_hello
         return True
 
@@ -403,7 +405,8 @@ class Follower(ReplicaState):
         self._severed: QuorumId | None = None
         self._has_to_apply = False  # every rank has its part of the state
         self._is_comparing = False
-        self._told: dict[type, object] = {}  # by kind of event: the quorum or attempt of the last one
+        # by kind of event: the quorum or attempt of the last one
+        self._told: dict[type, object] = {}
 
     def receive(self, event: ToFollower | ReplicaEvent, now: float) -> list[Effect]:  # noqa: ARG002
         match event:

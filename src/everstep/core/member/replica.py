@@ -118,7 +118,8 @@ class Replica(ReplicaState):
                     self._leave_at = min(now + grace_s, self._leave_at or math.inf)
                 return self._leave("drained before it had joined") if self.quorum is None else self._send(Drain())
             case Leave(reason):
-                return self._send(self.heartbeat(now)) + self._leave(reason)  # people want to see its last step
+                # people want to see its last step
+                return self._send(self.heartbeat(now)) + self._leave(reason)
             case TrainAlone(history):
                 self.member = MemberId(self.config.replica_id, 1)
                 self.lineage = genesis(history, self.config.start_step)
@@ -188,7 +189,8 @@ class Replica(ReplicaState):
         if self.lineage is not None and self.lighthouse not in ("", message.lighthouse):
             raise LocalProtocolError(f"admitted by lighthouse {message.lighthouse}, a stranger to {self.lighthouse}")
         if self.member.incarnation > 0 and message.lighthouse == self.lighthouse and message.member != self.member:
-            return []  # it answers a Hello from before an eviction; the one sent since is answered next
+            # it answers a Hello from before an eviction; the one sent since is answered next
+            return []
         self.lighthouse, self._is_stranger = message.lighthouse, False
         self.member = message.member
         if self.waiting_for == THE_LIGHTHOUSE:

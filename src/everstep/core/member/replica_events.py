@@ -28,10 +28,12 @@ class ReplicaConfig:
     min_replicas: int = 1
     init_sync: bool = True
     start_step: int = 0
-    aborts_on_notice: bool = True  # its collectives (EVERSTEP_PROACTIVE_RECOVERY); else they fail by themselves
+    # its collectives (EVERSTEP_PROACTIVE_RECOVERY); else they fail by themselves
+    aborts_on_notice: bool = True
     workers: tuple[str, ...] = ()  # as in Hello; so is the next
     script: str = ""
-    collective_timeout_s: float = 300.0  # a collective that takes longer has failed, though nobody said so
+    # a collective that takes longer has failed, though nobody said so
+    collective_timeout_s: float = 300.0
 
 
 # ---- moves: what the training thread does next
@@ -101,8 +103,10 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=
     contributors: int
     samples: bytes = b""  # digest of who contributed what, and of how each unit came about
     shares: bytes = b""  # what of it must be the same on every rank of a group
-    weights: int | None = None  # digest of a part of this rank's weights, of 62 bits at most; None: not compared
-    ends_iteration: bool = True  # the script's next step is one that a fresh process begins with: others may join
+    # digest of a part of this rank's weights, of 62 bits at most; None: not compared
+    weights: int | None = None
+    # the script's next step is one that a fresh process begins with: others may join
+    ends_iteration: bool = True
 
 
 class VoteCast(msgspec.Struct, frozen=True):
@@ -178,7 +182,8 @@ class CollectiveFailed(msgspec.Struct, frozen=True, array_like=True, tag="failed
     quorum_id: QuorumId
     peer: int | None = None
     detail: str = ""
-    is_unreachable: bool = False  # nothing came back from the peer's host; not: it closed the connection
+    # nothing came back from the peer's host; not: it closed the connection
+    is_unreachable: bool = False
 
 
 class Difference(enum.IntEnum):
@@ -303,7 +308,8 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     quorum: Quorum | None  # left out while it is the one of the last view
     lineage: Lineage | None
     attempt: int
-    units: int  # results of this attempt that every rank's script is given, whatever else has happened
+    # results of this attempt that every rank's script is given, whatever else has happened
+    units: int
     evictions: int
     is_settled: bool
     is_frozen: bool

@@ -53,7 +53,8 @@ from everstep.core.types import (
     Report,
 )
 
-STEPS_WARM_UP = 3  # of a process: they compile, allocate and fill caches, and say nothing of those that follow
+# of a process: they compile, allocate and fill caches, and say nothing of those that follow
+STEPS_WARM_UP = 3
 LONGEST_DECAY = 0.99  # a step: one slow step is forgotten after some hundred
 SECTION_CHARS_MAX = 64
 SECTIONS_MAX = 8  # whose time is counted apart
@@ -108,15 +109,18 @@ class ReplicaState:
         self.round: FailureRound = NO_ROUND
         self.attempt = 0
         self.units = 0  # results of this attempt that the script was given: they are final
-        self._dropped: tuple[Batch, int] | None = None  # the try that went with the state, and its units
+        # the try that went with the state, and its units
+        self._dropped: tuple[Batch, int] | None = None
         self.phase = Phase.RUNNING
         self.vote: bool | None = None
         self.voted_for: QuorumId | None = None
-        self.vote_to_count: VoteEnded | None = None  # it ended, and showed that the members' weights differ
+        # it ended, and showed that the members' weights differ
+        self.vote_to_count: VoteEnded | None = None
         self.tag: LineageEntry | None = None
         self.plan: RecoveryPlan | None = None
         self.evictions = 0
-        self.has_dropped = False  # its state, since it entered a quorum last: the others' was another
+        # its state, since it entered a quorum last: the others' was another
+        self.has_dropped = False
         self.has_left = False
         self.others_stay = False  # it has left a job that goes on without it
         self.refusal: Refused | None = None
@@ -124,9 +128,11 @@ class ReplicaState:
         self.objection = ""  # why this group's ranks voted no, last; a group of one knows without
         self.waiting_for = THE_LIGHTHOUSE
         self._proposals: dict[QuorumId, Quorum] = {}
-        self._held_back = 0  # steps of this quorum in which one with joiners had to wait for the next iteration
+        # steps of this quorum in which one with joiners had to wait for the next iteration
+        self._held_back = 0
         self._lists: dict[QuorumId, Quorum] = Newest(LISTS_KEPT_MAX)
-        self._left_quorum: QuorumId | None = None  # the newest that it severed while it had no state
+        # the newest that it severed while it had no state
+        self._left_quorum: QuorumId | None = None
         self._is_up = False
         self._is_stranger = False  # to the lighthouse that it asked last
         self._is_ready = False  # to join: no Hello before

@@ -71,7 +71,8 @@ class NodeMachine:
         self._workers: dict[str, None] = {}
         self._ended: collections.deque[WorkerEnded] = collections.deque(maxlen=ENDED_KEPT_MAX)
         self._excluded: tuple[ExcludedNode, ...] = ()  # nodes, as the lighthouse said it last
-        self._reports: collections.deque[FromNode] = collections.deque(maxlen=REPORTS_KEPT_MAX)  # not sent yet
+        # not sent yet
+        self._reports: collections.deque[FromNode] = collections.deque(maxlen=REPORTS_KEPT_MAX)
 
     # ---- the link
 

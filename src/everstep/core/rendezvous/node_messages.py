@@ -18,7 +18,8 @@ class NodeRefusal(str, enum.Enum):
     TIMEOUT = "timeout"  # min_nodes were not reached in time; not retryable
     NODE_ID_TAKEN = "node-id-taken"  # by another live process
     EXCLUDED = "excluded"  # its machine is to be left out until the operator admits it
-    NEEDED_ELSEWHERE = "needed-elsewhere"  # it waits in vain here; `detail` is the group that lacks a node
+    # it waits in vain here; `detail` is the group that lacks a node
+    NEEDED_ELSEWHERE = "needed-elsewhere"
     BAD_CONFIG = "bad-config"  # it contradicts itself, or the nodes that are here
 
 
@@ -51,11 +52,13 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     infrastructure_rank: int | None = None  # SLURM_PROCID, else GROUP_RANK
     domain: str = ""  # for RankPolicy.TOPOLOGY: nodes that share a switch, say
     domain_size: int = 0  # nodes that make a domain whole; 0: as many as the largest has
-    min_healthy: int = 0  # a round stands while so many of its nodes are healthy; 0: while all of them live
+    # a round stands while so many of its nodes are healthy; 0: while all of them live
+    min_healthy: int = 0
     max_restarts: int = 0  # of its workers after failures, as its agent was told; for people
     role: str = ""  # of its workers
     local_world_size: int = 1  # how many they are
-    machine: str = ""  # that it runs on, which is what is excluded: a node_id may name one process; "": the node_id
+    # that it runs on, which is what is excluded: a node_id may name one process; "": the node_id
+    machine: str = ""
     any_group: bool = False  # it may be sent to another group of the job
     failures_max: int = 0  # so many within an hour exclude its machine; 0: any number
 
@@ -96,7 +99,8 @@ class NodeHello(msgspec.Struct, frozen=True, kw_only=True, tag="node_hello"):
     is_joining: bool = False
     is_closed: bool = False  # it knows that this rendezvous is closed for good
     restarts: int = 0
-    excluded: tuple[ExcludedNode, ...] = ()  # as NodesExcluded had them last; counts for another life of the lighthouse
+    # as NodesExcluded had them last; counts for another life of the lighthouse
+    excluded: tuple[ExcludedNode, ...] = ()
 
 
 class JoinRound(msgspec.Struct, frozen=True, tag="join_round"):
@@ -156,7 +160,8 @@ class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_fail
     group: str
     what: str  # "group 1 died (ValueError: bad record, train.py:48, gpu02)"
     then: str  # "restart 2 of 10"
-    ends_with: int = 0  # exit code: it would fail again, so the job ends, unless it has committed a step
+    # exit code: it would fail again, so the job ends, unless it has committed a step
+    ends_with: int = 0
     cause: str = ""  # "ValueError: bad record, train.py:48, gpu02"
     host: str = ""
     is_restarted: bool = False  # by its agent, soon

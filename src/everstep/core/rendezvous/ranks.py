@@ -15,8 +15,10 @@ if TYPE_CHECKING:
 class RankPolicy(str, enum.Enum):
     """Where a node's rank comes from."""
 
-    PREVIOUS = "previous"  # survivors keep theirs, newcomers fill the gaps, in natural order of their ids
-    INFRASTRUCTURE = "infrastructure"  # the scheduler's number of the node, in every round; no spares
+    # survivors keep theirs, newcomers fill the gaps, in natural order of their ids
+    PREVIOUS = "previous"
+    # the scheduler's number of the node, in every round; no spares
+    INFRASTRUCTURE = "infrastructure"
     TOPOLOGY = "topology"  # nodes of one domain next to each other, whole domains first
 
 

@@ -81,7 +81,8 @@ class RendezvousMachine:
         # By nonce, processes with the node_id of another one. A word of that one from then on proves that it lives.
         self._judged_at: dict[str, float] = Newest(CONTENDERS_MAX)
         self._settled_at = 0.0
-        self._return_until: float | None = None  # until then, nodes of a round of before may come back
+        # until then, nodes of a round of before may come back
+        self._return_until: float | None = None
         self._wake_at = math.inf  # when a node is given up, if nothing is heard until then
         self._closed: str | None = None  # why
         self._closed_until: float | None = None
@@ -187,7 +188,8 @@ class RendezvousMachine:
             case LeaveRendezvous(reason):
                 out += self._remove(node, f"it left: {reason[:REASON_CHARS_MAX]}" if reason else "it left", now)
                 if self._exclusions.why(node.spec.excluded_as):
-                    self._vacancies.tell(self._config.group, self._rounds.lacking(), -math.inf)  # it will not be back
+                    # it will not be back
+                    self._vacancies.tell(self._config.group, self._rounds.lacking(), -math.inf)
                 elif not self._roster.nodes:
                     self._rounds.wanted = 0  # nobody is to take its place
             case CloseRendezvous(reason):
@@ -225,11 +227,14 @@ class RendezvousMachine:
     def _go_on(self, node: Node, hello: NodeHello, now: float) -> list[Effect]:
         """Continue from where this node was when its link or the lighthouse failed."""
         out: list[Effect] = []
-        is_new = hello.is_joining or (hello.last is None and not hello.is_closed)  # it is about to join
+        # it is about to join
+        is_new = hello.is_joining or (hello.last is None and not hello.is_closed)
         if is_new and node.spec.node_id in self._ended and len(self._roster.nodes) == 1:
-            self._reopen()  # a node that saw the end is started again, and nobody is left of before: a new run
+            # a node that saw the end is started again, and nobody is left of before: a new run
+            self._reopen()
         if hello.lighthouse not in ("", self._config.life) and now < self._settled_at:
-            self._return_until = self._settled_at  # this lighthouse has lost its memory: others will come back too
+            # this lighthouse has lost its memory: others will come back too
+            self._return_until = self._settled_at
         if hello.is_closed:
             out += self._close("closed before the lighthouse was started again")
         elif self._closed is not None and not hello.is_joining:

@@ -37,7 +37,8 @@ class Exclusions:
 
     def __init__(self) -> None:
         self._reasons: dict[str, str] = {}
-        self._lost: dict[str, dict[str, tuple[float, str]]] = Newest(LOST_KEPT_MAX)  # by machine and process
+        # by machine and process
+        self._lost: dict[str, dict[str, tuple[float, str]]] = Newest(LOST_KEPT_MAX)
         self.version = 0
 
     def add(self, name: str, reason: str) -> bool:
@@ -139,7 +140,8 @@ class RendezvousConfig(msgspec.Struct, frozen=True, kw_only=True):
     link_grace_s: float = 0.02
     return_timeout_s: float = 5.0  # after a start: for nodes of a round of before to connect again
     host_timeout_s: float = 10.0  # for the first node to open the round's store
-    closed_kept_s: float = 60.0  # so long after its last node left, latecomers hear that it is closed
+    # so long after its last node left, latecomers hear that it is closed
+    closed_kept_s: float = 60.0
 
 
 class Node(msgspec.Struct, kw_only=True):

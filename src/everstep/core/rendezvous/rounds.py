@@ -29,7 +29,8 @@ from everstep.core.rendezvous.rendezvous_nodes import ADDRESS_CHARS_MAX, Node, N
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import NAMES_MAX, RendezvousRound
 
-RETURN_S = 60.0  # for a living node to come back: its workers may clean up, and it may pause after failures
+# for a living node to come back: its workers may clean up, and it may pause after failures
+RETURN_S = 60.0
 ASKS_FOR_NEXT = "asks for the next round"
 
 
@@ -126,7 +127,8 @@ class Rounds:
         self._barrier = Barrier()
         self.stage = Stage.FORMING
         self.round: RendezvousRound | None = None  # that is HOSTING or COMPLETE
-        self.ranks: dict[str, int] = {}  # of its nodes; while it is put together again, of those that came back
+        # of its nodes; while it is put together again, of those that came back
+        self.ranks: dict[str, int] = {}
         self.size = 0
         self.host_until: float | None = None
         self.is_closed = False  # for good
@@ -208,7 +210,8 @@ class Rounds:
         if node_id not in self.ranks:
             self._barrier.come(node_id)
         elif self.stage is Stage.COMPLETE:
-            return self._to(node, self._complete_for(node_id))  # the first one was lost with its link
+            # the first one was lost with its link
+            return self._to(node, self._complete_for(node_id))
         elif self.ranks[node_id] == 0:
             return self._ask_for_store()
         return []

@@ -34,14 +34,16 @@ CODE_DRAINED = 92
 CLOSED_BY = "closed by "  # another node or group, for a reason of theirs
 CODE_CONFIGURATION = 90
 CODE_DO_NOT_RESTART = 93
-NEVER_AGAIN = (CODE_CONFIGURATION, CODE_DO_NOT_RESTART)  # what a worker exits with that would fail again
+# what a worker exits with that would fail again
+NEVER_AGAIN = (CODE_CONFIGURATION, CODE_DO_NOT_RESTART)
 
 
 class RestartPolicyName(str, enum.Enum):
     """Which workers start again when one has failed."""
 
     ANY_FAILED = "any-failed"  # all workers of the world; torchrun's
-    MIN_HEALTHY = "min-healthy"  # all, but only once fewer than min nodes have all their workers running
+    # all, but only once fewer than min nodes have all their workers running
+    MIN_HEALTHY = "min-healthy"
     GROUP = "group"  # those of the failed replica group; the others never stop
 
 
@@ -76,7 +78,8 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
     is_done: bool = False  # its script has left its es.Manager by itself
     detail: str = ""  # the cause; it may be another worker's failure
     would_fail_again: bool = False  # a mistake in the script, or in how it was called
-    raised: str = ""  # the exception that was the cause; "" where it was a signal, the network or a peer
+    # the exception that was the cause; "" where it was a signal, the network or a peer
+    raised: str = ""
 
     @property
     def is_clean(self) -> bool:
@@ -321,7 +324,8 @@ class RestartConfig(msgspec.Struct, frozen=True, kw_only=True):
     budget: BudgetPolicy
     shutdown_timeout_s: float = 30.0  # from Stop.ASK to Stop.KILL
     drain_timeout_s: float | None = None  # the same where the node goes by itself; None: no other
-    abandon_s: float = 30.0  # from Stop.KILL until workers that do not end are given up, and their group with them
+    # from Stop.KILL until workers that do not end are given up, and their group with them
+    abandon_s: float = 30.0
     alone_s: float = 60.0  # without a lighthouse, after its own workers finished, until a node goes
 
 
@@ -335,7 +339,8 @@ class _Group(msgspec.Struct):
     started_at: float = 0.0
     steps: int = 0  # the most that a worker of this attempt committed
     reached: int = 0  # the furthest step of one
-    trained_in: int = 0  # the first attempt that committed a step; one that counts none: that ran for long
+    # the first attempt that committed a step; one that counts none: that ran for long
+    trained_in: int = 0
     kill_at: float | None = None
     abandon_at: float | None = None
     resume_at: float = 0.0  # when it may ask for the next round
@@ -406,9 +411,11 @@ class RestartMachine:
             case WorkerGone():
                 return self._gone(group, event, now)
             case RoundOver(_, why) if group.stage is AttemptStage.RUNNING and group.failures:
-                return self._ask_budget(group, group.why or why, now)  # MIN_HEALTHY: now it is to start again
+                # MIN_HEALTHY: now it is to start again
+                return self._ask_budget(group, group.why or why, now)
             case RoundOver(_, why) if group.stage in (AttemptStage.RUNNING, AttemptStage.FINISHED):
-                return self._restart_healthy(group, why, now)  # else it is on its way to the next round already
+                # else it is on its way to the next round already
+                return self._restart_healthy(group, why, now)
             case NodesWait():
                 if group.stage is AttemptStage.RUNNING and self._config.policy is not RestartPolicyName.MIN_HEALTHY:
                     return self._restart_healthy(group, "nodes wait for which there is room", now)
@@ -481,7 +488,8 @@ class RestartMachine:
             return self._give_up(group, CODE_FAILED, why, "its rendezvous is closed", now)
         answer = self._budget.ask(group.name, now - group.started_at, group.steps, group.reached, raised)
         if isinstance(answer, Exhausted):
-            code = CODE_DO_NOT_RESTART if answer.was_given else CODE_FAILED  # as torchrun's, where none was asked for
+            # as torchrun's, where none was asked for
+            code = CODE_DO_NOT_RESTART if answer.was_given else CODE_FAILED
             return self._give_up(group, code, why, answer.why, now)
         then = f"restart {self._budget.used} of {self._config.budget.max_restarts}"
         then += f" in {answer:g} s" if answer >= 1 else ""

@@ -191,7 +191,8 @@ class Chronicle:
         record.log, record.last_words = event.log, event.stacks
         record.host = event.node or record.host
         record.restarts, record.restarts_max = event.restarts, event.restarts_max
-        if record.state in (GroupState.FAILED, GroupState.SILENT, GroupState.RUNNING):  # else it is on its way already
+        # else it is on its way already
+        if record.state in (GroupState.FAILED, GroupState.SILENT, GroupState.RUNNING):
             record.turn(GroupState.RESTARTING if event.is_restarted else GroupState.FAILED, event.at, event.evidence)
             record.since = incident.at
 

@@ -23,39 +23,49 @@ _CURSOR = re.compile(r"([0-9a-zA-Z_.-]{1,80})-(\d{1,18})")
 class EventKind(str, enum.Enum):
     """What an event says."""
 
-    RESYNC = "resync"  # the reader's past is not here: this is the state now (`snapshot`), and why (`evidence`)
+    # the reader's past is not here: this is the state now (`snapshot`), and why (`evidence`)
+    RESYNC = "resync"
     LIGHTHOUSE_STARTED = "lighthouse-started"
     MEMBER_WAITING = "member-waiting"  # a group said Hello and waits to be let in
     JOB_FOUNDED = "job-founded"  # the first quorum of a new history
     QUORUM_PROPOSED = "quorum-proposed"  # who comes and who goes at the next step boundary
     QUORUM_CHANGED = "quorum-changed"  # another membership trains from here on
     ROUND_OPENED = "round-opened"  # the members freeze and say how far they are
-    MEMBER_FAILED = "member-failed"  # evidence against a member; a later quorum-changed without it makes it final
+    # evidence against a member; a later quorum-changed without it makes it final
+    MEMBER_FAILED = "member-failed"
     MEMBER_CLEARED = "member-cleared"  # it answered after all
     MEMBER_EVICTED = "member-evicted"  # left out for good, under this incarnation
-    REPLICAS_DIFFER = "replicas-differ"  # their weights are not equal; `evidence` says where, since when and why
+    # their weights are not equal; `evidence` says where, since when and why
+    REPLICAS_DIFFER = "replicas-differ"
     GROUP_SLOW = "group-slow"  # it computes longer than the others, who wait for it in every step
     DRAIN_ASKED = "drain-asked"  # a member is going to leave at a step boundary
     GROUP_FAILED = "group-failed"  # its agent says what of, and what it does about it (`action`)
     MEMBER_LEFT = "member-left"  # on purpose; nobody aborts anything
     HISTORY_LOST = "history-lost"  # nobody holds the state any more
     JOB_ENDED = "job-ended"  # every member left
-    RENDEZVOUS_COMPLETED = "rendezvous-completed"  # the nodes of `group` agree on ranks; `members`, in rank order
+    # the nodes of `group` agree on ranks; `members`, in rank order
+    RENDEZVOUS_COMPLETED = "rendezvous-completed"
     RENDEZVOUS_DISSOLVED = "rendezvous-dissolved"  # that round is over, and why
     RENDEZVOUS_FAILED = "rendezvous-failed"  # too few nodes came in time
     RENDEZVOUS_CLOSED = "rendezvous-closed"  # a node closed it for all
-    NODE_EVICTED = "node-evicted"  # `node` was silent in a complete round; it is told when it is heard of again
+    # `node` was silent in a complete round; it is told when it is heard of again
+    NODE_EVICTED = "node-evicted"
 
-    NODE_EXCLUDED = "node-excluded"  # a script on `node` asked for it: it stays out until the operator admits it
+    # a script on `node` asked for it: it stays out until the operator admits it
+    NODE_EXCLUDED = "node-excluded"
     NODE_ADMITTED = "node-admitted"  # the operator did
     RECOVERY_STARTED = "recovery-started"  # a member fetches the live state of `step` from `donors`
-    RECOVERY_RETRIED = "recovery-retried"  # connections failed: at the first, and each time that `retries` has doubled
-    RECOVERY_DIGEST_ERROR = "recovery-digest-error"  # something arrived damaged, and is fetched again; told likewise
-    RECOVERY_ENDED = "recovery-ended"  # `outcome`: done, failed or cut-short; and how much, how long, how often
+    # connections failed: at the first, and each time that `retries` has doubled
+    RECOVERY_RETRIED = "recovery-retried"
+    # something arrived damaged, and is fetched again; told likewise
+    RECOVERY_DIGEST_ERROR = "recovery-digest-error"
+    # `outcome`: done, failed or cut-short; and how much, how long, how often
+    RECOVERY_ENDED = "recovery-ended"
 
     RANK_SUSPECTED = "rank-suspected"  # `rank` of `node` is past its soft deadline
     RANK_CLEARED = "rank-cleared"  # it moves on
-    RANK_HUNG = "rank-hung"  # it is past its hard deadline, and is being ended; `culprit`: whom the others wait for
+    # it is past its hard deadline, and is being ended; `culprit`: whom the others wait for
+    RANK_HUNG = "rank-hung"
 
 
 class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -76,7 +86,8 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     cause: Cause | None = None
     evidence: str = ""
     member_count: int = 0  # of the quorum
-    members: tuple[str, ...] = ()  # of the quorum, as `replica_id#incarnation`, in rank order; the first NAMES_MAX
+    # of the quorum, as `replica_id#incarnation`, in rank order; the first NAMES_MAX
+    members: tuple[str, ...] = ()
     joined: tuple[str, ...] = ()  # the first NAMES_MAX
     left: tuple[str, ...] = ()  # the first NAMES_MAX
     step: int | None = None

@@ -16,7 +16,8 @@ class Account(enum.IntEnum):
 
     TRAINING = 0  # it computes, or waits in a collective that nothing is wrong with
     DETECTING = 1  # the wait that a failure struck, until this member was told or saw the error
-    RECONFIGURING = 2  # from then until its step is decided: the round, the new group, reducing and voting again
+    # from then until its step is decided: the round, the new group, reducing and voting again
+    RECONFIGURING = 2
     RECOVERING = 3  # without state: it enters a quorum and fetches live state
     WAITING = 4  # for the lighthouse, for enough groups, for others that recover
 
@@ -85,7 +86,8 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
         return JobTime(
             self.began_at or at - total_s,
             at,
-            max(0.0, self.training_s + share * training_s),  # some may have been booked elsewhere since
+            # some may have been booked elsewhere since
+            max(0.0, self.training_s + share * training_s),
             self.missing_s + (1 - share) * total_s,
             self.disturbed_s + share * (total_s - training_s),
         )

@@ -29,7 +29,8 @@ def summary(job_id: str, job: Job, chronicle: Chronicle, at: float, rows_max: in
     records = sorted(chronicle.groups.values(), key=lambda r: (r.state in WELL, natural_key(r.name)))
     shown = sorted(records[:rows_max], key=lambda r: natural_key(r.name))
     rows = [_row(record, present.get(record.name), job_id, job) for record in shown]
-    uncounted = (GroupState.RUNNING, GroupState.LEFT, GroupState.FINISHED)  # RUNNING: no replica group
+    # RUNNING: no replica group
+    uncounted = (GroupState.RUNNING, GroupState.LEFT, GroupState.FINISHED)
     wanted = [record for record in records if record.state not in uncounted]
     training = sum(record.state in (GroupState.TRAINING, GroupState.LEAVING) for record in records)
     word, why = _job_state(job, records, training)
