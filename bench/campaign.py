@@ -40,7 +40,9 @@ class Group:
 
     @property
     def commits(self) -> list[dict[str, Any]]:
-        return [report for report in self.reports if report["event"] == "step" and report["committed"]]
+        return [
+            report for report in self.reports if report["event"] == "step" and report["committed"]
+        ]
 
     def order(self, line: str) -> None:
         assert self.process.stdin is not None
@@ -81,7 +83,9 @@ class Campaign:
         self.on_wait: Callable[[], None] = lambda: None
 
     def __enter__(self) -> "Campaign":
-        self.folder = Path(self.stack.enter_context(tempfile.TemporaryDirectory(prefix="everstep-bench-")))
+        self.folder = Path(
+            self.stack.enter_context(tempfile.TemporaryDirectory(prefix="everstep-bench-"))
+        )
         self.address = self.start_lighthouse()
         logger = logging.getLogger("everstep.lighthouse")
         logger.setLevel(logging.INFO)
@@ -138,7 +142,9 @@ class Campaign:
 
     # ---- time
 
-    def until(self, is_reached: Callable[[], bool], what: str, deadline_s: float = DEADLINE_S) -> None:
+    def until(
+        self, is_reached: Callable[[], bool], what: str, deadline_s: float = DEADLINE_S
+    ) -> None:
         deadline = time.monotonic() + deadline_s
         while not is_reached():
             if time.monotonic() > deadline:
@@ -147,7 +153,9 @@ class Campaign:
             self.on_wait()
             for group in self._heard(0.02):
                 if group.has_ended and self.groups.get(group.number) is group:
-                    raise RuntimeError(f"group {group.number} exited:\n{group.log.read_text()[-2000:]}")
+                    raise RuntimeError(
+                        f"group {group.number} exited:\n{group.log.read_text()[-2000:]}"
+                    )
 
     def pause(self, seconds: float) -> None:
         instant = time.monotonic() + seconds
@@ -155,9 +163,18 @@ class Campaign:
 
     def until_whole(self) -> None:
         """All groups train together, and have for some steps."""
-        self.until(lambda: all(self.trains_with(group, self.size) for group in self.groups.values()), "all train")
-        steps = {group.number: group.commits[-1]["step"] + STEPS_BETWEEN for group in self.groups.values()}
-        self.until(lambda: all(self.groups[n].commits[-1]["step"] >= s for n, s in steps.items()), "some steps")
+        self.until(
+            lambda: all(self.trains_with(group, self.size) for group in self.groups.values()),
+            "all train",
+        )
+        steps = {
+            group.number: group.commits[-1]["step"] + STEPS_BETWEEN
+            for group in self.groups.values()
+        }
+        self.until(
+            lambda: all(self.groups[n].commits[-1]["step"] >= s for n, s in steps.items()),
+            "some steps",
+        )
 
     def _heard(self, timeout_s: float) -> Iterator[Group]:
         for key, _ in self._selector.select(timeout_s):
@@ -177,7 +194,9 @@ class Campaign:
         group.reports.append(report)
         if report["event"] == "step" and not report["committed"]:
             self.lost += 1
-            self.why_lost.append(f"group {group.number} step {report['step'] + 1}: {report.get('why', '')}")
+            self.why_lost.append(
+                f"group {group.number} step {report['step'] + 1}: {report.get('why', '')}"
+            )
         if report.get("what") == "took state":
             group.takeovers += 1
             self.moved += group.takeovers > 1  # the first is how it joined
@@ -199,28 +218,53 @@ class Campaign:
 
     def survivors_go_on(self, without: int = 1) -> None:
         self.until(
-            lambda: all(self.trains_with(group, self.size - without) for group in self.groups.values()), "they go on"
+            lambda: all(
+                self.trains_with(group, self.size - without) for group in self.groups.values()
+            ),
+            "they go on",
         )
 
     def times_after(self, fault_at: float) -> dict[str, float]:
         """Milliseconds from the fault, each the slowest survivor's: see recovery.py for what they are."""
-        times = {"next_commit": self._slowest(fault_at, lambda r: r["event"] == "step" and r["committed"])}
-        for name, what in (("notified", "notice"), ("granted", "granted"), ("reconfigured", "settled")):
+        times = {
+            "next_commit": self._slowest(
+                fault_at, lambda r: r["event"] == "step" and r["committed"]
+            )
+        }
+        for name, what in (
+            ("notified", "notice"),
+            ("granted", "granted"),
+            ("reconfigured", "settled"),
+        ):
             times[name] = self._slowest(fault_at, lambda r, what=what: r.get("what") == what)  # type: ignore[misc]
         without = self.size - 1
-        smaller = self._slowest(fault_at, lambda r: r["event"] == "step" and r["participants"] <= without)
+        smaller = self._slowest(
+            fault_at, lambda r: r["event"] == "step" and r["participants"] <= without
+        )
         times["without_it"] = smaller
-        seen = [r["at"] for g in self.groups.values() for r in g.reports if r.get("what") == "collective failed"]
+        seen = [
+            r["at"]
+            for g in self.groups.values()
+            for r in g.reports
+            if r.get("what") == "collective failed"
+        ]
         seen += [at for at, event in self.said.lines if event in ("member failed", "round opened")]
         times["seen"] = min(at for at in seen if at > fault_at)
         return {name: (at - fault_at) * 1e3 for name, at in times.items()}
 
     def _slowest(self, since: float, fits: Callable[[dict[str, Any]], bool]) -> float:
-        return max(next(r["at"] for r in g.reports if r["at"] > since and fits(r)) for g in self.groups.values())
+        return max(
+            next(r["at"] for r in g.reports if r["at"] > since and fits(r))
+            for g in self.groups.values()
+        )
 
 
 def spread(values: list[float], digits: int = 1) -> list[float]:
-    return [round(v, digits) for v in (min(values), statistics.median(values), max(values))] if values else []
+    return (
+        [round(v, digits) for v in (min(values), statistics.median(values), max(values))]
+        if values
+        else []
+    )
 
 
 def cell(values: list[float]) -> str:

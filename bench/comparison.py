@@ -23,8 +23,12 @@ STEPS = 200
 def models() -> dict[str, nn.Module]:
     """By what is said of them."""
     return {
-        "1.2 k parameters, 4 tensors": nn.Sequential(nn.Linear(32, 32), nn.ReLU(), nn.Linear(32, 5)),
-        "1 M parameters, 4 tensors": nn.Sequential(nn.Linear(1000, 500), nn.ReLU(), nn.Linear(500, 1000)),
+        "1.2 k parameters, 4 tensors": nn.Sequential(
+            nn.Linear(32, 32), nn.ReLU(), nn.Linear(32, 5)
+        ),
+        "1 M parameters, 4 tensors": nn.Sequential(
+            nn.Linear(1000, 500), nn.ReLU(), nn.Linear(500, 1000)
+        ),
         "88 M parameters, 364 tensors": nn.Transformer(512, 8, 12, 12, 2048, batch_first=True),
     }
 
@@ -55,7 +59,9 @@ def main() -> None:
     if arguments.json:
         print(json.dumps(found))
         return
-    print(f"Python {platform.python_version()}, torch {torch.__version__}, load {os.getloadavg()[0]:.1f}")
+    print(
+        f"Python {platform.python_version()}, torch {torch.__version__}, load {os.getloadavg()[0]:.1f}"
+    )
     for name, row in found.items():
         print(f"{name:30} {' / '.join(map(str, row))}")
 

@@ -19,7 +19,9 @@ _FOR_NCCL = {
 
 
 def add_option(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="what the groups train on")
+    parser.add_argument(
+        "--device", choices=["cpu", "cuda"], default="cpu", help="what the groups train on"
+    )
 
 
 def backend(device: str) -> str:

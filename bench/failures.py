@@ -61,11 +61,16 @@ def hang(times: int, device: str) -> list[float]:
     with Campaign(GROUPS, device=device, stuck_timeout_s=STUCK_TIMEOUT_S) as job:
         for _ in range(times):
             job.until_whole()
-            job.until(lambda: min(len(group.commits) for group in job.groups.values()) > 20, "enough steps")
+            job.until(
+                lambda: min(len(group.commits) for group in job.groups.values()) > 20,
+                "enough steps",
+            )
             job.clear()
             victim = job.draw_victim()
             victim.order("hang 0")
-            job.until(lambda victim=victim: any(r["event"] == "hung" for r in victim.reports), "it hangs")  # type: ignore[misc]
+            job.until(
+                lambda victim=victim: any(r["event"] == "hung" for r in victim.reports), "it hangs"
+            )  # type: ignore[misc]
             hung_at = next(r["at"] for r in victim.reports if r["event"] == "hung")
             found.append(resumed_after(job, hung_at) - STUCK_TIMEOUT_S)
             victim.process.wait()
@@ -77,7 +82,9 @@ def notice(times: int) -> list[float]:
     """Milliseconds."""
     found = []
     with Campaign(GROUPS) as job:
-        reader = subprocess.Popen([sys.executable, "-c", SUBSCRIBER, job.address], stdout=subprocess.PIPE, text=True)
+        reader = subprocess.Popen(
+            [sys.executable, "-c", SUBSCRIBER, job.address], stdout=subprocess.PIPE, text=True
+        )
         assert reader.stdout is not None
         try:
             assert reader.stdout.readline().startswith("resync")
@@ -109,10 +116,15 @@ def resumed_after(job: Campaign, fault_at: float) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--times", type=int, default=5)
     parser.add_argument(
-        "--only", nargs="+", choices=["silence", "hang", "notice"], default=["silence", "hang", "notice"]
+        "--only",
+        nargs="+",
+        choices=["silence", "hang", "notice"],
+        default=["silence", "hang", "notice"],
     )
     devices.add_option(parser)
     parser.add_argument("--json", action="store_true")
@@ -130,7 +142,9 @@ def main() -> None:
     if options.json:
         print(json.dumps({"benchmark": "failures", "times": options.times, "rows": rows}))
         return
-    print(f"{datetime.date.today()}, {platform.machine()}, {os.cpu_count()} cores; {' '.join(sys.argv)}")
+    print(
+        f"{datetime.date.today()}, {platform.machine()}, {os.cpu_count()} cores; {' '.join(sys.argv)}"
+    )
     for name, values in rows.items():
         print(f"{name:>60}  {cell(values)}")
 

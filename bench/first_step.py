@@ -54,14 +54,20 @@ def measure(times: int) -> dict[str, float]:
                     _wait_for(survivor, 2)
                 began_at = time.monotonic()
                 command = [sys.executable, "-c", "import torch, time; print(time.monotonic())"]
-                done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE_S)
+                done = subprocess.run(
+                    command, capture_output=True, text=True, check=True, timeout=DEADLINE_S
+                )
                 alone.append(float(done.stdout) - began_at)
                 began_at = time.monotonic()
                 # one that dies again and again has to wait
                 with _running(lighthouse.address, 2 + number) as joiner:
                     joined.append(_wait_for(joiner, 3) - began_at)
     beyond = statistics.median(both - one for both, one in zip(joined, alone, strict=True))
-    return {"start_s": statistics.median(joined), "torch_s": statistics.median(alone), "beyond_s": beyond}
+    return {
+        "start_s": statistics.median(joined),
+        "torch_s": statistics.median(alone),
+        "beyond_s": beyond,
+    }
 
 
 @contextmanager

@@ -138,7 +138,11 @@ def costs(
     instants = [firsts[step] for step in sorted(firsts)]
     in_step, after = [], []
     for kill, until in itertools.pairwise([*kills, window[1]]):
-        extra = [(end - start - step_s) * 1e3 for start, end in itertools.pairwise(instants) if kill < end <= until]
+        extra = [
+            (end - start - step_s) * 1e3
+            for start, end in itertools.pairwise(instants)
+            if kill < end <= until
+        ]
         if not extra:
             continue
         in_step.append(extra[0])
@@ -147,7 +151,9 @@ def costs(
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--minutes", type=float, default=3.0)
     parser.add_argument("--every", type=float, default=10.0, help="seconds from kill to kill")
     parser.add_argument("--groups", type=int, default=4)
@@ -155,15 +161,27 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    result = run(options.minutes, options.every, options.groups, options.seed, options.compute_ms / 1e3)
+    result = run(
+        options.minutes, options.every, options.groups, options.seed, options.compute_ms / 1e3
+    )
     if options.json:
         print(json.dumps({"benchmark": "goodput", **result}))
     else:
-        print(f"{datetime.date.today()}, {platform.machine()}, {os.cpu_count()} cores; {' '.join(sys.argv)}")
-        print(f"{result['kills']} kills, one every {options.every:g} s, {result['postponed']} postponed")
-        print(f"lost {result['lost']} steps; {options.groups} groups, back after {result['rejoin_s']} s")
-        print(f"steps a second and live group: {result['rate'][0]} undisturbed, {result['rate'][1]} under kills")
-        print(f"goodput {result['goodput']:.1%} per live group, {result['job']:.1%} of the job's steps")
+        print(
+            f"{datetime.date.today()}, {platform.machine()}, {os.cpu_count()} cores; {' '.join(sys.argv)}"
+        )
+        print(
+            f"{result['kills']} kills, one every {options.every:g} s, {result['postponed']} postponed"
+        )
+        print(
+            f"lost {result['lost']} steps; {options.groups} groups, back after {result['rejoin_s']} s"
+        )
+        print(
+            f"steps a second and live group: {result['rate'][0]} undisturbed, {result['rate'][1]} under kills"
+        )
+        print(
+            f"goodput {result['goodput']:.1%} per live group, {result['job']:.1%} of the job's steps"
+        )
         for what, cost in result["kill_cost_ms"].items():
             print(f"a kill cost {cost} ms {what} (min, median, max)")
         for why in result["why_lost"]:

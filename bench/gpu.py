@@ -54,13 +54,32 @@ CHECKS = (
         name="step",
         claim="two groups train; a group killed in a reduction, and in the vote, returns, and nobody loses a step",
         limit_s=120,
-        command=("bench/recovery.py", "--groups", "2", "--kills", "1", "--in", "reduction", "vote", "--json"),
+        command=(
+            "bench/recovery.py",
+            "--groups",
+            "2",
+            "--kills",
+            "1",
+            "--in",
+            "reduction",
+            "vote",
+            "--json",
+        ),
     ),
     Check(
         name="nccl",
         claim="a communicator is built, aborted in the middle of a reduction, and built again; memory stays flat",
         limit_s=60,
-        command=("-m", "pytest", "-q", "-m", "gpu", "-p", "no:cacheprovider", "tests/collectives/test_nccl.py"),
+        command=(
+            "-m",
+            "pytest",
+            "-q",
+            "-m",
+            "gpu",
+            "-p",
+            "no:cacheprovider",
+            "tests/collectives/test_nccl.py",
+        ),
         takes_device=False,
         needs_gpu=True,
     ),
@@ -105,7 +124,17 @@ CHECKS = (
         }.items()
     ),
 )
-LAUNCHED = ("-m", "everstep.cli", "run", "--replica-groups", "2", "--nproc-per-node", "2", "--max-restarts", "0")
+LAUNCHED = (
+    "-m",
+    "everstep.cli",
+    "run",
+    "--replica-groups",
+    "2",
+    "--nproc-per-node",
+    "2",
+    "--max-restarts",
+    "0",
+)
 
 
 def fetch_wheels() -> None:
@@ -115,11 +144,23 @@ def fetch_wheels() -> None:
     WHEELS.mkdir(exist_ok=True)
     listed = WHEELS / "requirements.txt"
     listed.write_text("\n".join([*wanted, "pytest"]) + "\n")
-    pip = [sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--only-binary=:all:"]
+    pip = [
+        sys.executable,
+        "-m",
+        "pip",
+        "download",
+        "--quiet",
+        "--disable-pip-version-check",
+        "--only-binary=:all:",
+    ]
     for version in PYTHONS:
-        subprocess.run([*pip, "--python-version", version, "-d", str(WHEELS), "-r", str(listed)], check=True)
+        subprocess.run(
+            [*pip, "--python-version", version, "-d", str(WHEELS), "-r", str(listed)], check=True
+        )
     size = sum(wheel.stat().st_size for wheel in WHEELS.iterdir()) / 2**20
-    print(f"{WHEELS} is ready ({size:.0f} MiB): copy the checkout with it to the machine with the GPU")
+    print(
+        f"{WHEELS} is ready ({size:.0f} MiB): copy the checkout with it to the machine with the GPU"
+    )
 
 
 def install_missing(folder: Path) -> None:
@@ -127,8 +168,19 @@ def install_missing(folder: Path) -> None:
     wanted = WHEELS / "requirements.txt"
     if not wanted.exists():
         return
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-index", "--find-links", str(WHEELS)]
-    plan = subprocess.run([*pip, "--dry-run", "--report", "-", "-r", str(wanted)], capture_output=True, text=True)
+    pip = [
+        sys.executable,
+        "-m",
+        "pip",
+        "install",
+        "--quiet",
+        "--no-index",
+        "--find-links",
+        str(WHEELS),
+    ]
+    plan = subprocess.run(
+        [*pip, "--dry-run", "--report", "-", "-r", str(wanted)], capture_output=True, text=True
+    )
     if plan.returncode:
         sys.exit(f"error: a package is missing here and has no wheel in wheels/:\n{plan.stderr}")
     parts = [part["metadata"] for part in json.loads(plan.stdout)["install"]]
@@ -139,19 +191,34 @@ def install_missing(folder: Path) -> None:
 
 
 def run(check: Check, device: str, environment: dict[str, str]) -> dict[str, Any]:
-    row: dict[str, Any] = {"name": check.name, "claim": check.claim, "result": "missing", "seconds": 0.0, "found": ""}
+    row: dict[str, Any] = {
+        "name": check.name,
+        "claim": check.claim,
+        "result": "missing",
+        "seconds": 0.0,
+        "found": "",
+    }
     if not check.script.exists():
         return row
     if check.needs_gpu and device == "cpu":
         return row | {"result": "needs a GPU"}
     if check.package and importlib.util.find_spec(check.package) is None:
         return row | {"result": f"needs {check.package}"}
-    command = [sys.executable, *(LAUNCHED if check.script.name == "devices.py" else ()), *check.command]
+    command = [
+        sys.executable,
+        *(LAUNCHED if check.script.name == "devices.py" else ()),
+        *check.command,
+    ]
     command += ["--device", device] if check.takes_device else []
     began_at = time.monotonic()
     with tempfile.TemporaryFile("w+") as output:
         process = subprocess.Popen(
-            command, cwd=ROOT, env=environment, stdout=output, stderr=subprocess.STDOUT, start_new_session=True
+            command,
+            cwd=ROOT,
+            env=environment,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
         )
         try:
             code: int | None = process.wait(check.limit_s)
@@ -192,24 +259,35 @@ def end_session(process: subprocess.Popen[Any]) -> None:
 def machine(device: str) -> dict[str, Any]:
     import torch
 
-    found: dict[str, Any] = {"python": platform.python_version(), "torch": torch.__version__, "device": device}
+    found: dict[str, Any] = {
+        "python": platform.python_version(),
+        "torch": torch.__version__,
+        "device": device,
+    }
     if device == "cuda":
         count = torch.cuda.device_count()
         if not count:
             sys.exit("error: torch sees no GPU here: check nvidia-smi, or use --device cpu")
         found["gpu"] = f"{count} x {torch.cuda.get_device_name(0)}"
-        found["cuda"], found["nccl"] = torch.version.cuda, ".".join(map(str, torch.cuda.nccl.version()))  # type: ignore[no-untyped-call]
+        found["cuda"], found["nccl"] = (
+            torch.version.cuda,
+            ".".join(map(str, torch.cuda.nccl.version())),
+        )  # type: ignore[no-untyped-call]
     return found
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     names = [check.name for check in CHECKS]
     parser.add_argument("--device", choices=["cpu", "cuda"], default="cuda")
     parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="NAME")
     parser.add_argument("--report", type=Path, default=Path("gpu-report.json"))
     parser.add_argument("--list", action="store_true", help="print the checks and end")
-    parser.add_argument("--fetch-wheels", action="store_true", help="fill wheels/ from the network, and end")
+    parser.add_argument(
+        "--fetch-wheels", action="store_true", help="fill wheels/ from the network, and end"
+    )
     options = parser.parse_args()
     if options.fetch_wheels:
         fetch_wheels()
@@ -221,7 +299,11 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="everstep-gpu-") as folder:
         install_missing(Path(folder))
         paths = [str(ROOT / "src"), folder, *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
-        environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths)), "TORCH_CPP_LOG_LEVEL": "ERROR"}
+        environment = {
+            **os.environ,
+            "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+            "TORCH_CPP_LOG_LEVEL": "ERROR",
+        }
         report: dict[str, Any] = {"machine": machine(options.device), "checks": []}
         print(" ".join(f"{key} {value}" for key, value in report["machine"].items()), flush=True)
         for check in CHECKS:
@@ -229,7 +311,10 @@ def main() -> None:
                 continue
             row = run(check, options.device, environment)
             report["checks"].append(row)
-            print(f"{row['name']:>12}  {row['result']:<18} {row['seconds']:>5} s  {row['claim']}", flush=True)
+            print(
+                f"{row['name']:>12}  {row['result']:<18} {row['seconds']:>5} s  {row['claim']}",
+                flush=True,
+            )
             print(f"{'':>12}  {row['found'][:300]}", flush=True)
             # after each: the machine may go away
             options.report.write_text(json.dumps(report, indent=1) + "\n")

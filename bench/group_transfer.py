@@ -45,7 +45,10 @@ class GroupJoiner:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
     ) -> None:
         self._transport.close()
         self._store.close()
@@ -64,5 +67,7 @@ class GroupJoiner:
             rank=rank,
             joiner=JOINER,
             donors=(Peer(rank=1, name="donor"),),
-            meeting=Meeting(quorum_id=QuorumId(1, self._quorums), store=self._store.address, prefix="bench"),
+            meeting=Meeting(
+                quorum_id=QuorumId(1, self._quorums), store=self._store.address, prefix="bench"
+            ),
         )

@@ -27,7 +27,12 @@ import devices
 DEADLINE_S = 300.0
 WARM_UP = 5  # attempts
 CULPRIT = 1
-QUIET = {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR", "GLOO_SOCKET_IFNAME": "lo", "PYTHONWARNINGS": "ignore"}
+QUIET = {
+    "OMP_NUM_THREADS": "1",
+    "TORCH_CPP_LOG_LEVEL": "ERROR",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "PYTHONWARNINGS": "ignore",
+}
 EVERSTEP, WRAPPER, TUNED = "es.restartable", "inprocess.Wrapper", "inprocess.Wrapper, 10 ms"
 
 
@@ -41,7 +46,9 @@ def used_mib(device: str) -> float:
         return int(pages.read().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 2**20
 
 
-def attempts(times: int, took_ms: list[float], device: str) -> Callable[[int, Callable[[], None]], None]:
+def attempts(
+    times: int, took_ms: list[float], device: str
+) -> Callable[[int, Callable[[], None]], None]:
     """The function to restart; `connect` makes its process group."""
     import torch
     import torch.distributed as dist
@@ -98,7 +105,10 @@ def run_rival(times: int, took_ms: list[float], **intervals: Any) -> None:
     @inprocess.Wrapper(store_kwargs={"port": port + 1}, **intervals)
     def train(wrapper: inprocess.CallWrapper = None) -> None:
         own = dist.PrefixStore(str(wrapper.iteration), store)
-        call(wrapper.iteration, lambda: dist.init_process_group("gloo", store=own, rank=rank, world_size=size))
+        call(
+            wrapper.iteration,
+            lambda: dist.init_process_group("gloo", store=own, rank=rank, world_size=size),
+        )
 
     train()
 
@@ -154,7 +164,9 @@ def measure(name: str, ranks: int, times: int, device: str) -> tuple[list[float]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--ranks", type=int, nargs="+", default=[2, 8])
     parser.add_argument("--times", type=int, default=20)
     devices.add_option(parser)
@@ -164,7 +176,10 @@ def main() -> None:
     if args.worker:
         work(args.worker, args.times, args.device)
         return
-    names = [EVERSTEP, *([WRAPPER, TUNED] if find_spec("nvidia_resiliency_ext") and args.device == "cpu" else [])]
+    names = [
+        EVERSTEP,
+        *([WRAPPER, TUNED] if find_spec("nvidia_resiliency_ext") and args.device == "cpu" else []),
+    ]
     result: dict[str, object] = {"cores": os.cpu_count(), "machine": platform.machine()}
     if not args.json:
         print(f"{platform.machine()}, {os.cpu_count()} cores; ms, min / median / max")

@@ -27,7 +27,11 @@ def pauses(mib: int, times: int) -> dict[str, Any]:
         fetch_s, longest_s = _join_once(mib)
         found.append((longest_s - fetch_s) * 1e3)
         fetches.append(fetch_s * 1e3)
-    return {"beyond_ms": statistics.median(found), "worst_ms": max(found), "fetch_ms": statistics.median(fetches)}
+    return {
+        "beyond_ms": statistics.median(found),
+        "worst_ms": max(found),
+        "fetch_ms": statistics.median(fetches),
+    }
 
 
 def _join_once(mib: int) -> tuple[float, float]:
@@ -62,7 +66,9 @@ def _count(heard: list[Any], participants: int) -> int:
     return sum(kind == "step" and count == participants for kind, count, _ in heard)
 
 
-def _hear(groups: list[tuple[Any, Any]], heard: list[list[Any]], is_enough: Callable[[], bool]) -> None:
+def _hear(
+    groups: list[tuple[Any, Any]], heard: list[list[Any]], is_enough: Callable[[], bool]
+) -> None:
     deadline = time.monotonic() + DEADLINE_S
     while not is_enough():
         if time.monotonic() > deadline:
@@ -77,7 +83,9 @@ def train(address: str, group: int, mib: int, pipe: Any) -> None:
     torch.set_num_threads(1)
     size = (mib << 20) // TENSORS // 4
     tensors = [torch.full((size,), float(group)) for _ in range(TENSORS)]
-    ballast = torch.nn.ParameterList(torch.nn.Parameter(tensor, requires_grad=False) for tensor in tensors)
+    ballast = torch.nn.ParameterList(
+        torch.nn.Parameter(tensor, requires_grad=False) for tensor in tensors
+    )
     net = torch.nn.Linear(16, 16)
     fetched = _Lines(pipe)
     logging.getLogger("everstep").addHandler(fetched)
@@ -101,5 +109,7 @@ class _Lines(logging.Handler):
         self._pipe = pipe
 
     def emit(self, record: logging.LogRecord) -> None:
-        if (found := re.search(r"recovered step=.* fetch_ms=([\d.]+)", record.getMessage())) is not None:
+        if (
+            found := re.search(r"recovered step=.* fetch_ms=([\d.]+)", record.getMessage())
+        ) is not None:
             self._pipe.send(("fetched", 0, float(found[1]) / 1e3))

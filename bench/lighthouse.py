@@ -77,11 +77,24 @@ class Member:
 
     async def connect(self, session: aiohttp.ClientSession, target: LinkTarget) -> None:
         self.websocket = await dial(session, target)
-        hello = Hello(self.report(), nonce=f"{self.name}-{time.monotonic()}", expected_replicas=self.bench.count)
+        hello = Hello(
+            self.report(),
+            nonce=f"{self.name}-{time.monotonic()}",
+            expected_replicas=self.bench.count,
+        )
         await self.websocket.send_bytes(codec.encode(hello))
 
     def report(self, is_unsettled: bool = False) -> Report:
-        return Report(self.member, self.quorum_id, is_unsettled, self.lineage, 0, Phase.RUNNING, vote=None, tag=None)
+        return Report(
+            self.member,
+            self.quorum_id,
+            is_unsettled,
+            self.lineage,
+            0,
+            Phase.RUNNING,
+            vote=None,
+            tag=None,
+        )
 
     async def serve(self) -> None:
         async for frame in self.websocket:
@@ -91,11 +104,15 @@ class Member:
                     self.member, self.lighthouse = message.member, message.lighthouse
                 case Switch():
                     self.quorum_id = message.quorum_id
-                    self.lineage = genesis("bench") if message.founding is None else message.founding
+                    self.lineage = (
+                        genesis("bench") if message.founding is None else message.founding
+                    )
                     self.bench.switched += 1
                 case Notice(round):
                     await self.bench.all_notified(len(self.bench.members))
-                    await self.websocket.send_bytes(codec.encode(Ready(round, self.report(is_unsettled=True))))
+                    await self.websocket.send_bytes(
+                        codec.encode(Ready(round, self.report(is_unsettled=True)))
+                    )
                     self.bench.instants.readies.append(time.perf_counter())
                 case Grant():
                     self.bench.instants.grants.append(time.perf_counter())
@@ -119,18 +136,27 @@ class Bench:
             self._all_notified.set()
         await self._all_notified.wait()
 
-    async def run(self, address: str, server: int, failures: int, quiet_s: float, pages: int = 0) -> dict[str, Any]:
+    async def run(
+        self, address: str, server: int, failures: int, quiet_s: float, pages: int = 0
+    ) -> dict[str, Any]:
         connector = aiohttp.TCPConnector(limit=0, force_close=True)
         target = LinkTarget(url=f"http://{address}", credentials=Credentials(job_id="bench"))
         before = memory_of(server)
-        async with aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=None)) as session:
+        async with aiohttp.ClientSession(
+            connector=connector, timeout=aiohttp.ClientTimeout(total=None)
+        ) as session:
             members = self.members = [Member(f"g{i}", self) for i in range(self.count)]
             joined_at = time.perf_counter()
             for start in range(0, self.count, 100):
-                await asyncio.gather(*(member.connect(session, target) for member in members[start : start + 100]))
+                await asyncio.gather(
+                    *(member.connect(session, target) for member in members[start : start + 100])
+                )
             tasks = [asyncio.create_task(member.serve()) for member in members]
             await self._until(lambda: self.switched >= self.count)
-            found: dict[str, Any] = {"members": self.count, "founded_s": round(time.perf_counter() - joined_at, 3)}
+            found: dict[str, Any] = {
+                "members": self.count,
+                "founded_s": round(time.perf_counter() - joined_at, 3),
+            }
             found["memory_kb_a_member"] = round((memory_of(server) - before) / 1024 / self.count, 1)
             beats = asyncio.create_task(self._beat(members))
             tasks += [asyncio.create_task(self._watch(session, address)) for _ in range(pages)]
@@ -149,7 +175,9 @@ class Bench:
                 await self._until(lambda: len(self.instants.grants) >= len(members))
                 notified.append((max(self.instants.notices) - min(self.instants.notices)) * 1e3)
                 granted.append((max(self.instants.grants) - max(self.instants.readies)) * 1e3)
-                found.setdefault("failure_to_last_grant_ms", []).append((max(self.instants.grants) - failed_at) * 1e3)
+                found.setdefault("failure_to_last_grant_ms", []).append(
+                    (max(self.instants.grants) - failed_at) * 1e3
+                )
             beats.cancel()
             for member in members:
                 member.websocket._response.connection.transport.abort()
@@ -201,17 +229,32 @@ def spread(values: list[float]) -> list[float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--members", type=int, default=1000)
     parser.add_argument("--failures", type=int, default=10)
-    parser.add_argument("--quiet-s", type=float, default=5.0, help="how long only heartbeats are measured")
+    parser.add_argument(
+        "--quiet-s", type=float, default=5.0, help="how long only heartbeats are measured"
+    )
     parser.add_argument("--pages", type=int, default=0, help="web pages that are open meanwhile")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, max(soft, options.members * 2 + 100)), hard))
+    resource.setrlimit(
+        resource.RLIMIT_NOFILE, (min(hard, max(soft, options.members * 2 + 100)), hard)
+    )
     cores = sorted(os.sched_getaffinity(0))
-    command = [sys.executable, "-m", "everstep.cli", "lighthouse", "--port", "0", "--heartbeat-timeout", "10"]
+    command = [
+        sys.executable,
+        "-m",
+        "everstep.cli",
+        "lighthouse",
+        "--port",
+        "0",
+        "--heartbeat-timeout",
+        "10",
+    ]
     server = subprocess.Popen(
         command,
         stdout=subprocess.PIPE,
@@ -224,7 +267,9 @@ def main() -> None:
         if len(cores) > 1:
             os.sched_setaffinity(0, cores[1:])
         found = uvloop.run(
-            Bench(options.members).run(address, server.pid, options.failures, options.quiet_s, options.pages)
+            Bench(options.members).run(
+                address, server.pid, options.failures, options.quiet_s, options.pages
+            )
         )
     finally:
         server.terminate()
@@ -232,7 +277,9 @@ def main() -> None:
     if options.json:
         print(json.dumps({"benchmark": "lighthouse"} | found))
         return
-    print(f"{datetime.date.today()}, {platform.machine()}, {os.cpu_count()} cores; {' '.join(sys.argv)}")
+    print(
+        f"{datetime.date.today()}, {platform.machine()}, {os.cpu_count()} cores; {' '.join(sys.argv)}"
+    )
     for name, value in found.items():
         text = " / ".join(map(str, value)) if isinstance(value, list) else value
         print(f"{name:>32}  {text}")

@@ -69,7 +69,11 @@ STEPS = 40
 
 def state_of(mib: int, fill: int = 0) -> dict[str, Any]:
     size = (mib << 20) // TENSORS // 4
-    return {"model": {f"layer{i}.weight": torch.full((size,), fill, dtype=torch.int32) for i in range(TENSORS)}}
+    return {
+        "model": {
+            f"layer{i}.weight": torch.full((size,), fill, dtype=torch.int32) for i in range(TENSORS)
+        }
+    }
 
 
 # ---- donors, each a process of its own
@@ -82,7 +86,10 @@ def donate(mib: int, pipe: Any) -> None:
     plain, tuned = (socket.create_server(("127.0.0.1", 0)) for _ in range(2))
     threading.Thread(target=_serve_bare, args=(plain, state, lambda _: None), daemon=True).start()
     threading.Thread(target=_serve_bare, args=(tuned, state, suit_one_host), daemon=True).start()
-    with contextlib.closing(HttpTransport()) as server, contextlib.closing(GroupDonor()) as over_group:
+    with (
+        contextlib.closing(HttpTransport()) as server,
+        contextlib.closing(GroupDonor()) as over_group,
+    ):
         url = server.open(Place(host="127.0.0.1"))
         pipe.send((url, plain.getsockname()[1], tuned.getsockname()[1]))
         while (order := pipe.recv()) != "end":
@@ -105,10 +112,14 @@ def donate(mib: int, pipe: Any) -> None:
 def _transfer(*urls: str) -> Transfer:
     donors = tuple(Peer(rank=rank, name=url, address=url) for rank, url in enumerate(urls))
     meeting = Meeting(quorum_id=QuorumId(1, 1), store="", prefix="")
-    return Transfer(key=KEY, rank=0, joiner=Peer(rank=len(urls), name="joiner"), donors=donors, meeting=meeting)
+    return Transfer(
+        key=KEY, rank=0, joiner=Peer(rank=len(urls), name="joiner"), donors=donors, meeting=meeting
+    )
 
 
-def _serve_bare(listener: socket.socket, state: dict[str, Any], tune: Callable[[socket.socket], None]) -> None:
+def _serve_bare(
+    listener: socket.socket, state: dict[str, Any], tune: Callable[[socket.socket], None]
+) -> None:
     pieces = [memory_of(tensor.view(torch.uint8)) for tensor in state["model"].values()]
     while True:
         connection, _ = listener.accept()
@@ -167,7 +178,9 @@ def donors(count: int, mib: int) -> Iterator[list[Donor]]:
 # ---- transfers
 
 
-def transfers(mib: int, times: int, count: int, rival: "Receiver | None", own: dict[str, Any]) -> dict[str, Any]:
+def transfers(
+    mib: int, times: int, count: int, rival: "Receiver | None", own: dict[str, Any]
+) -> dict[str, Any]:
     touched = torch.zeros(mib << 20, dtype=torch.uint8)
     ours = (("one", 1), ("donors", count), ("one_again", 1))
     names = ("bare", "bare_tuned", *(name for name, _ in ours), "group")
@@ -191,7 +204,9 @@ def transfers(mib: int, times: int, count: int, rival: "Receiver | None", own: d
                 assert rival is not None
                 seconds.setdefault(f"torchft_{name}", []).append(rival.fetch(name))
     return {
-        "gb_s": {name: (mib << 20) / statistics.median(took) / 1e9 for name, took in seconds.items()},
+        "gb_s": {
+            name: (mib << 20) / statistics.median(took) / 1e9 for name, took in seconds.items()
+        },
         "of_bare": {name: _ratio(seconds["bare"], took) for name, took in seconds.items()},
         "of_tuned": _ratio(seconds["bare_tuned"], seconds["one"]),
         "of_one": _ratio(seconds["one"], seconds["donors"]),
@@ -199,7 +214,8 @@ def transfers(mib: int, times: int, count: int, rival: "Receiver | None", own: d
         "one_again_of_one": _ratio(seconds["one"], seconds["one_again"]),
         "one_again_quartiles": _quartiles(seconds["one"], seconds["one_again"]),
         "of_rival": min(
-            (_ratio(took, seconds["one"]) for name, took in seconds.items() if "torchft" in name), default=0
+            (_ratio(took, seconds["one"]) for name, took in seconds.items() if "torchft" in name),
+            default=0,
         ),
         "growth_mib": max(growth),
     }
@@ -220,9 +236,12 @@ def series(options: argparse.Namespace) -> dict[str, Any]:
     return {name: _mean_ratio(theirs, seconds[name], rng) for name, theirs in compared.items()}
 
 
-def _mean_ratio(theirs: list[float], ours: list[float], rng: random.Random) -> tuple[float, float, float]:
+def _mean_ratio(
+    theirs: list[float], ours: list[float], rng: random.Random
+) -> tuple[float, float, float]:
     drawn = sorted(
-        statistics.fmean(rng.choices(theirs, k=len(theirs))) / statistics.fmean(rng.choices(ours, k=len(ours)))
+        statistics.fmean(rng.choices(theirs, k=len(theirs)))
+        / statistics.fmean(rng.choices(ours, k=len(ours)))
         for _ in range(2000)
     )
     return statistics.fmean(theirs) / statistics.fmean(ours), drawn[50], drawn[1950]
@@ -236,7 +255,9 @@ def _ratio(theirs: list[float], ours: list[float]) -> float:
 def _quartiles(theirs: list[float], ours: list[float]) -> tuple[float, float]:
     """Of the same: between these are half of the rounds."""
     ratios = [their / our for their, our in zip(theirs, ours, strict=True)]
-    low, _, high = statistics.quantiles(ratios, n=4, method="inclusive") if len(ratios) > 1 else ratios * 3
+    low, _, high = (
+        statistics.quantiles(ratios, n=4, method="inclusive") if len(ratios) > 1 else ratios * 3
+    )
     return low, high
 
 
@@ -297,7 +318,10 @@ def slow_reader() -> float:
 @contextmanager
 def _reading_slowly(url: str, target: str) -> Iterator[None]:
     over = threading.Event()
-    call = Call(("127.0.0.1", int(url.rpartition(":")[2])), Badge(secret=b"", purpose=PURPOSE, about=KEY.encode()))
+    call = Call(
+        ("127.0.0.1", int(url.rpartition(":")[2])),
+        Badge(secret=b"", purpose=PURPOSE, about=KEY.encode()),
+    )
     with complete(call, time.monotonic() + DEADLINE_S) as reader:
         reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         reader.setblocking(True)
@@ -332,7 +356,9 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def tell(result: dict[str, Any], options: argparse.Namespace) -> None:
-    print(f"{datetime.date.today()}, {platform.machine()}, {os.cpu_count()} cores; {' '.join(sys.argv)}")
+    print(
+        f"{datetime.date.today()}, {platform.machine()}, {os.cpu_count()} cores; {' '.join(sys.argv)}"
+    )
     for name, rate in result["gb_s"].items():
         print(f"{name:>24}  {rate:5.2f} GB/s  {result['of_bare'][name]:5.2f} of bare")
     pause, first = result["pause"], result["first_step"]
@@ -344,10 +370,17 @@ def tell(result: dict[str, Any], options: argparse.Namespace) -> None:
         ("receiver grew beyond the state, MiB", f"{result['growth_mib']:.0f}", "64", "64"),
         ("donor's step beside a slow reader", f"{result['slow_reader']:.2f}", "1.10", "1.10"),
         (pause_of, f"{pause['beyond_ms']:.0f}", "30", "60"),
-        (f"first step beyond {first['torch_s']:.1f} s for torch, s", f"{first['beyond_s']:.2f}", "0.3", "0.6"),
+        (
+            f"first step beyond {first['torch_s']:.1f} s for torch, s",
+            f"{first['beyond_s']:.2f}",
+            "0.3",
+            "0.6",
+        ),
     ]
     if options.rival:
-        rows.insert(2, ("one donor, of torchft's best", f"{result['of_rival']:.2f}", "1.00", "0.90"))
+        rows.insert(
+            2, ("one donor, of torchft's best", f"{result['of_rival']:.2f}", "1.00", "0.90")
+        )
     print(f"\n{'':>40}  measured  aim   at least (at most)")
     for what, measured, aim, least in rows:
         print(f"{what:>40}  {measured:>8}  {aim:>4}  {least:>4}")
@@ -361,13 +394,24 @@ def tell(result: dict[str, Any], options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--mib", type=int, default=1024)
     parser.add_argument("--times", type=int, default=5)
     parser.add_argument("--donors", type=int, default=3)
-    parser.add_argument("--job-mib", type=int, default=256, help="state of the job whose survivors' pause is measured")
-    parser.add_argument("--with", dest="rival", choices=["torchft"], help="measure it in the same run")
-    parser.add_argument("--series", type=int, default=0, help="compare one donor with --donors by so many transfers")
+    parser.add_argument(
+        "--job-mib",
+        type=int,
+        default=256,
+        help="state of the job whose survivors' pause is measured",
+    )
+    parser.add_argument(
+        "--with", dest="rival", choices=["torchft"], help="measure it in the same run"
+    )
+    parser.add_argument(
+        "--series", type=int, default=0, help="compare one donor with --donors by so many transfers"
+    )
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     if options.rival:
@@ -375,13 +419,20 @@ def main() -> None:
 
         require()
     torch.set_num_threads(1)
-    result: dict[str, Any] = {"benchmark": "live_recovery", "mib": options.mib, "donors": options.donors}
+    result: dict[str, Any] = {
+        "benchmark": "live_recovery",
+        "mib": options.mib,
+        "donors": options.donors,
+    }
     if options.series:
         found = series(options)
         if options.json:
             print(json.dumps(result | found))
             return
-        for what, key in ((f"{options.donors} donors, of one", "donors"), ("one donor again, of one", "one_again")):
+        for what, key in (
+            (f"{options.donors} donors, of one", "donors"),
+            ("one donor again, of one", "one_again"),
+        ):
             print(f"{what:>24}  {found[key][0]:.2f}  ({found[key][1]:.2f} to {found[key][2]:.2f})")
         return
     result |= measure(options)

@@ -128,7 +128,11 @@ class Child:
 
 @contextlib.contextmanager
 def rank(
-    monitor: Monitor, number: int, source: str, *args: str, tell: Callable[[Finding], None] = lambda _: None
+    monitor: Monitor,
+    number: int,
+    source: str,
+    *args: str,
+    tell: Callable[[Finding], None] = lambda _: None,
 ) -> Iterator[Child]:
     child = Child(source, monitor.environment(number), *args)
     monitor.add_rank(number, child, tell)
@@ -150,9 +154,13 @@ def beats(blocks: int, rival: Callable[[], list[float]] | None) -> dict[str, Any
             if rival is not None:
                 theirs.append(rival())
     names = ["heartbeat_us", "with_section_us", "section_pair_us", "empty_call_us"]
-    found: dict[str, Any] = {name: spread(column) for name, column in zip(names, zip(*ours, strict=True), strict=True)}
+    found: dict[str, Any] = {
+        name: spread(column) for name, column in zip(names, zip(*ours, strict=True), strict=True)
+    }
     if theirs:
-        columns = zip(["rival_heartbeat_us", "rival_section_pair_us"], zip(*theirs, strict=True), strict=True)
+        columns = zip(
+            ["rival_heartbeat_us", "rival_section_pair_us"], zip(*theirs, strict=True), strict=True
+        )
         found |= {name: spread(column) for name, column in columns}
     return found
 
@@ -181,7 +189,11 @@ def kills(times: int) -> dict[str, Any]:
 def node(seconds: float) -> dict[str, Any]:
     """A monitor in a process of its own, so that its CPU time is its own."""
     done = subprocess.run(
-        [sys.executable, __file__, "--node", str(seconds)], capture_output=True, text=True, check=True, timeout=120
+        [sys.executable, __file__, "--node", str(seconds)],
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=120,
     )
     found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
     return found
@@ -231,8 +243,15 @@ def nvidia() -> Iterator[Callable[[], list[float]]]:
 
     with tempfile.TemporaryDirectory() as folder:
         path = f"{folder}/socket"
-        os.environ |= {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", FT_RANK_MONITOR_IPC_SOCKET_ENV_VAR: path}
-        config = ft.FaultToleranceConfig(rank_section_timeouts={"step": 600.0}, enable_nic_monitor=False)
+        os.environ |= {
+            "RANK": "0",
+            "LOCAL_RANK": "0",
+            "WORLD_SIZE": "1",
+            FT_RANK_MONITOR_IPC_SOCKET_ENV_VAR: path,
+        }
+        config = ft.FaultToleranceConfig(
+            rank_section_timeouts={"step": 600.0}, enable_nic_monitor=False
+        )
         server = RankMonitorServer.run_in_subprocess(config, path)
         client = ft.RankMonitorClient()
         client.init_workload_monitoring()

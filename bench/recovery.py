@@ -37,7 +37,9 @@ from training_worker import POINTS
 COLUMNS = ("next_commit", "seen", "notified", "granted", "reconfigured", "without_it")
 
 
-def measure(groups: int, kills: int, seed: int, points: Sequence[str], device: str) -> list[dict[str, Any]]:
+def measure(
+    groups: int, kills: int, seed: int, points: Sequence[str], device: str
+) -> list[dict[str, Any]]:
     """One row for each point ("random": SIGKILL from outside at a random moment)."""
     rows = []
     with Campaign(groups, seed, device) as job:
@@ -48,7 +50,12 @@ def measure(groups: int, kills: int, seed: int, points: Sequence[str], device: s
                 times = kill_one(job, point)
                 for name, values in found.items():
                     values.append(times[name])
-            row: dict[str, Any] = {"groups": groups, "point": point, "kills": kills, "lost": job.lost}
+            row: dict[str, Any] = {
+                "groups": groups,
+                "point": point,
+                "kills": kills,
+                "lost": job.lost,
+            }
             row["moved"] = job.moved
             rows.append(row | {name: spread(values) for name, values in found.items()})
     return rows
@@ -76,7 +83,9 @@ def kill_one(job: Campaign, point: str) -> dict[str, float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--groups", type=int, nargs="+", default=[3, 5])
     parser.add_argument("--seed", type=int, default=0)
@@ -90,24 +99,32 @@ def main() -> None:
         help=f"kill --kills times in each of: {', '.join(POINTS)}",
     )
     devices.add_option(parser)
-    parser.add_argument("--with", dest="rival", choices=["torchft"], help="measure it in the same run")
+    parser.add_argument(
+        "--with", dest="rival", choices=["torchft"], help="measure it in the same run"
+    )
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     if options.rival:
         require()
     points = POINTS if "all" in options.points else options.points
     rows = [
-        row for groups in options.groups for row in measure(groups, options.kills, options.seed, points, options.device)
+        row
+        for groups in options.groups
+        for row in measure(groups, options.kills, options.seed, points, options.device)
     ]
     result: dict[str, Any] = {"benchmark": "recovery", "rows": rows}
     if options.rival:
         from rival_recovery import measure_rival
 
-        result["torchft"] = [measure_rival(groups, options.kills, options.seed) for groups in options.groups]
+        result["torchft"] = [
+            measure_rival(groups, options.kills, options.seed) for groups in options.groups
+        ]
     if options.json:
         print(json.dumps(result))
         return
-    print(f"{datetime.date.today()}, {platform.machine()}, {os.cpu_count()} cores; {' '.join(sys.argv)}")
+    print(
+        f"{datetime.date.today()}, {platform.machine()}, {os.cpu_count()} cores; {' '.join(sys.argv)}"
+    )
     names = (*COLUMNS, "rejoin_s")
     print(
         f"{'groups':>6} {'killed in':>10} {'kills':>5} {'lost':>4} {'moved':>5}  "
@@ -118,7 +135,9 @@ def main() -> None:
         head = f"{row['groups']:>6} {row['point']:>10} {row['kills']:>5} {row['lost']:>4} {row['moved']:>5}"
         print(f"{head}  {cells}")
     for row in result.get("torchft", []):
-        print(f"torchft {row['groups']} groups: next commit {cell(row['next_commit'])} ms; {row['note']}")
+        print(
+            f"torchft {row['groups']} groups: next commit {cell(row['next_commit'])} ms; {row['note']}"
+        )
 
 
 if __name__ == "__main__":

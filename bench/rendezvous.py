@@ -92,7 +92,9 @@ def _round(nodes: list[Node], size: int) -> float:
     while waiting:
         ready, _, _ = select.select(list(waiting), [], [], began_at + DEADLINE_S - time.monotonic())
         if not ready:
-            raise SystemExit(f"{len(waiting)} of {len(nodes)} nodes had no rank after {DEADLINE_S:g} s")
+            raise SystemExit(
+                f"{len(waiting)} of {len(nodes)} nodes had no rank after {DEADLINE_S:g} s"
+            )
         for fd in ready:
             line = os.read(fd, 128)
             if not line:
@@ -114,9 +116,18 @@ class Rounds:
     def _nodes(self, count: int, least: int) -> list[Node]:
         self._count += 1
         endpoint = self._endpoint or f"{HOST}:{_free_port()}"
-        params = {"endpoint": endpoint, "run_id": f"bench{self._count}", "min_nodes": least, "max_nodes": count}
-        hosts = [{"is_host": str(i == 0).lower()} if self.backend == "c10d" else {} for i in range(count)]
-        return [Node(self.backend, {**params, "local_addr": HOST, **hosts[i]}) for i in range(count)]
+        params = {
+            "endpoint": endpoint,
+            "run_id": f"bench{self._count}",
+            "min_nodes": least,
+            "max_nodes": count,
+        }
+        hosts = [
+            {"is_host": str(i == 0).lower()} if self.backend == "c10d" else {} for i in range(count)
+        ]
+        return [
+            Node(self.backend, {**params, "local_addr": HOST, **hosts[i]}) for i in range(count)
+        ]
 
     def join(self, count: int) -> float:
         nodes = self._nodes(count, count)
@@ -141,7 +152,9 @@ class Rounds:
 @contextlib.contextmanager
 def lighthouse() -> Iterator[str]:
     command = [sys.executable, "-m", "everstep.cli", "lighthouse", "--port", "0"]
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+    process = subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+    )
     try:
         assert process.stdout is not None
         ready, _, _ = select.select([process.stdout], [], [], START_S)
@@ -163,7 +176,10 @@ def _free_port() -> int:
 def measure(nodes: int, times: int, torch_times: int) -> dict[str, dict[str, list[float]]]:
     found: dict[str, dict[str, list[float]]] = {}
     with lighthouse() as endpoint:
-        for rounds, repeats in ((Rounds("everstep", endpoint), times), (Rounds("c10d", ""), torch_times)):
+        for rounds, repeats in (
+            (Rounds("everstep", endpoint), times),
+            (Rounds("c10d", ""), torch_times),
+        ):
             if repeats:
                 found[rounds.backend] = {
                     "join_ms": _three([rounds.join(nodes) for _ in range(repeats)]),
@@ -177,7 +193,9 @@ def _three(values: list[float]) -> list[float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--nodes", type=int, default=64)
     parser.add_argument("--times", type=int, default=5)
     parser.add_argument("--torch-times", type=int, default=1)
@@ -189,7 +207,9 @@ def main() -> None:
     if args.json:
         print(json.dumps(result))
         return
-    print(f"{platform.machine()}, {os.cpu_count()} cores, torch {torch.__version__}; ms, min / median / max")
+    print(
+        f"{platform.machine()}, {os.cpu_count()} cores, torch {torch.__version__}; ms, min / median / max"
+    )
     for backend, rows in found.items():
         print(
             f"{backend:10} {args.nodes} nodes join {_shown(rows['join_ms'])}   one of 4 lost {_shown(rows['loss_ms'])}"

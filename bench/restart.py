@@ -88,11 +88,18 @@ class Launched:
         """The first `count` of them, as (rank or group, pid, first line at, reduced at)."""
         deadline = time.monotonic() + DEADLINE_S
         while True:
-            rows = [line.split() for line in self._said.read_text().splitlines() if line.count(" ") == 3]
+            rows = [
+                line.split() for line in self._said.read_text().splitlines() if line.count(" ") == 3
+            ]
             if len(rows) >= count:
-                return [(who, int(pid), float(first), float(reduced)) for who, pid, first, reduced in rows[:count]]
+                return [
+                    (who, int(pid), float(first), float(reduced))
+                    for who, pid, first, reduced in rows[:count]
+                ]
             if self.process.poll() is not None or time.monotonic() > deadline:
-                raise Unfinished(f"{count} lines were awaited, {len(rows)} came:\n{self._log.read_text()[-2000:]}")
+                raise Unfinished(
+                    f"{count} lines were awaited, {len(rows)} came:\n{self._log.read_text()[-2000:]}"
+                )
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self.process.wait(0.01)
 
@@ -101,7 +108,10 @@ class Launched:
         deadline = time.monotonic() + DEADLINE_S
         while time.monotonic() < deadline:
             with contextlib.suppress(OSError):  # a thread or a process ended meanwhile: look again
-                names = {pid: Path(f"/proc/{pid}/cmdline").read_bytes() for pid in _descendants(self.process.pid)}
+                names = {
+                    pid: Path(f"/proc/{pid}/cmdline").read_bytes()
+                    for pid in _descendants(self.process.pid)
+                }
                 found = [pid for pid, name in names.items() if name.startswith(b"everstep-standby")]
                 if len(found) >= count:
                     return found
@@ -148,7 +158,9 @@ def restart(command: list[str]) -> tuple[float, float]:
         killed_at = time.monotonic()
         os.kill(pid, signal.SIGKILL)
         again = run.lines(4)[2:]
-        return 1e3 * (max(row[2] for row in again) - killed_at), 1e3 * (max(row[3] for row in again) - killed_at)
+        return 1e3 * (max(row[2] for row in again) - killed_at), 1e3 * (
+            max(row[3] for row in again) - killed_at
+        )
 
 
 def _repeat(command: list[str], times: int) -> tuple[list[tuple[float, float]], int]:
@@ -170,7 +182,16 @@ def notice(held_gb: float) -> float:
     import everstep as es
 
     with lighthouse() as address:
-        options = ["--lighthouse", address, "--replica-groups", "3", "--replica-group-id", "g", "--max-restarts", "3"]
+        options = [
+            "--lighthouse",
+            address,
+            "--replica-groups",
+            "3",
+            "--replica-group-id",
+            "g",
+            "--max-restarts",
+            "3",
+        ]
         command = [sys.executable, "-m", "everstep.cli", "run", "--nproc-per-node", "1", *options]
         with launched(command, HOLDER, HELD_GB=str(held_gb)) as run:
             victim = next(row for row in run.lines(3) if row[0].endswith("1"))
@@ -179,14 +200,20 @@ def notice(held_gb: float) -> float:
                 killed_at, killed_at_wall = time.monotonic(), time.time()
                 os.kill(victim[1], signal.SIGKILL)
                 # The group may have failed before, as it started.
-                next(event for event in failures if event.replica_id == victim[0] and event.at >= killed_at_wall)
+                next(
+                    event
+                    for event in failures
+                    if event.replica_id == victim[0] and event.at >= killed_at_wall
+                )
                 return 1e3 * (time.monotonic() - killed_at)
 
 
 @contextlib.contextmanager
 def lighthouse() -> Iterator[str]:
     command = [sys.executable, "-m", "everstep.cli", "lighthouse", "--port", "0"]
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+    process = subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+    )
     try:
         assert process.stdout is not None
         ready, _, _ = select.select([process.stdout], [], [], DEADLINE_S)
@@ -217,7 +244,9 @@ def _descendants(pid: int) -> list[int]:
 
 def _pss_mb(pid: int) -> float:
     rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
-    return next(int(line.split()[1]) / 1024 for line in rollup.splitlines() if line.startswith("Pss:"))
+    return next(
+        int(line.split()[1]) / 1024 for line in rollup.splitlines() if line.startswith("Pss:")
+    )
 
 
 def _three(values: list[float]) -> list[float]:
@@ -229,7 +258,9 @@ def _shown(three: list[float]) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--times", type=int, default=5)
     parser.add_argument("--rival-times", type=int, default=3)
     parser.add_argument("--held-gb", type=float, default=4.0)
@@ -242,7 +273,13 @@ def main() -> None:
     if not args.json:
         print(f"{platform.machine()}, {os.cpu_count()} cores; ms, min / median / max")
     for name, command in launchers().items():
-        times = args.times if name == "everstep run" else 0 if args.without_torchrun else args.rival_times
+        times = (
+            args.times
+            if name == "everstep run"
+            else 0
+            if args.without_torchrun
+            else args.rival_times
+        )
         if not times:
             continue
         pairs, failed = _repeat(command, times)
@@ -259,7 +296,9 @@ def main() -> None:
     if args.json:
         print(json.dumps(result))
         return
-    print(f"death of a worker that holds {args.held_gb:g} GB to a subscriber's notice {_shown(noticed)}")
+    print(
+        f"death of a worker that holds {args.held_gb:g} GB to a subscriber's notice {_shown(noticed)}"
+    )
     print(f"with 8 workers: agent {mb['agent']:.0f} MB, standbys {mb['standbys']:.0f} MB")
 
 

@@ -31,7 +31,11 @@ def lighthouse(**options: int) -> Iterator[str]:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    command = [str(Path(sys.executable).parent / "torchft_lighthouse"), "--bind", f"127.0.0.1:{port}"]
+    command = [
+        str(Path(sys.executable).parent / "torchft_lighthouse"),
+        "--bind",
+        f"127.0.0.1:{port}",
+    ]
     command += [word for name, value in options.items() for word in (f"--{name}", str(value))]
     with tempfile.TemporaryFile() as log:
         process = subprocess.Popen(command, stdout=log, stderr=log)
@@ -39,7 +43,9 @@ def lighthouse(**options: int) -> Iterator[str]:
             if not _listens(process, port):
                 log.seek(0)
                 said = log.read().decode(errors="replace")[-2000:]
-                raise RuntimeError(f"torchft's lighthouse has not begun to listen within {START_S:g} s:\n{said}")
+                raise RuntimeError(
+                    f"torchft's lighthouse has not begun to listen within {START_S:g} s:\n{said}"
+                )
             yield f"http://127.0.0.1:{port}"
         finally:
             process.kill()

@@ -24,7 +24,10 @@ def measure_rival(groups: int, kills: int, seed: int) -> dict[str, Any]:
     require()
     next_commit: list[float] = []
     uncommitted = 0
-    timeouts = {"heartbeat_timeout_ms": int(HEARTBEAT_TIMEOUT_S * 1e3), "join_timeout_ms": int(JOIN_TIMEOUT_S * 1e3)}
+    timeouts = {
+        "heartbeat_timeout_ms": int(HEARTBEAT_TIMEOUT_S * 1e3),
+        "join_timeout_ms": int(JOIN_TIMEOUT_S * 1e3),
+    }
     options = {"min_replicas": 1, **timeouts}
     with lighthouse(**options) as address, RivalCampaign(groups, seed, address) as job:
         for _ in range(kills):
@@ -36,7 +39,9 @@ def measure_rival(groups: int, kills: int, seed: int) -> dict[str, Any]:
             fault_at = time.monotonic()
             victim.process.kill()
             job.survivors_go_on()
-            first = [next(c["at"] for c in g.commits if c["at"] > fault_at) for g in job.groups.values()]
+            first = [
+                next(c["at"] for c in g.commits if c["at"] > fault_at) for g in job.groups.values()
+            ]
             next_commit.append((max(first) - fault_at) * 1e3)
             uncommitted += job.lost
             victim.process.wait()
@@ -45,7 +50,13 @@ def measure_rival(groups: int, kills: int, seed: int) -> dict[str, Any]:
         f"lost {uncommitted}; tuned: heartbeat timeout {HEARTBEAT_TIMEOUT_S:g} s (default 5), "
         f"join timeout {JOIN_TIMEOUT_S:g} s (60), Gloo timeout {COLLECTIVE_TIMEOUT_S:g} s (60)"
     )
-    return {"groups": groups, "kills": kills, "next_commit": spread(next_commit), "lost": uncommitted, "note": note}
+    return {
+        "groups": groups,
+        "kills": kills,
+        "next_commit": spread(next_commit),
+        "lost": uncommitted,
+        "note": note,
+    }
 
 
 class RivalCampaign(Campaign):
@@ -57,4 +68,10 @@ class RivalCampaign(Campaign):
         self._rival_address = address
 
     def command_of(self, number: int) -> list[str]:
-        return [sys.executable, str(WORKER), self._rival_address, str(number), str(COLLECTIVE_TIMEOUT_S)]
+        return [
+            sys.executable,
+            str(WORKER),
+            self._rival_address,
+            str(number),
+            str(COLLECTIVE_TIMEOUT_S),
+        ]

@@ -45,7 +45,9 @@ def donate(mib: int, store: str, pipe: Any) -> None:
             http.send_checkpoint(dst_ranks=[1], step=1, state_dict=state, timeout=TIMEOUT)
             pipe.send("offered")
         else:
-            group_transport.send_checkpoint(dst_ranks=[1], step=1, state_dict=state, timeout=TIMEOUT)
+            group_transport.send_checkpoint(
+                dst_ranks=[1], step=1, state_dict=state, timeout=TIMEOUT
+            )
 
 
 def _over_group(store: str, rank: int, state: dict[str, Any] | None) -> Any:

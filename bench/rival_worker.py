@@ -35,14 +35,18 @@ def main() -> None:
         generator = torch.Generator().manual_seed(group)
         while True:
             picked = torch.randint(len(data), (BATCH_SIZE,), generator=generator).tolist()
-            tokens, targets = (torch.stack(part) for part in zip(*(data[i] for i in picked), strict=True))
+            tokens, targets = (
+                torch.stack(part) for part in zip(*(data[i] for i in picked), strict=True)
+            )
             managing.start_quorum()
             inner.zero_grad()
             F.cross_entropy(net(tokens).flatten(0, 1), targets.flatten()).backward()  # type: ignore[no-untyped-call]
             gradients = [p.grad for p in net.parameters() if p.grad is not None]
             flat = torch.cat([gradient.flatten() for gradient in gradients])
             managing.allreduce(flat).wait()
-            for gradient, part in zip(gradients, flat.split([g.numel() for g in gradients]), strict=True):
+            for gradient, part in zip(
+                gradients, flat.split([g.numel() for g in gradients]), strict=True
+            ):
                 gradient.copy_(part.view_as(gradient))
             committed = managing.should_commit()
             if committed:

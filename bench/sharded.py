@@ -39,7 +39,9 @@ def make_model(mesh: Any) -> Any:
     from torch.distributed.fsdp import fully_shard
 
     torch.manual_seed(0)
-    layers = [torch.nn.Sequential(torch.nn.Linear(WIDTH, WIDTH), torch.nn.GELU()) for _ in range(LAYERS)]
+    layers = [
+        torch.nn.Sequential(torch.nn.Linear(WIDTH, WIDTH), torch.nn.GELU()) for _ in range(LAYERS)
+    ]
     for layer in layers:
         fully_shard(layer, mesh=mesh)
     net = torch.nn.Sequential(*layers)
@@ -74,11 +76,18 @@ def everstep_loop(manager: Any, mesh: Any) -> Callable[[], None]:
 def join(lighthouse: str, group: int, rank: int) -> Any:
     import everstep as es
 
-    place = {"replica_group_id": group, "replica_groups": GROUPS, "group_rank": rank, "group_size": RANKS}
+    place = {
+        "replica_group_id": group,
+        "replica_groups": GROUPS,
+        "group_rank": rank,
+        "group_size": RANKS,
+    }
     return es.Manager(lighthouse=lighthouse, **place)
 
 
-def compare(place: int, meeting: str, lighthouse: str, options: argparse.Namespace, results: Any) -> None:
+def compare(
+    place: int, meeting: str, lighthouse: str, options: argparse.Namespace, results: Any
+) -> None:
     """One of the four ranks: blocks of steps in turn."""
     import torch
     import torch.distributed as dist
@@ -169,20 +178,28 @@ def measure_kills(kills: int, folder: str, lighthouse: str) -> list[float]:
     return costs
 
 
-def measure_steps(options: argparse.Namespace, folder: str, lighthouse: str) -> dict[str, list[float]]:
+def measure_steps(
+    options: argparse.Namespace, folder: str, lighthouse: str
+) -> dict[str, list[float]]:
     results = _context.Queue()
-    places = [(place, f"{folder}/world", lighthouse, options, results) for place in range(GROUPS * RANKS)]
+    places = [
+        (place, f"{folder}/world", lighthouse, options, results) for place in range(GROUPS * RANKS)
+    ]
     processes = [_context.Process(target=compare, args=place) for place in places]
     for process in processes:
         process.start()
-    blocks: dict[str, list[float]] = results.get(timeout=DEADLINE_S + options.blocks * options.steps)
+    blocks: dict[str, list[float]] = results.get(
+        timeout=DEADLINE_S + options.blocks * options.steps
+    )
     for process in processes:
         process.join()
     return blocks
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--blocks", type=int, default=10)
     parser.add_argument("--steps", type=int, default=5)
     parser.add_argument("--kills", type=int, default=5)
@@ -198,7 +215,9 @@ def main() -> None:
             blocks = measure_steps(options, folder, lighthouse.address)
         with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
             costs = measure_kills(options.kills, folder, lighthouse.address)
-    ratios = [ours / theirs for ours, theirs in zip(blocks["everstep"], blocks["hsdp"], strict=True)]
+    ratios = [
+        ours / theirs for ours, theirs in zip(blocks["everstep"], blocks["hsdp"], strict=True)
+    ]
     result = {
         "benchmark": "sharded",
         "everstep_ms": spread(blocks["everstep"]),

@@ -41,7 +41,9 @@ class SoakCampaign(Campaign):
         command = [sys.executable, "-m", "everstep.cli", "lighthouse", "--port", "0"]
         command += ["--state-dir", str(self.folder / "lighthouse")]
         with (self.folder / "lighthouse.log").open("wb") as log:
-            self.lighthouse = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True)
+            self.lighthouse = subprocess.Popen(
+                command, stdout=subprocess.PIPE, stderr=log, text=True
+            )
         self.stack.callback(self._end_lighthouse)
         assert self.lighthouse.stdout is not None
         return self.lighthouse.stdout.readline().rpartition(" ")[2].strip()
@@ -55,8 +57,14 @@ class SoakCampaign(Campaign):
 
 def sample(pid: int) -> dict[str, float]:
     status = Path(f"/proc/{pid}/status").read_text()
-    rss_kib, threads = (int(status.split(f"\n{name}:")[1].split()[0]) for name in ("VmRSS", "Threads"))
-    return {"rss_mib": rss_kib / 1024, "threads": threads, "fds": len(os.listdir(f"/proc/{pid}/fd"))}
+    rss_kib, threads = (
+        int(status.split(f"\n{name}:")[1].split()[0]) for name in ("VmRSS", "Threads")
+    )
+    return {
+        "rss_mib": rss_kib / 1024,
+        "threads": threads,
+        "fds": len(os.listdir(f"/proc/{pid}/fd")),
+    }
 
 
 def run(minutes: float, groups: int, seed: int) -> dict[str, Any]:
@@ -88,7 +96,9 @@ def run(minutes: float, groups: int, seed: int) -> dict[str, Any]:
             job.start(victim.number)
             kills += 1
         lost, step = job.why_lost, job.groups[0].commits[-1]["step"]
-    rows = [judge(name, what, [s[what] for s in samples[name]]) for name in samples for what in WHAT]
+    rows = [
+        judge(name, what, [s[what] for s in samples[name]]) for name in samples for what in WHAT
+    ]
     return {
         "minutes": minutes,
         "groups": groups,
@@ -103,9 +113,15 @@ def run(minutes: float, groups: int, seed: int) -> dict[str, Any]:
 def judge(process: str, what: str, values: list[float]) -> dict[str, Any]:
     """A run too short for four quarters of enough samples has no verdict: `is_flat` is None."""
     size = len(values) // 4 if len(values) >= 4 * QUARTER_SAMPLES_MIN else 0
-    quarters = [spread(values[i * size : (i + 1) * size or None]) for i in range(4)] if size else [spread(values)]
+    quarters = (
+        [spread(values[i * size : (i + 1) * size or None]) for i in range(4)]
+        if size
+        else [spread(values)]
+    )
     lowest, median = zip(*(quarter[:2] for quarter in quarters), strict=True)
-    figures, allowed = (median, MEMORY_GROWTH_MAX * median[0]) if what == "rss_mib" else (lowest, 0.0)
+    figures, allowed = (
+        (median, MEMORY_GROWTH_MAX * median[0]) if what == "rss_mib" else (lowest, 0.0)
+    )
     growth = round(figures[-1] - figures[1], 2) if size else None
     return {
         "process": process,
@@ -118,7 +134,9 @@ def judge(process: str, what: str, values: list[float]) -> dict[str, Any]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--minutes", type=float, default=20.0)
     parser.add_argument("--groups", type=int, default=3)
     parser.add_argument("--seed", type=int, default=0)
@@ -128,14 +146,20 @@ def main() -> None:
     if options.json:
         print(json.dumps({"benchmark": "soak", **result}))
     else:
-        print(f"{datetime.date.today()}, {platform.machine()}, {os.cpu_count()} cores; {' '.join(sys.argv)}")
-        print(f"{result['kills']} kills in {options.minutes:g} minutes, {result['steps']} steps, lost {result['lost']}")
+        print(
+            f"{datetime.date.today()}, {platform.machine()}, {os.cpu_count()} cores; {' '.join(sys.argv)}"
+        )
+        print(
+            f"{result['kills']} kills in {options.minutes:g} minutes, {result['steps']} steps, lost {result['lost']}"
+        )
         for why in result["why_lost"]:
             print(f"    {why}")
         for row in result["rows"]:
             quarters = "   ".join(f"{cell(quarter):>21}" for quarter in row["quarters"])
             verdict = {True: "flat", False: "GROWS", None: "too short to say"}[row["is_flat"]]
-            print(f"{row['process']:>12} {row['what']:>8}  {quarters}  growth {row['growth']}: {verdict}")
+            print(
+                f"{row['process']:>12} {row['what']:>8}  {quarters}  growth {row['growth']}: {verdict}"
+            )
     sys.exit(result["lost"] > 0 or any(row["is_flat"] is False for row in result["rows"]))
 
 

@@ -32,7 +32,9 @@ def make_model(width: int) -> Any:
     import torch
 
     torch.manual_seed(0)
-    return torch.nn.Sequential(torch.nn.Linear(4, width), torch.nn.ReLU(), torch.nn.Linear(width, width))
+    return torch.nn.Sequential(
+        torch.nn.Linear(4, width), torch.nn.ReLU(), torch.nn.Linear(width, width)
+    )
 
 
 def everstep_loop(width: int, manager: Any, name: str, device: str) -> Callable[[], None]:
@@ -41,7 +43,9 @@ def everstep_loop(width: int, manager: Any, name: str, device: str) -> Callable[
     import everstep as es
 
     model = es.DistributedDataParallel(manager, make_model(width).to(device), name=f"model {name}")
-    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=1e-3), name=f"optimizer {name}")
+    optimizer = es.Optimizer(
+        manager, torch.optim.SGD(model.parameters(), lr=1e-3), name=f"optimizer {name}"
+    )
     inputs = torch.randn(8, 4, device=device)
 
     def step() -> None:
@@ -81,7 +85,14 @@ def timed(step: Callable[[], None], steps: int) -> float:
     return (time.perf_counter() - began_at) / steps
 
 
-def worker(rank: int, store_port: int, lighthouse: str, rival: str, options: argparse.Namespace, results: Any) -> None:
+def worker(
+    rank: int,
+    store_port: int,
+    lighthouse: str,
+    rival: str,
+    options: argparse.Namespace,
+    results: Any,
+) -> None:
     import torch
     import torch.distributed as dist
 
@@ -93,17 +104,26 @@ def worker(rank: int, store_port: int, lighthouse: str, rival: str, options: arg
     dist.init_process_group(backend, store=store, rank=rank, world_size=GROUPS)
     found = {}
     for name, width in SIZES.items():
-        place = {"job_id": f"bench-{width}", "replica_group_id": str(rank), "replica_groups": GROUPS}
+        place = {
+            "job_id": f"bench-{width}",
+            "replica_group_id": str(rank),
+            "replica_groups": GROUPS,
+        }
         with es.Manager(lighthouse=lighthouse, backend=backend, **place) as manager:
             device = options.device
-            loops = {"everstep": everstep_loop(width, manager, name, device), "ddp": ddp_loop(width, device)}
+            loops = {
+                "everstep": everstep_loop(width, manager, name, device),
+                "ddp": ddp_loop(width, device),
+            }
             stack = contextlib.ExitStack()
             if rival:
                 from rival import manager as rival_manager
                 from rival import steady_loop
 
                 own = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-                rivals = stack.enter_context(rival_manager(rival, rank + GROUPS * width, own.port, init_sync=False))
+                rivals = stack.enter_context(
+                    rival_manager(rival, rank + GROUPS * width, own.port, init_sync=False)
+                )
                 loops["torchft"] = steady_loop(make_model(width), torch.randn(8, 4), rivals)
             blocks: dict[str, list[float]] = {kind: [] for kind in loops}
             for loop in loops.values():
@@ -121,11 +141,15 @@ def worker(rank: int, store_port: int, lighthouse: str, rival: str, options: arg
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--blocks", type=int, default=20)
     parser.add_argument("--steps", type=int, default=50)
     devices.add_option(parser)
-    parser.add_argument("--with", dest="rival", choices=["torchft"], help="measure it in the same run")
+    parser.add_argument(
+        "--with", dest="rival", choices=["torchft"], help="measure it in the same run"
+    )
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
@@ -149,7 +173,9 @@ def main() -> None:
             rivals.require()
             rival = stack.enter_context(rivals.lighthouse(min_replicas=GROUPS))
         processes = [
-            context.Process(target=worker, args=(rank, port, lighthouse.address, rival, options, results))
+            context.Process(
+                target=worker, args=(rank, port, lighthouse.address, rival, options, results)
+            )
             for rank in range(GROUPS)
         ]
         for process in processes:
@@ -159,7 +185,9 @@ def main() -> None:
             process.join(60)
     rows = []
     for name, blocks in found.items():
-        row: dict[str, Any] = {"parameters": name} | {kind: spread(times) for kind, times in blocks.items()}
+        row: dict[str, Any] = {"parameters": name} | {
+            kind: spread(times) for kind, times in blocks.items()
+        }
         for kind in blocks.keys() - {"ddp"}:
             pairs = list(zip(blocks[kind], blocks["ddp"], strict=True))
             row[f"{kind}_over_ddp"] = spread([ours - plain for ours, plain in pairs])

@@ -17,7 +17,12 @@ import torch
 ROOT = Path(__file__).resolve().parents[1]
 STEPS = 60
 RUN = [sys.executable, "-m", "everstep.cli", "run", "--replica-groups", "2", "--max-restarts", "0"]
-TITAN = ["--module", "everstep.integrations.torchtitan", "--config", "examples.torchtitan_bytes.llama"]
+TITAN = [
+    "--module",
+    "everstep.integrations.torchtitan",
+    "--config",
+    "examples.torchtitan_bytes.llama",
+]
 COUNTING = (torch.arange(4096)[:, None] + torch.arange(16)) % 64
 
 
@@ -29,7 +34,9 @@ def transformers(device: str) -> float:
     sizes = GPT2Config(vocab_size=64, n_positions=16, n_embd=64, n_layer=2, n_head=2)
     with tempfile.TemporaryDirectory() as folder:
         options: dict[str, Any] = {"save_strategy": "no", "report_to": "none", "disable_tqdm": True}
-        args = TrainingArguments(folder, max_steps=STEPS, learning_rate=1e-2, use_cpu=device == "cpu", **options)
+        args = TrainingArguments(
+            folder, max_steps=STEPS, learning_rate=1e-2, use_cpu=device == "cpu", **options
+        )
         dataset = [{"input_ids": row, "labels": row} for row in COUNTING]
         trainer = Trainer(GPT2LMHeadModel(sizes), args, train_dataset=dataset)
         prepare(trainer)
@@ -48,15 +55,24 @@ def lightning(device: str) -> float:
             self.layers = torch.nn.Sequential(torch.nn.Embedding(64, 64), torch.nn.Linear(64, 64))
 
         def training_step(self, batch: torch.Tensor) -> torch.Tensor:
-            self.loss = torch.nn.functional.cross_entropy(self.layers(batch).flatten(0, 1), (batch.flatten() + 1) % 64)
+            self.loss = torch.nn.functional.cross_entropy(
+                self.layers(batch).flatten(0, 1), (batch.flatten() + 1) % 64
+            )
             return self.loss
 
         def configure_optimizers(self) -> torch.optim.Optimizer:
             return torch.optim.AdamW(self.parameters(), lr=1e-2)
 
     module, strategy = Counter(), EverstepStrategy()
-    quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
-    trainer = pl.Trainer(strategy=strategy, accelerator="gpu" if device == "cuda" else "cpu", max_steps=STEPS, **quiet)
+    quiet = dict.fromkeys(
+        ("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False
+    )
+    trainer = pl.Trainer(
+        strategy=strategy,
+        accelerator="gpu" if device == "cuda" else "cpu",
+        max_steps=STEPS,
+        **quiet,
+    )
     trainer.fit(module, torch.utils.data.DataLoader(COUNTING, batch_size=16, shuffle=True))
     return float(module.loss)
 
@@ -76,7 +92,9 @@ if __name__ == "__main__":
     if "REPLICA_GROUP_ID" not in os.environ:
         # for the example's configuration
         paths = f"{ROOT}{os.pathsep}{os.environ.get('PYTHONPATH', '')}"
-        sys.exit(subprocess.run([*RUN, *sys.argv], env=os.environ | {"PYTHONPATH": paths}).returncode)
+        sys.exit(
+            subprocess.run([*RUN, *sys.argv], env=os.environ | {"PYTHONPATH": paths}).returncode
+        )
     devices.backend(options.device)
     if options.trainer == "torchtitan":
         torchtitan()

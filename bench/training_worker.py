@@ -133,7 +133,11 @@ def main() -> None:
                 F.cross_entropy(model(tokens).flatten(0, 1), targets.flatten()).backward()  # type: ignore[no-untyped-call]
                 orders.strike("reduced")
                 result = optimizer.step()
-                fields = {"step": result.step, "committed": result.committed, "participants": result.participants}
+                fields = {
+                    "step": result.step,
+                    "committed": result.committed,
+                    "participants": result.participants,
+                }
                 report("step", **fields, why=result.why)
 
 

@@ -32,12 +32,20 @@ BLOCK = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="change nothing; exit 1 when the file is stale")
-    parser.add_argument("--reference", type=Path, help="write the page of all public names for `make site`, and end")
+    parser.add_argument(
+        "--check", action="store_true", help="change nothing; exit 1 when the file is stale"
+    )
+    parser.add_argument(
+        "--reference", type=Path, help="write the page of all public names for `make site`, and end"
+    )
     args = parser.parse_args(argv)
     if args.reference:
-        names = "".join(f"::: everstep.{name}\n\n" for name in everstep.__all__ if not name.startswith("_"))
-        args.reference.write_text(f"# Reference\n\n`import everstep as es`\n\n{names}", encoding="utf-8")
+        names = "".join(
+            f"::: everstep.{name}\n\n" for name in everstep.__all__ if not name.startswith("_")
+        )
+        args.reference.write_text(
+            f"# Reference\n\n`import everstep as es`\n\n{names}", encoding="utf-8"
+        )
         return 0
     is_stale = False
     for name, blocks in DOCUMENTS.items():
@@ -89,7 +97,12 @@ def _to_node() -> Iterator[str]:
 
 def _node_values() -> Iterator[str]:
     yield from _structs(
-        [node_messages.NodeSpec, node_messages.RoundInfo, node_messages.ExcludedNode, types.RendezvousRound]
+        [
+            node_messages.NodeSpec,
+            node_messages.RoundInfo,
+            node_messages.ExcludedNode,
+            types.RendezvousRound,
+        ]
     )
     for kind in (
         node_messages.NodeRefusal,
@@ -98,11 +111,22 @@ def _node_values() -> Iterator[str]:
         yield ""
         yield f"### {kind.__name__}"
         yield ""
-        yield from _table(("value", ""), [(f"`{value}`", comment) for _, value, comment in _choices(kind)])
+        yield from _table(
+            ("value", ""), [(f"`{value}`", comment) for _, value, comment in _choices(kind)]
+        )
 
 
 def _values() -> Iterator[str]:
-    kinds = ["Report", "Quorum", "Member", "MemberId", "QuorumId", "FailureRound", "Lineage", "LineageEntry"]
+    kinds = [
+        "Report",
+        "Quorum",
+        "Member",
+        "MemberId",
+        "QuorumId",
+        "FailureRound",
+        "Lineage",
+        "LineageEntry",
+    ]
     told = [ledger.Spent, recovery.RecoveryReport]
     yield from _structs([messages.MembersChange, *(getattr(types, kind) for kind in kinds), *told])
 
@@ -119,7 +143,10 @@ def _structs(kinds: Iterable[Any]) -> Iterator[str]:
         if _docstring(kind):
             yield _docstring(kind)
             yield ""
-        rows = [(f"`{name}`", f"`{kind_}`", default, comment) for name, kind_, default, comment in _fields(kind)]
+        rows = [
+            (f"`{name}`", f"`{kind_}`", default, comment)
+            for name, kind_, default, comment in _fields(kind)
+        ]
         if rows:
             yield from _table(("field", "type", "default", ""), rows)
         else:
@@ -132,7 +159,12 @@ def _fields(kind: Any) -> Iterator[tuple[str, str, str, str]]:
     for node in _body(kind):
         if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
             default = f"`{ast.unparse(node.value)}`" if node.value is not None else "required"
-            yield node.target.id, ast.unparse(node.annotation).strip("'"), default, _comment(lines, node)
+            yield (
+                node.target.id,
+                ast.unparse(node.annotation).strip("'"),
+                default,
+                _comment(lines, node),
+            )
 
 
 # ---- the member
@@ -146,7 +178,10 @@ def _phases() -> Iterator[str]:
 def _transitions() -> Iterator[str]:
     rows = []
     for turn in Turn:
-        cells = [f"→ {to.name}" if (to := TRANSITIONS.get((phase, turn))) is not None else "" for phase in Phase]
+        cells = [
+            f"→ {to.name}" if (to := TRANSITIONS.get((phase, turn))) is not None else ""
+            for phase in Phase
+        ]
         rows.append((f"`{turn.name}`", *cells, turn.value))
     yield from _table(("turn", *(f"in {phase.name}" for phase in Phase), "when"), rows)
 
@@ -157,7 +192,9 @@ def _moves() -> Iterator[str]:
 
 
 def _events() -> Iterator[str]:
-    rows = [(f"`{kind.__name__}`", _docstring(kind)) for kind in replica_events.ReplicaEvent.__args__]
+    rows = [
+        (f"`{kind.__name__}`", _docstring(kind)) for kind in replica_events.ReplicaEvent.__args__
+    ]
     yield from _table(("event", "when"), rows)
 
 
@@ -174,7 +211,10 @@ def _resolutions() -> Iterator[str]:
     standings = _standings()
     rows = []
     for row, (name, report) in enumerate(standings):
-        cells = [_decision(report, other) if row <= column else "" for column, (_, other) in enumerate(standings)]
+        cells = [
+            _decision(report, other) if row <= column else ""
+            for column, (_, other) in enumerate(standings)
+        ]
         if any(cells):
             rows.append((f"**{name}**", *cells))
     yield from _table(("", *(name for name, _ in standings)), rows)
@@ -187,10 +227,14 @@ def _standings() -> list[tuple[str, Report]]:
     last = LineageEntry(1, 0, quorum, 3)
     here = before.extended(last)
 
-    def report(phase: Phase, vote: bool | None = None, tag: LineageEntry | None = None, **changes: Any) -> Report:
+    def report(
+        phase: Phase, vote: bool | None = None, tag: LineageEntry | None = None, **changes: Any
+    ) -> Report:
         is_late, attempt = changes.get("is_late", False), changes.get("attempt", 1)
         lineage = before if is_late else here
-        return Report(MemberId("0", 1), quorum, True, lineage, 0 if is_late else attempt, phase, vote, tag)
+        return Report(
+            MemberId("0", 1), quorum, True, lineage, 0 if is_late else attempt, phase, vote, tag
+        )
 
     tag = LineageEntry(2, 1, quorum, 3)
     return [
@@ -203,7 +247,9 @@ def _standings() -> list[tuple[str, Report]]:
 
 
 def _decision(*reports: Report) -> str:
-    if all(report.step == 0 for report in reports) or all(report.attempt == 0 for report in reports):
+    if all(report.step == 0 for report in reports) or all(
+        report.attempt == 0 for report in reports
+    ):
         return ""  # nobody is behind anybody
     return resolve(reports).action.name
 
@@ -229,11 +275,19 @@ def _limits() -> Iterator[str]:
         (client, "QUEUE_MESSAGES_MAX", "waiting to be sent by a member"),
         (client, "RETRY_MAX_S", "between a member's attempts to connect again"),
         (replica, "FAILED_AGAIN_S", "until a failure that nobody reacted to is reported again"),
-        (lighthouse_state, "LISTS_KNOWN_MAX", "member lists that the lighthouse counts on a member to keep"),
+        (
+            lighthouse_state,
+            "LISTS_KNOWN_MAX",
+            "member lists that the lighthouse counts on a member to keep",
+        ),
         (rendezvous_nodes, "NODES_MAX", "nodes of one rendezvous"),
         (agents, "WORKERS_MAX", "workers of one agent"),
         (nodes, "ENDED_KEPT_MAX", "workers whose end a node says again on a new link"),
-        (agents, "KEPT_MAX", "workers of a job that have ended, or are to end, that the lighthouse knows"),
+        (
+            agents,
+            "KEPT_MAX",
+            "workers of a job that have ended, or are to end, that the lighthouse knows",
+        ),
         (types, "REPLICA_ID_CHARS_MAX", "characters of a replica_id"),
         (types, "JOB_ID_CHARS_MAX", "characters of a job_id"),
     ]
@@ -258,13 +312,17 @@ def _ft_launcher_options() -> Iterator[str]:
     """Those of which the same is to be said share a row."""
     flags: dict[tuple[str, str, str], list[str]] = {}
     for option in (one for one in OPTIONS if one.of == "ft_launcher"):
-        flags.setdefault((option.kind.said, _default(option), _explained(option)), []).append(_flags(option))
+        flags.setdefault((option.kind.said, _default(option), _explained(option)), []).append(
+            _flags(option)
+        )
     rows = [(", ".join(names), *said) for said, names in flags.items()]
     yield from _table(("option", "value", "default", ""), rows)
 
 
 def _flags(option: Option) -> str:
-    return ", ".join(f"`{flag}`" for flag in option.flags if "_" not in flag and "-param-" not in flag)
+    return ", ".join(
+        f"`{flag}`" for flag in option.flags if "_" not in flag and "-param-" not in flag
+    )
 
 
 def _explained(option: Option) -> str:
@@ -278,7 +336,9 @@ def _default(option: Option) -> str:
 def _exit_codes() -> Iterator[str]:
     kind = exit_codes.ExitCode
     rows = [(str(value), f"`{name}`", comment) for name, value, comment in _choices(kind)]
-    rows.append(("128+n", "", "signal n ended it: 137 is SIGKILL, 143 SIGTERM, 139 a segmentation fault"))
+    rows.append(
+        ("128+n", "", "signal n ended it: 137 is SIGKILL, 143 SIGTERM, 139 a segmentation fault")
+    )
     yield from _table(("code", "`ExitCode`", "means"), rows)
 
 

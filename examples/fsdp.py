@@ -36,7 +36,9 @@ def main() -> None:
     fully_shard(net, mesh=mesh)
 
     with es.Manager(backend=backend) as manager:
-        model = es.DistributedDataParallel(manager, net)  # averages each rank's shard with the other groups
+        model = es.DistributedDataParallel(
+            manager, net
+        )  # averages each rank's shard with the other groups
         optimizer = es.Optimizer(manager, torch.optim.AdamW(net.parameters(), lr=1e-3))
         sampler = es.DistributedSampler(manager, dataset, batch_size=32)
         loader = DataLoader(dataset, batch_sampler=sampler)
@@ -49,7 +51,10 @@ def main() -> None:
                 torch.nn.utils.clip_grad_norm_(net.parameters(), 1.0)
                 result = optimizer.step()
                 if result.step % 50 == 0 and dist.get_rank() == 0:
-                    print(f"step {result.step} loss {loss.item():.4f} groups {result.participants}", flush=True)
+                    print(
+                        f"step {result.step} loss {loss.item():.4f} groups {result.participants}",
+                        flush=True,
+                    )
                 if result.step >= STEPS:
                     return
 

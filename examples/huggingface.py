@@ -19,8 +19,12 @@ from everstep.integrations.huggingface import prepare
 folder, *files = sys.argv[1:]
 name = "distilbert/distilgpt2"
 tokenizer = AutoTokenizer.from_pretrained(name, pad_token="<|endoftext|>")
-lines = load_dataset("text", data_files=files, split="train").filter(lambda line: len(line["text"]) > 60)
-dataset = lines.map(lambda line: tokenizer(line["text"], truncation=True, max_length=64), remove_columns="text")
+lines = load_dataset("text", data_files=files, split="train").filter(
+    lambda line: len(line["text"]) > 60
+)
+dataset = lines.map(
+    lambda line: tokenizer(line["text"], truncation=True, max_length=64), remove_columns="text"
+)
 args = TrainingArguments(
     folder,
     num_train_epochs=1,

@@ -16,10 +16,14 @@ class Counter(pl.LightningModule):
     def __init__(self):
         super().__init__()
         layer = torch.nn.TransformerEncoderLayer(64, 2, 128, dropout=0.0, batch_first=True)
-        self.layers = torch.nn.Sequential(torch.nn.Embedding(64, 64), layer, torch.nn.Linear(64, 64))
+        self.layers = torch.nn.Sequential(
+            torch.nn.Embedding(64, 64), layer, torch.nn.Linear(64, 64)
+        )
 
     def training_step(self, batch):
-        loss = torch.nn.functional.cross_entropy(self.layers(batch).flatten(0, 1), (batch.flatten() + 1) % 64)
+        loss = torch.nn.functional.cross_entropy(
+            self.layers(batch).flatten(0, 1), (batch.flatten() + 1) % 64
+        )
         self.log("loss", loss, prog_bar=True)
         return loss
 
@@ -28,7 +32,9 @@ class Counter(pl.LightningModule):
 
 
 folder = sys.argv[1] if len(sys.argv) > 1 else "counting"
-loader = torch.utils.data.DataLoader((torch.arange(4096)[:, None] + torch.arange(16)) % 64, batch_size=16, shuffle=True)
+loader = torch.utils.data.DataLoader(
+    (torch.arange(4096)[:, None] + torch.arange(16)) % 64, batch_size=16, shuffle=True
+)
 trainer = pl.Trainer(
     strategy=EverstepStrategy(),  # the line that Everstep needs
     max_epochs=2,

@@ -25,7 +25,9 @@ class Gpt(nn.Module):
         super().__init__()
         self.bytes = nn.Embedding(256, width)
         self.places = nn.Parameter(torch.zeros(CONTEXT, width))
-        layer = nn.TransformerEncoderLayer(width, heads, 4 * width, dropout=0.0, batch_first=True, norm_first=True)
+        layer = nn.TransformerEncoderLayer(
+            width, heads, 4 * width, dropout=0.0, batch_first=True, norm_first=True
+        )
         self.layers = nn.TransformerEncoder(layer, layers, enable_nested_tensor=False)
         self.head = nn.Linear(width, 256)
 
@@ -41,7 +43,9 @@ def open_file(path: Path) -> DataLoader:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--files", type=int, default=100, help="of Python's standard library")
     parser.add_argument("--lr", type=float, default=3e-3)
     args = parser.parse_args()
@@ -63,7 +67,10 @@ def main() -> None:
                 loss.backward()
             result = optimizer.step()
             if result.step % 10 == 0:
-                print(f"step {result.step} loss {loss.item():.3f} groups {result.participants}", flush=True)
+                print(
+                    f"step {result.step} loss {loss.item():.3f} groups {result.participants}",
+                    flush=True,
+                )
 
 
 if __name__ == "__main__":

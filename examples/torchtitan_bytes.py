@@ -29,8 +29,13 @@ class Bytes(BaseTokenizer):
         return [256, *text.encode(), 257]
 
 
-library = [{"text": file.read_text(errors="replace")} for file in Path(sysconfig.get_path("stdlib")).glob("*.py")]
-DATASETS["library"] = DatasetConfig("", lambda _: Dataset.from_list(library), lambda row: row["text"])
+library = [
+    {"text": file.read_text(errors="replace")}
+    for file in Path(sysconfig.get_path("stdlib")).glob("*.py")
+]
+DATASETS["library"] = DatasetConfig(
+    "", lambda _: Dataset.from_list(library), lambda row: row["text"]
+)
 
 
 def llama():

@@ -23,23 +23,32 @@ except ImportError:  # pip install tensorboard
 def make_dataset(size: int, seed: int) -> TensorDataset:
     """Points in a plane, of two classes that are wound around each other."""
     generator = torch.Generator().manual_seed(seed)
-    radius, label = torch.rand(size, generator=generator), torch.randint(2, (size,), generator=generator)
+    radius, label = (
+        torch.rand(size, generator=generator),
+        torch.randint(2, (size,), generator=generator),
+    )
     angle = 6 * radius + torch.pi * label
     return TensorDataset(torch.stack([radius * angle.cos(), radius * angle.sin()], 1), label)
 
 
 def make_model() -> nn.Module:
     torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(2, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 2))
+    return nn.Sequential(
+        nn.Linear(2, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 2)
+    )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--epochs", type=int, default=20)
     parser.add_argument("--batch-size", type=int, default=32, help="of each replica group")
     parser.add_argument("--lr", type=float, default=0.1)
     parser.add_argument("--save-every", type=int, default=100, help="steps")
-    parser.add_argument("--checkpoints", default="checkpoints", help="folder, or URL such as s3://bucket/run")
+    parser.add_argument(
+        "--checkpoints", default="checkpoints", help="folder, or URL such as s3://bucket/run"
+    )
     args = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
 
@@ -69,10 +78,15 @@ def main() -> None:
                 if metrics and manager.participating_rank() == 0:
                     metrics.add_scalar("loss", loss.item(), result.step)
             model.eval()
-            accuracy = manager.evaluate(validation_loader, count_correct).item() / len(validation_set)
+            accuracy = manager.evaluate(validation_loader, count_correct).item() / len(
+                validation_set
+            )
             model.train()
             if manager.participating_rank() == 0:
-                print(f"epoch {epoch} step {manager.current_step()} accuracy {accuracy:.3f}", flush=True)
+                print(
+                    f"epoch {epoch} step {manager.current_step()} accuracy {accuracy:.3f}",
+                    flush=True,
+                )
 
 
 if __name__ == "__main__":

@@ -28,7 +28,9 @@ hypothesis.settings.load_profile("default")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--rewrite", action="store_true", help="record the transcripts of tests/core anew")
+    parser.addoption(
+        "--rewrite", action="store_true", help="record the transcripts of tests/core anew"
+    )
 
 
 @pytest.hookimpl(wrapper=True)

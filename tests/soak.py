@@ -16,7 +16,16 @@ from collections.abc import Iterator
 from typing import IO
 
 PYTEST = (
-    *("pytest", "-vv", "-m", "soak", "--hypothesis-profile=soak", "-o", "faulthandler_timeout=0", "--durations=15"),
+    *(
+        "pytest",
+        "-vv",
+        "-m",
+        "soak",
+        "--hypothesis-profile=soak",
+        "-o",
+        "faulthandler_timeout=0",
+        "--durations=15",
+    ),
     *("-n", "2", "--dist", "worksteal"),  # most of them wait rather than compute
 )
 
@@ -36,21 +45,30 @@ def main() -> int:
     ):
         with _started(*PYTEST, *args.tests) as tests:
             tests_status = tests.wait()
-        _say(f"the tests ended with status {tests_status} after {(time.monotonic() - began_at) / 60:.1f} min")
+        _say(
+            f"the tests ended with status {tests_status} after {(time.monotonic() - began_at) / 60:.1f} min"
+        )
         seeds_status = seeds.wait()
         log.seek(0)
         _say(log.read().decode(errors="replace").rstrip())
-        _say(f"the seeds ended with status {seeds_status} after {(time.monotonic() - began_at) / 60:.1f} min")
+        _say(
+            f"the seeds ended with status {seeds_status} after {(time.monotonic() - began_at) / 60:.1f} min"
+        )
     return tests_status or seeds_status
 
 
 @contextlib.contextmanager
-def _started(module: str, *arguments: str, output: IO[bytes] | None = None) -> Iterator[subprocess.Popen[bytes]]:
+def _started(
+    module: str, *arguments: str, output: IO[bytes] | None = None
+) -> Iterator[subprocess.Popen[bytes]]:
     """In a session of its own, which a Ctrl-C in the terminal does not reach: it is interrupted here, once."""
     # `nohup make soak` is for this process, not for the tests
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
     process = subprocess.Popen(
-        [sys.executable, "-m", module, *arguments], stdout=output, stderr=output, start_new_session=True
+        [sys.executable, "-m", module, *arguments],
+        stdout=output,
+        stderr=output,
+        start_new_session=True,
     )
     signal.signal(signal.SIGHUP, before)
     try:

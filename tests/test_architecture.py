@@ -74,11 +74,19 @@ CAUGHT: list[tuple[Rule, str, str]] = [
     (rules.import_direction, "core/a.py", "from ..link import client"),
     (rules.import_direction, "core/__init__.py", "from ..link import client"),
     (rules.import_direction, "link/a.py", "from everstep import Manager"),
-    (rules.import_direction, "link/a.py", "import importlib\nimportlib.import_module('everstep.train.manager')"),
+    (
+        rules.import_direction,
+        "link/a.py",
+        "import importlib\nimportlib.import_module('everstep.train.manager')",
+    ),
     (rules.import_direction, "lighthouse/a.py", "from everstep.train import manager"),
     (rules.import_direction, "recovery/a.py", "from everstep.collectives import gloo"),
     (rules.import_direction, "collectives/a.py", "import everstep.recovery.http"),
-    (rules.simulator_depends_on_its_seed_alone, "simulator/a.py", "from everstep.errors import ConfigError"),
+    (
+        rules.simulator_depends_on_its_seed_alone,
+        "simulator/a.py",
+        "from everstep.errors import ConfigError",
+    ),
     (rules.import_direction, "integrations/a.py", "from everstep.recovery import http"),
     (rules.import_direction, "errors.py", "import everstep.config"),
     (rules.import_direction, "fork_guard.py", "from everstep.core import types"),
@@ -103,26 +111,54 @@ CAUGHT: list[tuple[Rule, str, str]] = [
     (rules.private_torch_is_in_one_file, "train/a.py", "import torch._C as c"),
     (rules.private_torch_is_in_one_file, "train/a.py", "from torch import _C"),
     (rules.private_torch_is_in_one_file, "train/a.py", "import torch\ntorch._C.f()"),
-    (rules.private_torch_is_in_one_file, "train/a.py", "import torch.distributed as dist\ndist._world"),
-    (rules.private_torch_is_in_one_file, "train/a.py", "from torch import distributed\ndistributed.nn._x"),
+    (
+        rules.private_torch_is_in_one_file,
+        "train/a.py",
+        "import torch.distributed as dist\ndist._world",
+    ),
+    (
+        rules.private_torch_is_in_one_file,
+        "train/a.py",
+        "from torch import distributed\ndistributed.nn._x",
+    ),
     (rules.private_torch_is_in_one_file, "train/a.py", "import torch\ngetattr(torch, '_C')"),
     (rules.environment_is_read_in_one_place, "train/a.py", "import os\nos.environ['A']"),
-    (rules.environment_is_read_in_one_place, "train/a.py", "import os as system\nsystem.getenv('A')"),
+    (
+        rules.environment_is_read_in_one_place,
+        "train/a.py",
+        "import os as system\nsystem.getenv('A')",
+    ),
     (rules.environment_is_read_in_one_place, "launcher/config.py", "from os import environ"),
     (rules.nothing_is_pickled, "train/a.py", "import pickle"),
     (rules.nothing_is_pickled, "train/a.py", "from marshal import loads"),
     (rules.nothing_is_pickled, "recovery/a.py", "import torch\ntorch.save(x, f)"),
     (rules.nothing_is_pickled, "recovery/a.py", "from torch import load"),
-    (rules.nothing_is_pickled, "train/a.py", "import torch.distributed as d\nd.broadcast_object_list(x)"),
+    (
+        rules.nothing_is_pickled,
+        "train/a.py",
+        "import torch.distributed as d\nd.broadcast_object_list(x)",
+    ),
     (rules.dependencies_are_declared, "train/a.py", "import numpy as np"),
     (rules.dependencies_are_declared, "train/a.py", "import lightning"),
-    (rules.dependencies_are_declared, "train/a.py", "import importlib\nimportlib.import_module('numpy')"),
+    (
+        rules.dependencies_are_declared,
+        "train/a.py",
+        "import importlib\nimportlib.import_module('numpy')",
+    ),
     (rules.modules_have_docstrings, "train/a.py", "x = 1"),
     (rules.broad_excepts_say_why, "train/a.py", BROAD),
-    (rules.broad_excepts_say_why, "train/a.py", BROAD.replace("Exception", "(OSError, BaseException)")),
+    (
+        rules.broad_excepts_say_why,
+        "train/a.py",
+        BROAD.replace("Exception", "(OSError, BaseException)"),
+    ),
     (rules.broad_excepts_say_why, "train/a.py", BROAD.replace(" Exception", "")),
     (rules.functions_are_short, "train/a.py", LONG_FUNCTION),
-    (rules.functions_are_short, "train/a.py", "class C:\n" + "".join(f"    {x}\n" for x in LONG_FUNCTION.splitlines())),
+    (
+        rules.functions_are_short,
+        "train/a.py",
+        "class C:\n" + "".join(f"    {x}\n" for x in LONG_FUNCTION.splitlines()),
+    ),
     (rules.functions_are_short, "train/a.py", "async " + LONG_FUNCTION),
     (rules.names_say_what_is_inside, "train/utils.py", ""),
     (rules.names_say_what_is_inside, "common/a.py", ""),
@@ -131,7 +167,11 @@ CAUGHT: list[tuple[Rule, str, str]] = [
     (rules.wall_clocks_are_for_people, "link/a.py", "import datetime\ndatetime.datetime.now()"),
     (rules.tests_do_not_sleep, "a.py", "import time\ntime.sleep(1)"),
     (rules.tests_do_not_sleep, "a.py", "from time import sleep as nap\nnap(1)"),
-    (rules.tests_do_not_sleep, "a.py", "import asyncio\nasync def f():\n    await asyncio.sleep(0.1)"),
+    (
+        rules.tests_do_not_sleep,
+        "a.py",
+        "import asyncio\nasync def f():\n    await asyncio.sleep(0.1)",
+    ),
     (rules.tests_do_not_mock, "a.py", "from unittest import mock"),
     (rules.tests_do_not_mock, "a.py", "from unittest.mock import patch"),
     (rules.tests_do_not_mock, "a.py", "def test(monkeypatch):\n    monkeypatch.setattr('a.b', 1)"),
@@ -139,19 +179,39 @@ CAUGHT: list[tuple[Rule, str, str]] = [
 ]
 
 ALLOWED: list[tuple[Rule, str, str]] = [
-    (rules.import_direction, "core/a.py", "from everstep.core import types\nfrom . import messages"),
+    (
+        rules.import_direction,
+        "core/a.py",
+        "from everstep.core import types\nfrom . import messages",
+    ),
     (rules.wall_clocks_are_for_people, "link/a.py", "import time\ntime.monotonic()"),
-    (rules.import_direction, "train/a.py", "from everstep.collectives import gloo\nfrom everstep.config import read"),
-    (rules.import_direction, "link/a.py", "from everstep import __version__\nfrom everstep.fork_guard import guard"),
+    (
+        rules.import_direction,
+        "train/a.py",
+        "from everstep.collectives import gloo\nfrom everstep.config import read",
+    ),
+    (
+        rules.import_direction,
+        "link/a.py",
+        "from everstep import __version__\nfrom everstep.fork_guard import guard",
+    ),
     (rules.import_direction, "launcher/a.py", "from everstep.lighthouse.app import Lighthouse"),
-    (rules.import_direction, "cli.py", "from everstep.launcher import agent\nfrom everstep.lighthouse import app"),
+    (
+        rules.import_direction,
+        "cli.py",
+        "from everstep.launcher import agent\nfrom everstep.lighthouse import app",
+    ),
     (
         rules.core_is_pure,
         "core/a.py",
         "import msgspec, enum\nfrom collections.abc import Iterable\nreopen = str\nreopen()",
     ),
     (rules.core_is_pure, "link/a.py", "import time"),
-    (rules.simulator_depends_on_its_seed_alone, "simulator/a.py", "import random\nr = random.Random(7)\nr.random()"),
+    (
+        rules.simulator_depends_on_its_seed_alone,
+        "simulator/a.py",
+        "import random\nr = random.Random(7)\nr.random()",
+    ),
     (rules.simulator_depends_on_its_seed_alone, "simulator/__main__.py", "import time"),
     (rules.torch_stays_in_its_folders, "launcher/store_host.py", "import torch"),
     (rules.torch_stays_in_its_folders, "train/a.py", "import torch"),
@@ -164,16 +224,28 @@ ALLOWED: list[tuple[Rule, str, str]] = [
     (rules.private_torch_is_in_one_file, "train/a.py", "import torch\ntorch.__version__\nself._c"),
     (rules.environment_is_read_in_one_place, "config.py", "import os\nos.environ"),
     (rules.environment_is_read_in_one_place, "train/a.py", "import os\nos.getpid()"),
-    (rules.nothing_is_pickled, "train/a.py", "import torch, msgspec\nmsgspec.msgpack.encode(torch.zeros(1))"),
+    (
+        rules.nothing_is_pickled,
+        "train/a.py",
+        "import torch, msgspec\nmsgspec.msgpack.encode(torch.zeros(1))",
+    ),
     (rules.dependencies_are_declared, "integrations/a.py", "import lightning"),
     (rules.dependencies_are_declared, "train/a.py", "import torch, socket\nfrom . import b"),
     (rules.modules_have_docstrings, "train/a.py", '"""What it is."""'),
-    (rules.broad_excepts_say_why, "train/a.py", BROAD.replace(":\n    pass", ":  # thread boundary\n    pass")),
+    (
+        rules.broad_excepts_say_why,
+        "train/a.py",
+        BROAD.replace(":\n    pass", ":  # thread boundary\n    pass"),
+    ),
     (rules.broad_excepts_say_why, "train/a.py", BROAD.replace("Exception", "OSError")),
     (rules.broad_excepts_say_why, "train/a.py", BROAD.replace("    pass", "    undo()\n    raise")),
     (rules.functions_are_short, "train/a.py", LONG_FUNCTION.replace("    pass\n", "", 1)),
     (rules.names_say_what_is_inside, "train/utility_curve.py", ""),
-    (rules.tests_do_not_sleep, "a.py", "import asyncio\nasync def f():\n    await asyncio.sleep(0)"),
+    (
+        rules.tests_do_not_sleep,
+        "a.py",
+        "import asyncio\nasync def f():\n    await asyncio.sleep(0)",
+    ),
     (rules.tests_do_not_mock, "a.py", "def test(monkeypatch):\n    monkeypatch.setenv('A', '1')"),
 ]
 
@@ -182,7 +254,9 @@ ALLOWED: list[tuple[Rule, str, str]] = [
 def test_a_rule_catches_what_it_forbids(rule: Rule, path: str, text: str) -> None:
     findings = list(rule(_snippet(rule, path, text)))
     assert findings
-    assert all(":" in finding and ";" in finding for finding in findings), "each names file:line and a remedy"
+    assert all(":" in finding and ";" in finding for finding in findings), (
+        "each names file:line and a remedy"
+    )
 
 
 @pytest.mark.parametrize(("rule", "path", "text"), ALLOWED)
@@ -192,7 +266,11 @@ def test_a_rule_lets_pass_what_is_allowed(rule: Rule, path: str, text: str) -> N
 
 def test_every_rule_has_a_snippet_that_it_catches_and_one_that_it_lets_pass() -> None:
     every = {rule.__name__ for rule in SRC_RULES + EVERYWHERE_RULES + TESTS_RULES}
-    written = {name for name, thing in vars(rules).items() if callable(thing) and thing.__module__ == rules.__name__}
+    written = {
+        name
+        for name, thing in vars(rules).items()
+        if callable(thing) and thing.__module__ == rules.__name__
+    }
     assert {name for name in written if not name.startswith("_")} == every
     assert {rule.__name__ for rule, _, _ in CAUGHT} == every
     assert {rule.__name__ for rule, _, _ in ALLOWED} == every
@@ -217,8 +295,12 @@ print(json.dumps(sorted(seen)))
 """
 
 
-def test_no_module_outside_the_torch_folders_imports_torch(spawn: Spawner, src: list[Source]) -> None:
-    names = [s.module for s in src if s.unit not in rules.TORCH_UNITS and s.path not in rules.TORCH_FILES]
+def test_no_module_outside_the_torch_folders_imports_torch(
+    spawn: Spawner, src: list[Source]
+) -> None:
+    names = [
+        s.module for s in src if s.unit not in rules.TORCH_UNITS and s.path not in rules.TORCH_FILES
+    ]
     names = [name for name in names if not name.endswith("__main__")]
     assert {"everstep", "everstep.core.lighthouse.lighthouse"} <= set(names)
     child = spawn(["-c", IMPORT_EACH, *names])

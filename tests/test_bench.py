@@ -28,7 +28,9 @@ def start(spawn: Spawner, script: str, *options: str) -> Spawned:
 def run(spawn: Spawner) -> Run:
     def run(script: str, *options: str, deadline_s: float = DEADLINE_S) -> dict[str, Any]:
         process = start(spawn, script, *options)
-        result: dict[str, Any] = json.loads(process.expect_line(lambda line: line.startswith("{"), deadline_s))
+        result: dict[str, Any] = json.loads(
+            process.expect_line(lambda line: line.startswith("{"), deadline_s)
+        )
         assert process.wait() == 0, process.output()
         # multiprocessing's resource tracker ends when it has seen that its parent has
         wait_until(lambda: not proc.of_session(process.pid), 5.0)
@@ -49,7 +51,11 @@ def test_benchmarks_and_examples_import_only_what_there_is() -> None:
 def test_steady_state_pairs_plain_ddp_and_everstep(run: Run) -> None:
     rows = run("bench/steady_state.py", "--blocks", "2", "--steps", "5")["rows"]
     assert [row["parameters"] for row in rows] == ["1.2 k", "1 M"]
-    assert all(len(row[key]) == 3 for row in rows for key in ("ddp", "everstep", "everstep_over_ddp", "everstep_ratio"))
+    assert all(
+        len(row[key]) == 3
+        for row in rows
+        for key in ("ddp", "everstep", "everstep_over_ddp", "everstep_ratio")
+    )
 
 
 @pytest.mark.soak
@@ -96,7 +102,10 @@ def test_the_soak_tells_a_leak_from_what_comes_and_goes(
 ) -> None:
     monkeypatch.syspath_prepend(str(ROOT / "bench"))
     judge = importlib.import_module("soak").judge
-    assert judge("survivor", what, [value for value in samples for _ in range(3)])["is_flat"] is is_flat
+    assert (
+        judge("survivor", what, [value for value in samples for _ in range(3)])["is_flat"]
+        is is_flat
+    )
 
 
 @pytest.mark.soak
@@ -108,7 +117,9 @@ def test_a_short_soak_reports_every_figure(run: Run) -> None:
 
 
 @pytest.mark.soak
-def test_a_kill_every_ten_seconds_costs_no_computed_step_and_less_than_a_twentieth_of_the_rate(run: Run) -> None:
+def test_a_kill_every_ten_seconds_costs_no_computed_step_and_less_than_a_twentieth_of_the_rate(
+    run: Run,
+) -> None:
     found = run("bench/goodput.py", deadline_s=600.0)
     assert (found["kills"], found["lost"], found["why_lost"]) == (18, 0, [])
     assert found["goodput"] >= 0.95
@@ -116,7 +127,9 @@ def test_a_kill_every_ten_seconds_costs_no_computed_step_and_less_than_a_twentie
 
 @pytest.mark.soak
 def test_recovery_sweeps_over_the_phases_of_a_step(run: Run) -> None:
-    rows = run("bench/recovery.py", "--kills", "1", "--groups", "3", "--in", "all", deadline_s=180.0)["rows"]
+    rows = run(
+        "bench/recovery.py", "--kills", "1", "--groups", "3", "--in", "all", deadline_s=180.0
+    )["rows"]
     assert [row["point"] for row in rows] == [
         "forward",
         "backward",
@@ -131,7 +144,9 @@ def test_recovery_sweeps_over_the_phases_of_a_step(run: Run) -> None:
 
 @pytest.mark.soak
 def test_live_recovery_measures_transfers_beside_a_bare_socket(run: Run) -> None:
-    found = run("bench/live_recovery.py", "--mib", "64", "--job-mib", "16", "--times", "1", deadline_s=300.0)
+    found = run(
+        "bench/live_recovery.py", "--mib", "64", "--job-mib", "16", "--times", "1", deadline_s=300.0
+    )
     ways = {"bare", "bare_tuned", "one", "donors", "one_again", "group"}
     assert set(found["gb_s"]) == set(found["of_bare"]) == ways
     assert found["growth_mib"] < 64
@@ -155,8 +170,12 @@ def test_failures_times_a_notice(run: Run) -> None:
 
 
 @pytest.mark.soak
-def test_a_rival_that_is_not_installed_is_a_line_that_says_how_to_install_it(spawn: Spawner) -> None:
-    process = start(spawn, "bench/recovery.py", "--kills", "0", "--groups", "3", "--with", "torchft")
+def test_a_rival_that_is_not_installed_is_a_line_that_says_how_to_install_it(
+    spawn: Spawner,
+) -> None:
+    process = start(
+        spawn, "bench/recovery.py", "--kills", "0", "--groups", "3", "--with", "torchft"
+    )
     assert process.wait(DEADLINE_S) != 0
     assert "make bench-venv" in process.stderr_path.read_text()
 
@@ -169,7 +188,9 @@ def test_comparison_times_digests_of_small_and_large_models(run: Run) -> None:
 
 def test_monitor_measures_beats_kills_and_a_node(run: Run) -> None:
     found = run("bench/monitor.py", "--blocks", "3", "--kills", "1", "--seconds", "0.5")
-    assert all(len(found[key]) == 3 for key in ("heartbeat_us", "with_section_us", "deadline_to_exit_ms"))
+    assert all(
+        len(found[key]) == 3 for key in ("heartbeat_us", "with_section_us", "deadline_to_exit_ms")
+    )
     assert found["with_stacks"] == 1
 
 
@@ -179,18 +200,28 @@ def test_inprocess_times_an_exception_until_all_are_back(run: Run) -> None:
     assert len(found["es.restartable, 2 ranks"]) == 3
 
 
-def checks_of_a_gpu(tmp_path: Path, spawn: Spawner, *only: str, deadline_s: float) -> dict[str, str]:
+def checks_of_a_gpu(
+    tmp_path: Path, spawn: Spawner, *only: str, deadline_s: float
+) -> dict[str, str]:
     report = tmp_path / "report.json"
-    process = spawn([str(ROOT / "bench/gpu.py"), "--device", "cpu", "--report", str(report), "--only", *only])
+    process = spawn(
+        [str(ROOT / "bench/gpu.py"), "--device", "cpu", "--report", str(report), "--only", *only]
+    )
     assert process.wait(deadline_s) == 0, process.output()
     return {row["name"]: row["result"] for row in json.loads(report.read_text())["checks"]}
 
 
-def test_the_run_on_a_gpu_names_what_this_machine_cannot_check(tmp_path: Path, spawn: Spawner) -> None:
-    assert checks_of_a_gpu(tmp_path, spawn, "nccl", deadline_s=DEADLINE_S) == {"nccl": "needs a GPU"}
+def test_the_run_on_a_gpu_names_what_this_machine_cannot_check(
+    tmp_path: Path, spawn: Spawner
+) -> None:
+    assert checks_of_a_gpu(tmp_path, spawn, "nccl", deadline_s=DEADLINE_S) == {
+        "nccl": "needs a GPU"
+    }
 
 
 @pytest.mark.soak
 def test_the_run_on_a_gpu_works_on_the_processor(tmp_path: Path, spawn: Spawner) -> None:
-    found = checks_of_a_gpu(tmp_path, spawn, "step", "hang", "fsdp", "overhead", "restart", deadline_s=400.0)
+    found = checks_of_a_gpu(
+        tmp_path, spawn, "step", "hang", "fsdp", "overhead", "restart", deadline_s=400.0
+    )
     assert found == dict.fromkeys(("step", "hang", "fsdp", "overhead", "restart"), "works")

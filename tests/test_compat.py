@@ -49,16 +49,22 @@ def fake_torch(folder: Path, version: str) -> Path:
     return folder
 
 
-def test_a_torch_that_is_too_old_is_refused_by_every_layer_with_what_to_do(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_torch_that_is_too_old_is_refused_by_every_layer_with_what_to_do(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     said = import_beside(spawn, fake_torch(tmp_path, "1.13.1+cu117"), *LAYERS)
     assert len(said) == len(LAYERS) + 1
     for layer, line in zip(LAYERS, said, strict=False):
-        assert line.startswith(f"{layer} ConfigError torch 1.13.1+cu117 (at {tmp_path}/torch/__init__.py) is too old")
+        assert line.startswith(
+            f"{layer} ConfigError torch 1.13.1+cu117 (at {tmp_path}/torch/__init__.py) is too old"
+        )
         assert "needs torch 2.6 or newer and is tested up to" in line
         assert "pip install --upgrade 'torch>=2.6'" in line
 
 
-def test_a_torch_newer_than_any_tested_is_a_warning_of_one_line(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_torch_newer_than_any_tested_is_a_warning_of_one_line(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     said = import_beside(spawn, fake_torch(tmp_path, "97.1.0a0+gitabc"), *LAYERS)
     warnings = [line for line in said if line.startswith("WARNING")]
     assert len(warnings) == 1
@@ -66,7 +72,9 @@ def test_a_torch_newer_than_any_tested_is_a_warning_of_one_line(spawn: Spawner, 
     assert not [line for line in said if "ConfigError" in line]
 
 
-def test_a_folder_that_is_called_torch_is_not_taken_for_torch(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_folder_that_is_called_torch_is_not_taken_for_torch(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     (tmp_path / "torch").mkdir()
     (tmp_path / "torch" / "__init__.py").touch()
     (line, _) = import_beside(spawn, tmp_path, "everstep.collectives.gloo")
@@ -74,15 +82,22 @@ def test_a_folder_that_is_called_torch_is_not_taken_for_torch(spawn: Spawner, tm
     assert str(tmp_path / "torch") in line
 
 
-def test_the_package_the_lighthouse_and_the_command_need_no_torch_at_all(spawn: Spawner, tmp_path: Path) -> None:
+def test_the_package_the_lighthouse_and_the_command_need_no_torch_at_all(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     (tmp_path / "torch").mkdir()
-    (tmp_path / "torch" / "__init__.py").write_text("raise AssertionError('somebody imported torch')\n")
+    (tmp_path / "torch" / "__init__.py").write_text(
+        "raise AssertionError('somebody imported torch')\n"
+    )
     units = ["everstep", "everstep.lighthouse.app", "everstep.cli", "everstep.torch_version"]
     assert import_beside(spawn, tmp_path, *units) == [*[f"{unit} works" for unit in units], "end"]
 
 
 def test_the_real_torch_is_one_that_was_tested(spawn: Spawner, tmp_path: Path) -> None:
-    assert import_beside(spawn, tmp_path, *LAYERS) == [*[f"{layer} works" for layer in LAYERS], "end"]
+    assert import_beside(spawn, tmp_path, *LAYERS) == [
+        *[f"{layer} works" for layer in LAYERS],
+        "end",
+    ]
 
 
 @pytest.fixture(scope="module")
@@ -91,7 +106,9 @@ def readme() -> str:
 
 
 def test_the_range_is_the_same_in_the_code_the_package_and_the_readme(readme: str) -> None:
-    oldest, newest = (".".join(map(str, end)) for end in (torch_version.OLDEST, torch_version.NEWEST_TESTED))
+    oldest, newest = (
+        ".".join(map(str, end)) for end in (torch_version.OLDEST, torch_version.NEWEST_TESTED)
+    )
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert f"torch>={oldest}" in project["dependencies"]
     assert f"torch {oldest} to {newest}" in readme

@@ -80,7 +80,11 @@ def test_an_ipv6_address_is_known_as_one() -> None:
 def test_without_a_lighthouse_a_script_trains_alone_and_needs_no_name() -> None:
     settings = manager_settings(environ={"EVERSTEP_LIGHTHOUSE": "", "NUM_REPLICA_GROUPS": ""})
     assert settings.lighthouse is None
-    assert (settings.job_id, settings.replica_group_id, settings.replica_groups) == ("default", "0", 0)
+    assert (settings.job_id, settings.replica_group_id, settings.replica_groups) == (
+        "default",
+        "0",
+        0,
+    )
     assert settings.token is None
 
 
@@ -156,7 +160,9 @@ def test_a_wrong_argument_is_named_with_its_value(arguments: dict[str, Any], nam
         ({"token": b"short"}, "token has 5 bytes"),
     ],
 )
-def test_a_wrong_setting_of_a_lighthouse_is_named_with_its_value(arguments: dict[str, Any], named: str) -> None:
+def test_a_wrong_setting_of_a_lighthouse_is_named_with_its_value(
+    arguments: dict[str, Any], named: str
+) -> None:
     with pytest.raises(ConfigError) as caught:
         LighthouseSettings(**arguments)
     assert named in str(caught.value)
@@ -184,7 +190,9 @@ def test_an_address_becomes_a_base_url(address: str, url: str) -> None:
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o660, 0o644])
-def test_a_token_file_that_others_can_read_is_refused_with_the_cure(tmp_path: Path, mode: int) -> None:
+def test_a_token_file_that_others_can_read_is_refused_with_the_cure(
+    tmp_path: Path, mode: int
+) -> None:
     path = token_file(tmp_path, mode=mode)
     with pytest.raises(ConfigError, match=f"mode {mode:04o}, so others can read it: chmod 600"):
         job_token(token_file=path, environ={})
@@ -195,7 +203,9 @@ def test_a_token_comes_from_the_argument_then_the_file_then_the_variable(tmp_pat
     both = {"EVERSTEP_TOKEN_FILE": path, "EVERSTEP_TOKEN": "token of a variable"}
     assert job_token(b"an argument", path, both) == b"an argument"
     assert job_token(None, None, both) == b"token of a file"
-    assert job_token(None, None, {"EVERSTEP_TOKEN": "token of a variable\n"}) == b"token of a variable"
+    assert (
+        job_token(None, None, {"EVERSTEP_TOKEN": "token of a variable\n"}) == b"token of a variable"
+    )
     assert job_token(None, None, {}) is None
 
 
@@ -205,7 +215,9 @@ def test_a_token_file_with_no_token_in_it_is_refused(tmp_path: Path, content: by
         job_token(token_file=token_file(tmp_path, content), environ={})
 
 
-def test_a_job_over_nccl_outlives_its_peers_whatever_torchrun_has_set(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_over_nccl_outlives_its_peers_whatever_torchrun_has_set(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     for name in NCCL_VARIABLES:
         monkeypatch.setenv(name, "1")
     manager_settings()

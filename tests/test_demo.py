@@ -42,7 +42,9 @@ def test_the_demo_kills_a_group_that_its_agent_brings_back(spawn: Spawner, tmp_p
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, ExitCode.DRAINED), (signal.SIGKILL, -signal.SIGKILL)])
+@pytest.mark.parametrize(
+    ("number", "code"), [(signal.SIGINT, ExitCode.DRAINED), (signal.SIGKILL, -signal.SIGKILL)]
+)
 def test_whatever_ends_the_demo_ends_all_that_it_has_started(
     spawn: Spawner, tmp_path: Path, number: signal.Signals, code: int
 ) -> None:

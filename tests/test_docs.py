@@ -14,7 +14,12 @@ from everstep import config
 from tests.support.processes import Spawner
 
 ROOT = Path(__file__).parents[1]
-DOCS = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
+DOCS = [
+    ROOT / "README.md",
+    ROOT / "CHANGELOG.md",
+    ROOT / "CONTRIBUTING.md",
+    *sorted((ROOT / "docs").rglob("*.md")),
+]
 IDS = [path.relative_to(ROOT).as_posix() for path in DOCS]
 GUIDE = "\n".join(path.read_text(encoding="utf-8") for path in DOCS if path.name != "CHANGELOG.md")
 STEPS = 20
@@ -40,7 +45,11 @@ def fences(path: Path, language: str) -> list[Fence]:
         if start is None:
             start = number
         else:
-            found.append(Fence(lines[start][3:].strip(), "\n".join(lines[start + 1 : number]) + "\n", start + 1))
+            found.append(
+                Fence(
+                    lines[start][3:].strip(), "\n".join(lines[start + 1 : number]) + "\n", start + 1
+                )
+            )
             start = None
     assert start is None, f"{path.name}:{start} opens a block that never ends"
     return [fence for fence in found if fence.language == language]
@@ -59,7 +68,9 @@ def test_links_between_documents_lead_somewhere(path: Path) -> None:
         other = (path.parent / file).resolve() if file else path
         assert other.exists(), f"{path.name} links to {target}, which is not there"
         if anchor:
-            assert anchor in _anchors(other), f"{path.name} links to {target}, a heading that is not there"
+            assert anchor in _anchors(other), (
+                f"{path.name} links to {target}, a heading that is not there"
+            )
 
 
 @pytest.mark.parametrize("path", DOCS, ids=IDS)
@@ -69,8 +80,12 @@ def test_files_and_names_of_the_source_that_a_document_mentions_exist(path: Path
         places = [ROOT, ROOT / "src/everstep", ROOT / "src", *CORE]
         assert any((place / name).is_file() for place in places), f"{path.name} mentions {name}"
     for name, function in re.findall(r"`([\w/]+\.py): (\w+)`", text):
-        file = next(place / name for place in [*CORE, ROOT / "src/everstep"] if (place / name).is_file())
-        assert f"def {function}(" in file.read_text(encoding="utf-8"), f"{path.name} mentions {function} of {name}"
+        file = next(
+            place / name for place in [*CORE, ROOT / "src/everstep"] if (place / name).is_file()
+        )
+        assert f"def {function}(" in file.read_text(encoding="utf-8"), (
+            f"{path.name} mentions {function} of {name}"
+        )
 
 
 def test_the_documents_list_every_variable_that_the_settings_read() -> None:
@@ -82,13 +97,19 @@ def test_the_documents_list_every_variable_that_the_settings_read() -> None:
 
 def test_every_make_target_of_the_readme_exists() -> None:
     targets = set(re.findall(r"^(\w+):", (ROOT / "Makefile").read_text(), flags=re.MULTILINE))
-    mentioned = {name for path in DOCS for name in re.findall(r"`?make (\w+)`", path.read_text(encoding="utf-8"))}
+    mentioned = {
+        name
+        for path in DOCS
+        for name in re.findall(r"`?make (\w+)`", path.read_text(encoding="utf-8"))
+    }
     assert {"demo", "test"} <= mentioned <= targets
 
 
 def test_the_readme_shows_the_loop_of_the_example() -> None:
     example = _code(ROOT / "examples/train.py")
-    (loop,) = [fence for fence in fences(ROOT / "README.md", "python") if "sampler.epochs(" in fence.text]
+    (loop,) = [
+        fence for fence in fences(ROOT / "README.md", "python") if "sampler.epochs(" in fence.text
+    ]
     shown = [re.sub(r"\s*# (<-|\d).*", "", line).strip() for line in loop.text.splitlines()]
     for line in shown:
         assert not line or line in example, f"README: {line!r} is not in examples/train.py"
@@ -97,7 +118,9 @@ def test_the_readme_shows_the_loop_of_the_example() -> None:
 def test_every_public_name_is_in_the_documents() -> None:
     import everstep
 
-    missing = [name for name in everstep.__all__ if not name.startswith("_") and f"`{name}`" not in GUIDE]
+    missing = [
+        name for name in everstep.__all__ if not name.startswith("_") and f"`{name}`" not in GUIDE
+    ]
     assert missing == []
 
 
@@ -130,17 +153,21 @@ for line in sys.stdin:
 
 def test_every_snippet_runs_and_the_example_trains_alone(spawn: Spawner) -> None:
     """One process runs them all, one after another; the first block of rules.md is the frame of those after it."""
-    runner = spawn(["-c", RUN_SNIPPETS], env={"EVERSTEP_LIGHTHOUSE": None, "TORCH_CPP_LOG_LEVEL": "ERROR"})
+    runner = spawn(
+        ["-c", RUN_SNIPPETS], env={"EVERSTEP_LIGHTHOUSE": None, "TORCH_CPP_LOG_LEVEL": "ERROR"}
+    )
     example = ROOT / "examples/train_ddp.py"
     run_example = (
-        f"import runpy, sys\nsys.argv[1:] = ['--steps', '{STEPS}']\nrunpy.run_path('{example}', run_name='__main__')"
+        f"import runpy, sys\nsys.argv[1:] = ['--steps', '{STEPS}']\n"
+        f"runpy.run_path('{example}', run_name='__main__')"
     )
     programs = {example.name: run_example}
     frame = fences(ROOT / "docs/rules.md", "python")[0].text
     for name in ("rules", "data", "checkpoints", "validation", "migrating-from-torchft"):
         path = ROOT / f"docs/{name}.md"
         programs |= {
-            f"{path.name}:{snippet.line}": frame + snippet.text.replace("from torchft", "from everstep.compat.torchft")
+            f"{path.name}:{snippet.line}": frame
+            + snippet.text.replace("from torchft", "from everstep.compat.torchft")
             for snippet in fences(path, "python")
             if not re.search(ELSEWHERE, snippet.text)
         }
@@ -165,13 +192,19 @@ def test_every_test_that_a_document_names_exists_and_soaks_where_it_says_so() ->
     for path in (ROOT / "tests").rglob("test_*.py"):
         text = path.read_text(encoding="utf-8")
         is_soak = re.search(r"^pytestmark = .*soak", text, flags=re.MULTILINE) is not None
-        for marks, name in re.findall(r"((?:^@.*\n(?:^[ )\]].*\n)*)*)^def (test_\w+)\(", text, flags=re.MULTILINE):
-            written[name] = is_soak or bool(re.search(r"^@pytest\.mark\.soak", marks, flags=re.MULTILINE))
+        for marks, name in re.findall(
+            r"((?:^@.*\n(?:^[ )\]].*\n)*)*)^def (test_\w+)\(", text, flags=re.MULTILINE
+        ):
+            written[name] = is_soak or bool(
+                re.search(r"^@pytest\.mark\.soak", marks, flags=re.MULTILINE)
+            )
     named = 0
     for path in DOCS:
         for name, soak in re.findall(r"`(test_\w+)`( \(soak\))?", path.read_text(encoding="utf-8")):
             assert name in written, f"{path.name} names {name}"
-            assert path.name != "promises.md" or bool(soak) == written[name], f"{path.name}: is {name} a soak test?"
+            assert path.name != "promises.md" or bool(soak) == written[name], (
+                f"{path.name}: is {name} a soak test?"
+            )
             named += 1
     assert named > 40
 
@@ -207,7 +240,9 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
         for fence in fences(path, "sh"):
             for line in fence.text.splitlines():
                 command = line.partition("  #")[0].strip()
-                assert not command or any(re.fullmatch(k, command) for k in known), f"{path.name}: {command}"
+                assert not command or any(re.fullmatch(k, command) for k in known), (
+                    f"{path.name}: {command}"
+                )
 
 
 def test_the_lighthouse_takes_every_flag_that_the_documents_use(spawn: Spawner) -> None:

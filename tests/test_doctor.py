@@ -20,7 +20,9 @@ def lighthouse() -> Iterator[str]:
 
 
 @pytest.mark.soak
-def test_a_machine_that_is_well_passes_with_a_collective_of_its_own(spawn: Spawner, lighthouse: str) -> None:
+def test_a_machine_that_is_well_passes_with_a_collective_of_its_own(
+    spawn: Spawner, lighthouse: str
+) -> None:
     examined = spawn(["-m", "everstep.cli", "doctor", "--lighthouse", lighthouse])
     assert examined.wait(90.0) == 0, examined.output()
     assert f"lighthouse: http://{lighthouse} answers" in examined.output()
@@ -58,6 +60,8 @@ def test_a_gpu_in_trouble_is_named_with_a_remedy(
     tool.write_text(f"#!/bin/sh\n{program}\n")
     tool.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    found = next(found for found in doctor.examine(None) if found.what.startswith("GPU ") or found.is_fatal)
+    found = next(
+        found for found in doctor.examine(None) if found.what.startswith("GPU ") or found.is_fatal
+    )
     assert said in found.said
     assert (found.is_fatal, bool(found.remedy)) == (is_fatal, True)

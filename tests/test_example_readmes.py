@@ -75,21 +75,38 @@ def outputs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, list
     shells: dict[str, list[Shell]] = {}
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as running:
         try:
-            for how, proactive in (("leave", "1"), ("die", "1"), ("die", "0"), ("stop", "1"), ("stop", "0")):
+            for how, proactive in (
+                ("leave", "1"),
+                ("die", "1"),
+                ("die", "0"),
+                ("stop", "1"),
+                ("stop", "0"),
+            ):
                 job = f"{how}-{proactive}"
                 blocks = [first, second.replace("--fail leave", f"--fail {how}")]
                 shells[job] = [
-                    Shell(block, running.address, job, path / f"{job}-{i}", EVERSTEP_PROACTIVE_RECOVERY=proactive)
+                    Shell(
+                        block,
+                        running.address,
+                        job,
+                        path / f"{job}-{i}",
+                        EVERSTEP_PROACTIVE_RECOVERY=proactive,
+                    )
                     for i, block in enumerate(blocks)
                 ]
             _, *blocks, drawn = commands(LIVE)
             shells["live"] = [
-                Shell(block, running.address, "live", path / f"live-{i}") for i, block in enumerate(blocks)
+                Shell(block, running.address, "live", path / f"live-{i}")
+                for i, block in enumerate(blocks)
             ]
             for transport in ("http", "process_group"):
                 block = drawn.replace("--state-gib 1", f"--state-gib 0.125 --transport {transport}")
-                block = block.replace("gigabyte", transport).replace("step_times", f"{path}/{transport}")
-                shells[transport] = [Shell(block, running.address, "set by the block", path / transport)]
+                block = block.replace("gigabyte", transport).replace(
+                    "step_times", f"{path}/{transport}"
+                )
+                shells[transport] = [
+                    Shell(block, running.address, "set by the block", path / transport)
+                ]
             yield shells
         finally:
             for shell in (shell for pair in shells.values() for shell in pair):
@@ -98,7 +115,9 @@ def outputs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, list
 
 def pause_after_step_3(text: str) -> float:
     """Seconds until step 4, as the example says it; 0 when it is under half a second."""
-    (said,) = re.findall(r"step 4 committed by . groups, loss [\d.]+(?:, ([\d.]+) s after the last)?\n", text)
+    (said,) = re.findall(
+        r"step 4 committed by . groups, loss [\d.]+(?:, ([\d.]+) s after the last)?\n", text
+    )
     return float(said or 0)
 
 
@@ -109,11 +128,17 @@ def expect(text: str, *parts: str) -> None:
 
 
 @pytest.mark.soak
-def test_a_group_that_leaves_takes_part_in_one_more_vote_and_disturbs_nobody(outputs: dict[str, list[Shell]]) -> None:
+def test_a_group_that_leaves_takes_part_in_one_more_vote_and_disturbs_nobody(
+    outputs: dict[str, list[Shell]],
+) -> None:
     stays, leaves = (shell.wait() for shell in outputs["leave-1"])
     assert [shell.process.returncode for shell in outputs["leave-1"]] == [0, 0]
     expect(
-        stays, "listener started", "adopted quorum=1.2 members=1", "step 8 committed by 1 groups", "listener stopped"
+        stays,
+        "listener started",
+        "adopted quorum=1.2 members=1",
+        "step 8 committed by 1 groups",
+        "listener stopped",
     )
     expect(leaves, "this group is going to leave", "left quorum=1.2", "listener stopped")
     assert "notice" not in stays
@@ -122,31 +147,52 @@ def test_a_group_that_leaves_takes_part_in_one_more_vote_and_disturbs_nobody(out
 
 @pytest.mark.soak
 @pytest.mark.parametrize("proactive", ["1", "0"])
-def test_a_group_that_dies_costs_the_other_no_step(outputs: dict[str, list[Shell]], proactive: str) -> None:
+def test_a_group_that_dies_costs_the_other_no_step(
+    outputs: dict[str, list[Shell]], proactive: str
+) -> None:
     text = outputs[f"die-{proactive}"][0].wait()
     expect(
-        text, "listener: group 1 failed in quorum 1.1", "granted round=1/1 quorum=1.2", "step 8 committed by 1 groups"
+        text,
+        "listener: group 1 failed in quorum 1.1",
+        "granted round=1/1 quorum=1.2",
+        "step 8 committed by 1 groups",
     )
     assert "not committed" not in text
     assert pause_after_step_3(text) < 3.0
 
 
 @pytest.mark.soak
-def test_a_stopped_group_is_given_up_after_the_heartbeat_timeout(outputs: dict[str, list[Shell]]) -> None:
+def test_a_stopped_group_is_given_up_after_the_heartbeat_timeout(
+    outputs: dict[str, list[Shell]],
+) -> None:
     text = outputs["stop-1"][0].wait()
-    expect(text, "notice round=1/1 cause=silent", "nothing heard for 2 s", "step 8 committed by 1 groups")
+    expect(
+        text,
+        "notice round=1/1 cause=silent",
+        "nothing heard for 2 s",
+        "step 8 committed by 1 groups",
+    )
     assert 1.0 < pause_after_step_3(text) < 5.0
 
 
 @pytest.mark.soak
-def test_without_proactive_recovery_it_takes_the_collectives_timeout(outputs: dict[str, list[Shell]]) -> None:
+def test_without_proactive_recovery_it_takes_the_collectives_timeout(
+    outputs: dict[str, list[Shell]],
+) -> None:
     text = outputs["stop-0"][0].wait()
-    expect(text, "notice round=1/1 cause=silent", "nothing heard for 2 s", "step 8 committed by 1 groups")
+    expect(
+        text,
+        "notice round=1/1 cause=silent",
+        "nothing heard for 2 s",
+        "step 8 committed by 1 groups",
+    )
     assert 9.0 < pause_after_step_3(text) < 20.0
 
 
 @pytest.mark.soak
-def test_a_group_that_comes_ten_seconds_later_takes_the_state_over(outputs: dict[str, list[Shell]]) -> None:
+def test_a_group_that_comes_ten_seconds_later_takes_the_state_over(
+    outputs: dict[str, list[Shell]],
+) -> None:
     early, late = (shell.wait() for shell in outputs["live"])
     assert [shell.process.returncode for shell in outputs["live"]] == [0, 0]
     expect(early, r"offering step=[1-9]\d* to=1#2", "adopted quorum=1.2 members=2")
@@ -157,7 +203,9 @@ def test_a_group_that_comes_ten_seconds_later_takes_the_state_over(outputs: dict
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("transport", "names"), [("http", {"http", "memory"}), ("process_group", {"process_group"})])
+@pytest.mark.parametrize(
+    ("transport", "names"), [("http", {"http", "memory"}), ("process_group", {"process_group"})]
+)
 def test_the_step_times_around_the_join_are_drawn_and_the_lighthouse_has_seen_the_recovery(
     outputs: dict[str, list[Shell]], transport: str, names: set[str]
 ) -> None:
@@ -168,7 +216,9 @@ def test_the_step_times_around_the_join_are_drawn_and_the_lighthouse_has_seen_th
     assert len(ends) == 2
     assert ends[0] == ends[1]
     assert shell.path.with_name(f"{transport}.png").read_bytes().startswith(b"\x89PNG\r\n")
-    with subscribe_events(lighthouse=shell.address, job_id=transport, after="oldest", follow=False) as events:
+    with subscribe_events(
+        lighthouse=shell.address, job_id=transport, after="oldest", follow=False
+    ) as events:
         (ended,) = [event for event in events if event.kind is EventKind.RECOVERY_ENDED]
     assert (ended.member, ended.donors, ended.outcome) == ("1#2", ("0#1",), "done")
     assert ended.done_bytes == ended.total_bytes > 1 << 27

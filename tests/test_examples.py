@@ -35,10 +35,14 @@ class Shells:
         return [block for block in self.blocks if re.search(pattern, block, flags=re.MULTILINE)]
 
     def open(self, block: str, *, until_teardown: bool = False, **env: str | None) -> Spawned:
-        text = block.replace("/tmp/everstep", str(self._folder / "state")).replace("localhost:29520", self.address)
+        text = block.replace("/tmp/everstep", str(self._folder / "state")).replace(
+            "localhost:29520", self.address
+        )
         text = re.sub(r"--steps \d+", f"--steps {STEPS}", text)
         quiet = {"TORCH_CPP_LOG_LEVEL": "ERROR", "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
-        return self._spawn(["-c", SHELL, f"cd '{ROOT}'\n{text}"], env=quiet | env, until_teardown=until_teardown)
+        return self._spawn(
+            ["-c", SHELL, f"cd '{ROOT}'\n{text}"], env=quiet | env, until_teardown=until_teardown
+        )
 
     def start_lighthouse(self) -> Spawned:
         (block,) = self.find(r"^everstep lighthouse --state-dir \S+$")
@@ -48,7 +52,9 @@ class Shells:
 
 
 @pytest.mark.soak
-def test_groups_train_by_the_documented_commands_plain_and_under_torchrun(spawn: Spawner, tmp_path: Path) -> None:
+def test_groups_train_by_the_documented_commands_plain_and_under_torchrun(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     shells = Shells(spawn, tmp_path)
     lighthouse = shells.start_lighthouse()
     plain = shells.find(r"^REPLICA_GROUP_ID=\d python examples/train_ddp.py")

@@ -43,7 +43,9 @@ def test_a_child_lets_go_of_a_duplicate_of_a_guarded_socket_too() -> None:
         lift()
 
 
-def test_a_guard_that_fails_or_lists_a_closed_descriptor_hinders_neither_the_fork_nor_the_others() -> None:
+def test_a_guard_that_fails_or_lists_a_closed_descriptor_hinders_neither_the_fork_nor_the_others() -> (
+    None
+):
     def broken() -> Iterable[int]:
         raise RuntimeError("broken")
 
@@ -79,4 +81,7 @@ def test_the_peer_sees_the_end_although_a_forked_child_lives_on() -> None:
 
 def test_it_needs_no_torch() -> None:
     code = "import sys, everstep.fork_guard; sys.exit('torch' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", code], timeout=DEADLINE_S, check=False).returncode == 0
+    assert (
+        subprocess.run([sys.executable, "-c", code], timeout=DEADLINE_S, check=False).returncode
+        == 0
+    )

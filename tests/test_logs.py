@@ -22,7 +22,9 @@ def stream() -> Iterator[tuple[JobLog, io.StringIO, logging.Handler]]:
     logger.removeHandler(handler)
 
 
-def test_a_line_begins_with_job_group_rank_and_step(stream: tuple[JobLog, io.StringIO, logging.Handler]) -> None:
+def test_a_line_begins_with_job_group_rank_and_step(
+    stream: tuple[JobLog, io.StringIO, logging.Handler],
+) -> None:
     log, written, _ = stream
     log.info("granted quorum=%s", "1.2")
     assert written.getvalue() == "[llama 3/1 - step 120] granted quorum=1.2\n"
@@ -51,7 +53,9 @@ def test_an_exception_is_part_of_the_json_line() -> None:
     try:
         raise ValueError("no")
     except ValueError as error:
-        record = logging.LogRecord("n", logging.ERROR, "f", 1, "failed", None, (type(error), error, None))
+        record = logging.LogRecord(
+            "n", logging.ERROR, "f", 1, "failed", None, (type(error), error, None)
+        )
     assert json.loads(JsonFormatter().format(record))["exception"] == "ValueError: no"
 
 

@@ -35,7 +35,9 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The wheel as it would be published, built without a network."""
     folder = tmp_path_factory.mktemp("wheel")
     command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(folder)]
-    built = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=BUILD_TIMEOUT_S, check=False)
+    built = subprocess.run(
+        command, cwd=ROOT, capture_output=True, text=True, timeout=BUILD_TIMEOUT_S, check=False
+    )
     assert built.returncode == 0, built.stderr
     (path,) = folder.glob("*.whl")
     return path
@@ -46,7 +48,9 @@ def test_the_runtime_dependencies_are_these(project: dict[str, Any]) -> None:
     assert names == {"torch", "aiohttp", "msgspec", "xxhash", "pyyaml", "fsspec"}
 
 
-def test_uvloop_is_an_extra_and_code_may_import_only_what_is_declared(project: dict[str, Any]) -> None:
+def test_uvloop_is_an_extra_and_code_may_import_only_what_is_declared(
+    project: dict[str, Any],
+) -> None:
     extras = project["optional-dependencies"]
     assert [_name(requirement) for requirement in extras["uvloop"]] == ["uvloop"]
     names = {_name(requirement) for requirement in project["dependencies"]}
@@ -74,11 +78,16 @@ def test_the_version_stands_in_one_place(project: dict[str, Any], wheel: Path) -
 def test_the_wheel_ships_the_package_its_type_marker_and_its_license(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()
-    sources = {p.relative_to(ROOT / "src").as_posix() for p in (ROOT / "src" / "everstep").rglob("*.py")}
+    sources = {
+        p.relative_to(ROOT / "src").as_posix() for p in (ROOT / "src" / "everstep").rglob("*.py")
+    }
     assert sources <= set(names)
     assert "everstep/py.typed" in names
     assert [name for name in names if name.endswith("licenses/LICENSE")]
-    assert {name.partition("/")[0] for name in names} == {"everstep", f"everstep-{everstep.__version__}.dist-info"}
+    assert {name.partition("/")[0] for name in names} == {
+        "everstep",
+        f"everstep-{everstep.__version__}.dist-info",
+    }
 
 
 def test_the_wheel_is_pure_python_and_runs_from_3_10_on(wheel: Path) -> None:

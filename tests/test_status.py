@@ -4,17 +4,39 @@ from everstep.status import view
 
 
 def group(name: str, **fields: object) -> dict[str, object]:
-    well = {"name": name, "host": "gpu01", "state": "training", "is_well": True, "since": 0.0, "step": 12_345}
-    return well | {"restarts": 0, "restarts_max": 10, "failure": "", "why": "", "next": "", "log": ""} | fields
+    well = {
+        "name": name,
+        "host": "gpu01",
+        "state": "training",
+        "is_well": True,
+        "since": 0.0,
+        "step": 12_345,
+    }
+    return (
+        well
+        | {"restarts": 0, "restarts_max": 10, "failure": "", "why": "", "next": "", "log": ""}
+        | fields
+    )
 
 
-LOST = group("7", host="gpu02", state="restarting", is_well=False, failure="ValueError: bad record, train.py:48" * 9)
+LOST = group(
+    "7",
+    host="gpu02",
+    state="restarting",
+    is_well=False,
+    failure="ValueError: bad record, train.py:48" * 9,
+)
 SUMMARY = {
     "job": "default",
     "at": 7300.0,
     "state": "training",
     "why": "",
-    "slow": [{"group": "3", "why": "it computes for 130 ms a step, the others for 100 ms, and wait for it"}],
+    "slow": [
+        {
+            "group": "3",
+            "why": "it computes for 130 ms a step, the others for 100 ms, and wait for it",
+        }
+    ],
     "training": 39,
     "wanted": 40,
     "step": 12_345,
@@ -35,9 +57,20 @@ def test_top_shows_the_group_in_trouble_and_fits_into_the_terminal(size: tuple[i
     width, height = size
     lines = view(SUMMARY, width, height)
     assert lines[0].startswith("TRAINING  39 of 40 groups  step 12,345  4.1 steps/s (usual 4.3)")
-    assert lines[1] == "loss 2.346  checkpoint 6 min ago  goodput 98.7%; lost to missing groups 1.3%"
+    assert (
+        lines[1] == "loss 2.346  checkpoint 6 min ago  goodput 98.7%; lost to missing groups 1.3%"
+    )
     assert lines[2].startswith("group 3 is slow: it computes for 130 ms a step")
-    assert lines[4].split() == ["group", "host", "state", "for", "step", "restarts", "last", "failure"]
+    assert lines[4].split() == [
+        "group",
+        "host",
+        "state",
+        "for",
+        "step",
+        "restarts",
+        "last",
+        "failure",
+    ]
     assert "7      gpu02  restarting  2 h  12,345      0/10  ValueError: bad" in lines[5]
     assert lines[5].endswith((" bad…", " record,…", "train.py:48ValueError:…"))  # cut between words
     assert len(lines) <= height

@@ -62,7 +62,9 @@ def test_a_measurement_is_repeated_until_one_is_quick_or_all_were_slow() -> None
 
 
 def test_a_child_is_heard_line_by_line_and_its_exit_status_is_known(spawn: Spawner) -> None:
-    child = spawn(["-c", "import sys; print('one'); print('two'); print(sys.stdin.readline()); sys.exit(3)"])
+    child = spawn(
+        ["-c", "import sys; print('one'); print('two'); print(sys.stdin.readline()); sys.exit(3)"]
+    )
     assert child.read_line() == "one"
     child.send("three")
     assert child.expect_line("three") == "three"
@@ -89,7 +91,9 @@ def test_a_killed_child_reports_the_signal(spawn: Spawner) -> None:
     assert not child.is_alive()
 
 
-def test_environment_is_laid_over_and_none_removes(spawn: Spawner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_is_laid_over_and_none_removes(
+    spawn: Spawner, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("EVERSTEP_TEST_REMOVED", "1")
     source = "import os; print(os.environ['ADDED'], 'EVERSTEP_TEST_REMOVED' in os.environ)"
     child = spawn(["-c", source], env={"ADDED": "yes", "EVERSTEP_TEST_REMOVED": None})
@@ -136,7 +140,9 @@ def test_a_running_child_is_a_leak(watch: LeakWatch, spawn: Spawner) -> None:
     assert not [leak for leak in watch.leaks(BRIEFLY_S) if leak.startswith("process")]
 
 
-def test_an_orphan_is_a_leak_although_it_is_no_child_of_ours(watch: LeakWatch, spawn: Spawner, tmp_path: Path) -> None:
+def test_an_orphan_is_a_leak_although_it_is_no_child_of_ours(
+    watch: LeakWatch, spawn: Spawner, tmp_path: Path
+) -> None:
     child = spawn(["-c", WITH_CHILD], env={"TMPDIR": str(tmp_path / "tmpdir")})
     orphan = int(child.read_line())
     child.wait()
@@ -152,7 +158,9 @@ def test_a_listening_socket_is_a_leak_until_it_is_closed(watch: LeakWatch) -> No
     assert not watch.leaks()
 
 
-def test_a_running_thread_is_a_leak_until_it_ends(watch: LeakWatch, nothing: threading.Event) -> None:
+def test_a_running_thread_is_a_leak_until_it_ends(
+    watch: LeakWatch, nothing: threading.Event
+) -> None:
     thread = threading.Thread(target=nothing.wait, name="forgotten", daemon=True)
     thread.start()
     assert [leak for leak in watch.leaks(BRIEFLY_S) if "thread 'forgotten'" in leak]

@@ -29,7 +29,9 @@ def tmux(folder: Path) -> Iterator[Tmux]:
 
     def run(*command: str) -> str:
         common = [program, "-S", str(folder / "socket"), "-f", "/dev/null"]
-        return subprocess.run([*common, *command], check=True, capture_output=True, text=True, timeout=START_S).stdout
+        return subprocess.run(
+            [*common, *command], check=True, capture_output=True, text=True, timeout=START_S
+        ).stdout
 
     run("new-session", "-d", "-x", "80", "-y", "24", "env -u COLUMNS -u LINES sh")
     try:
@@ -38,14 +40,18 @@ def tmux(folder: Path) -> Iterator[Tmux]:
         run("kill-server")
 
 
-def test_top_fits_into_the_terminal_follows_its_size_and_the_job_and_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_top_fits_into_the_terminal_follows_its_size_and_the_job_and_leaves_nothing_behind(
+    tmp_path: Path,
+) -> None:
     def screen() -> str:
         return terminal("capture-pane", "-p")
 
     with lighthouse() as running, tmux(tmp_path) as terminal:
         with Member(running.url, "a") as member:
             expect(member, Switch)
-            command = f"{sys.executable} -m everstep.cli top --lighthouse {running.address} --job job"
+            command = (
+                f"{sys.executable} -m everstep.cli top --lighthouse {running.address} --job job"
+            )
             terminal("send-keys", f"echo before; {command}; echo ended with $?", "Enter")
             wait_until(lambda: "TRAINING  1 of 1 groups" in screen(), START_S)
             lines = screen().splitlines()
@@ -53,7 +59,16 @@ def test_top_fits_into_the_terminal_follows_its_size_and_the_job_and_leaves_noth
             assert "before" not in screen(), "it has the whole screen for itself"
             assert lines[0].startswith("TRAINING"), "nothing has scrolled away"
             (head,) = [line for line in lines if line.startswith("group")]
-            assert head.split() == ["group", "host", "state", "for", "step", "restarts", "last", "failure"]
+            assert head.split() == [
+                "group",
+                "host",
+                "state",
+                "for",
+                "step",
+                "restarts",
+                "last",
+                "failure",
+            ]
             terminal("resize-window", "-x", "200", "-y", "50")
             wait_until(lambda: len(screen().splitlines()) > 24, START_S)
             assert screen().startswith("TRAINING  1 of 1 groups")

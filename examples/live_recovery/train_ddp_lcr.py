@@ -57,18 +57,35 @@ def draw(path: Path, table: torch.Tensor, title: str) -> None:
     for rank, (rows, mark) in enumerate(zip(table.tolist(), ("o", "x"), strict=True)):
         ends, tooks = zip(*((end, took * 1e3) for end, took in rows if took), strict=True)
         axes.plot(ends, tooks, mark, markersize=4, alpha=0.6, label=f"group {rank}")
-    axes.set(yscale="log", xlim=(-pause_s - window_s, window_s), title=f"{title}: group 0 waits {pause_s:.2f} s")
-    axes.set(xlabel="seconds since the first step that both groups committed", ylabel="step time in ms")
+    axes.set(
+        yscale="log",
+        xlim=(-pause_s - window_s, window_s),
+        title=f"{title}: group 0 waits {pause_s:.2f} s",
+    )
+    axes.set(
+        xlabel="seconds since the first step that both groups committed", ylabel="step time in ms"
+    )
     axes.legend(loc="upper left")
     figure.savefig(path, dpi=100)
 
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--steps-together", type=int, default=200, help="end this many steps after the second came")
-    parser.add_argument("--transport", choices=("http", "process_group"), default="http", help="of the live state")
-    parser.add_argument("--state-gib", type=float, default=0.0, help="state beside the model's, the same in all groups")
-    parser.add_argument("--plot", type=Path, metavar="PNG", help="draw all groups' step times around the join")
+    parser.add_argument(
+        "--steps-together", type=int, default=200, help="end this many steps after the second came"
+    )
+    parser.add_argument(
+        "--transport", choices=("http", "process_group"), default="http", help="of the live state"
+    )
+    parser.add_argument(
+        "--state-gib",
+        type=float,
+        default=0.0,
+        help="state beside the model's, the same in all groups",
+    )
+    parser.add_argument(
+        "--plot", type=Path, metavar="PNG", help="draw all groups' step times around the join"
+    )
     args = parser.parse_args()
     if args.plot is not None:
         try:
@@ -84,7 +101,11 @@ def main() -> None:
     with es.Manager(recovery_transport=args.transport) as manager:
         table = train(manager, args.state_gib, args.steps_together)
     if args.plot is not None:  # the others do not wait for it
-        draw(args.plot, table, f"a group joins, {args.state_gib:g} GiB of state, transport {args.transport}")
+        draw(
+            args.plot,
+            table,
+            f"a group joins, {args.state_gib:g} GiB of state, transport {args.transport}",
+        )
 
 
 def train(manager: es.Manager, state_gib: float, steps_together: int) -> torch.Tensor:
@@ -97,7 +118,9 @@ def train(manager: es.Manager, state_gib: float, steps_together: int) -> torch.T
     sampler = es.DistributedSampler(manager, dataset, batch_size=32)
     loader = DataLoader(dataset, batch_sampler=sampler)
     ballast = torch.nn.Module()
-    ballast.register_buffer("state", torch.rand(int(state_gib * (1 << 28))))  # its memory is real from the start
+    ballast.register_buffer(
+        "state", torch.rand(int(state_gib * (1 << 28)))
+    )  # its memory is real from the start
     manager.register("ballast", ballast)
     times = StepTimes()
     shown_at, last_step = 0.0, 0
@@ -108,7 +131,9 @@ def train(manager: es.Manager, state_gib: float, steps_together: int) -> torch.T
             loss.backward()
             is_last = manager.current_step() + 1 == last_step
             table = times.table(manager.participating_rank() or 0) if is_last else torch.empty(0)
-            if is_last:  # a part of the step like the gradients: once it commits every group has all times
+            if (
+                is_last
+            ):  # a part of the step like the gradients: once it commits every group has all times
                 manager.allreduce(table, op="sum")
             result = optimizer.step()
             times.step_ended()
@@ -119,7 +144,9 @@ def train(manager: es.Manager, state_gib: float, steps_together: int) -> torch.T
             is_end = is_last and result.committed
             if is_end or time.monotonic() - shown_at > SHOW_EVERY_S:
                 shown_at = time.monotonic()
-                log.info("step %d, %d groups, loss %.4f", result.step, result.participants, loss.item())
+                log.info(
+                    "step %d, %d groups, loss %.4f", result.step, result.participants, loss.item()
+                )
             if is_end:
                 everything = [*net.parameters(), *ballast.buffers()]
                 log.info("the end: parameters sum to %.6f", sum(p.sum().item() for p in everything))

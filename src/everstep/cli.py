@@ -33,7 +33,9 @@ def main() -> None:
         if arguments[:1] == ["run"] or arguments[:2] == ["config", "show"]:
             sys.exit(_run(arguments))
         if arguments and arguments[0].endswith(".py"):
-            raise ConfigError(f"{arguments[0]} is no command: to run a script, say `everstep run {arguments[0]}`")
+            raise ConfigError(
+                f"{arguments[0]} is no command: to run a script, say `everstep run {arguments[0]}`"
+            )
         said = _parser().parse_args(arguments or ["--help"])
         sys.exit(said.command(said))
     except KeyboardInterrupt:
@@ -67,8 +69,14 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="everstep", description=about)
     parser.add_argument("--version", action="version", version=f"everstep {__version__}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    commands.add_parser("run", help="Start the workers of a job and keep them running; takes every option of torchrun.")
-    commands.add_parser("config", help="`config show`: print every option of a command line of `run`, and who said it.")
+    commands.add_parser(
+        "run",
+        help="Start the workers of a job and keep them running; takes every option of torchrun.",
+    )
+    commands.add_parser(
+        "config",
+        help="`config show`: print every option of a command line of `run`, and who said it.",
+    )
     for name, (command, options) in COMMANDS.items():
         one = commands.add_parser(name, help=command.__doc__, description=command.__doc__)
         one.set_defaults(command=command)
@@ -82,7 +90,9 @@ def option(*flags: str, **how: Any) -> Option:
 
 
 def _seconds(flag: str, said: str) -> Option:
-    return option(flag, type=float, metavar="SECONDS", dest=f"{flag[2:].replace('-', '_')}_s", help=said)
+    return option(
+        flag, type=float, metavar="SECONDS", dest=f"{flag[2:].replace('-', '_')}_s", help=said
+    )
 
 
 def command(*options: Option) -> Callable[[Command], Command]:
@@ -98,7 +108,9 @@ def command(*options: Option) -> Callable[[Command], Command]:
 def _path(text: str) -> Path:
     """An empty one would be the current folder: a variable of the shell that is not set."""
     if not text.strip():
-        raise ConfigError("an option for a file or folder is empty: give its path, or leave the option out")
+        raise ConfigError(
+            "an option for a file or folder is empty: give its path, or leave the option out"
+        )
     return Path(text)
 
 
@@ -108,9 +120,17 @@ def _say(text: str) -> None:
 
 
 JSON = option("--json", action="store_true", help="As JSON, with everything.")
-TOKEN_FILE = option("--token-file", type=_path, metavar="PATH", help="File of the job token, mode 0600.")
-LIGHTHOUSE = option("--lighthouse", metavar="HOST:PORT", help="One or several; EVERSTEP_LIGHTHOUSE by default.")
-OF_A_JOB = LIGHTHOUSE, option("--job", help="Which job; EVERSTEP_JOB_ID, else `default`."), TOKEN_FILE
+TOKEN_FILE = option(
+    "--token-file", type=_path, metavar="PATH", help="File of the job token, mode 0600."
+)
+LIGHTHOUSE = option(
+    "--lighthouse", metavar="HOST:PORT", help="One or several; EVERSTEP_LIGHTHOUSE by default."
+)
+OF_A_JOB = (
+    LIGHTHOUSE,
+    option("--job", help="Which job; EVERSTEP_JOB_ID, else `default`."),
+    TOKEN_FILE,
+)
 GROUP = option("group", help="The replica group's id, as `everstep status` shows it.")
 
 
@@ -119,12 +139,21 @@ GROUP = option("group", help="The replica group's id, as `everstep status` shows
 
 @command(
     option("--port", type=int, help="TCP port, 29520 by default; 0 takes any free one."),
-    option("--bind", help="Address to listen on, 127.0.0.1 by default; beyond loopback a token is required."),
+    option(
+        "--bind",
+        help="Address to listen on, 127.0.0.1 by default; beyond loopback a token is required.",
+    ),
     option("--min-replicas", type=int, help="Commit no step with fewer replica groups."),
     _seconds("--join-timeout", "How long to wait for groups that do not come (10)."),
     _seconds("--heartbeat-timeout", "Silence that makes one suspect (2)."),
-    option("--state-dir", type=_path, metavar="PATH", help="Where to remember jobs over a restart."),
-    option("--state", metavar="URL", help="etcd://HOST:PORT/PREFIX: remember them there; any number stand by."),
+    option(
+        "--state-dir", type=_path, metavar="PATH", help="Where to remember jobs over a restart."
+    ),
+    option(
+        "--state",
+        metavar="URL",
+        help="etcd://HOST:PORT/PREFIX: remember them there; any number stand by.",
+    ),
     TOKEN_FILE,
     _seconds("--stuck-timeout", "How long one group may hold all others up."),
     option("--tls-cert", type=_path, metavar="PATH", help="PEM file of the certificate."),
@@ -140,7 +169,11 @@ def lighthouse(said: Said) -> None:
 
     given = {name: value for name, value in vars(said).items() if value is not None}
     given["jobs"] = tuple(given.get("jobs", ()))
-    known = {name: value for name, value in given.items() if name in LighthouseSettings.__dataclass_fields__}
+    known = {
+        name: value
+        for name, value in given.items()
+        if name in LighthouseSettings.__dataclass_fields__
+    }
     settings = LighthouseSettings(token=job_token(token_file=said.token_file), **known)
     configure_logging(said.log_format)
     serve(settings, lambda ready: _say(f"everstep lighthouse listening on {ready.address}"))
@@ -207,7 +240,11 @@ def nodes(said: Said) -> None:
 
 @command(
     option("-f", "--follow", action="store_true", help="Go on with what happens from now on."),
-    option("--after", default="oldest", help="A cursor to go on from; `oldest`, the default: all that is kept."),
+    option(
+        "--after",
+        default="oldest",
+        help="A cursor to go on from; `oldest`, the default: all that is kept.",
+    ),
     JSON,
     *OF_A_JOB,
 )
@@ -240,8 +277,12 @@ def status(said: Said) -> None:
         _say(json.dumps(found))
         return
     summary = found["summary"]
-    _say(f"{shown.headline(summary)}\n\n{shown.groups_table(summary, shutil.get_terminal_size().columns)}")
-    for group in [group for group in summary["groups"] if not group["is_well"]][:TROUBLES_SHOWN_MAX]:
+    _say(
+        f"{shown.headline(summary)}\n\n{shown.groups_table(summary, shutil.get_terminal_size().columns)}"
+    )
+    for group in [group for group in summary["groups"] if not group["is_well"]][
+        :TROUBLES_SHOWN_MAX
+    ]:
         _say("\n" + shown.why(summary, group["name"], target))
 
 
@@ -269,7 +310,11 @@ def report(said: Said) -> None:
     from everstep import local_lighthouses
     from everstep.link.operate import job_report
 
-    if said.lighthouse or os.environ.get("EVERSTEP_LIGHTHOUSE") or local_lighthouses.running(said.job):
+    if (
+        said.lighthouse
+        or os.environ.get("EVERSTEP_LIGHTHOUSE")
+        or local_lighthouses.running(said.job)
+    ):
         text = job_report(_target(said))
     else:
         text = local_lighthouses.kept_report(said.job)
@@ -279,7 +324,12 @@ def report(said: Said) -> None:
         raise ConfigError(f"cannot write {said.file}: {error.strerror}") from error
 
 
-@command(option("--operate", action="store_true", help="With a key that may also drain, admit and stop."), *OF_A_JOB)
+@command(
+    option(
+        "--operate", action="store_true", help="With a key that may also drain, admit and stop."
+    ),
+    *OF_A_JOB,
+)
 def page(said: Said) -> None:
     """Print the address of a job's web page, with a key to read it where the lighthouse has a token."""
     from urllib.parse import quote
@@ -288,13 +338,21 @@ def page(said: Said) -> None:
 
     target = _target(said)
     token = target.credentials.token
-    key = f"#key={http_key(token, 'operate' if said.operate else 'read')}" if token is not None else ""
+    key = (
+        f"#key={http_key(token, 'operate' if said.operate else 'read')}"
+        if token is not None
+        else ""
+    )
     for url in target.urls:
         _say(f"{url}/jobs/{quote(target.credentials.job_id, safe='')}{key}")
 
 
 @command(
-    option("--node", action="store_true", help="Say only what is broken, for --health-check. No lighthouse is needed."),
+    option(
+        "--node",
+        action="store_true",
+        help="Say only what is broken, for --health-check. No lighthouse is needed.",
+    ),
     LIGHTHOUSE,
     TOKEN_FILE,
 )
@@ -304,12 +362,17 @@ def doctor(said: Said) -> int:
     from everstep.subscribe import target
 
     is_named, is_fatal = said.lighthouse or os.environ.get("EVERSTEP_LIGHTHOUSE"), False
-    for found in examine(target(lighthouse=said.lighthouse, token_file=said.token_file) if is_named else None):
+    for found in examine(
+        target(lighthouse=said.lighthouse, token_file=said.token_file) if is_named else None
+    ):
         if said.node and (not found.is_fatal or found.what == "lighthouse"):
             continue
         is_fatal |= found.is_fatal
         mark = "ok" if not found.remedy else "BAD" if found.is_fatal else "look"
-        _say(f"{mark:<5}{found.what}: {found.said}" + (f"\n     -> {found.remedy}" if found.remedy else ""))
+        _say(
+            f"{mark:<5}{found.what}: {found.said}"
+            + (f"\n     -> {found.remedy}" if found.remedy else "")
+        )
     return int(is_fatal)
 
 
@@ -319,12 +382,29 @@ def demo(_: Said) -> None:
     import tempfile
 
     # What would make another job of it: settings of one that this shell belongs to, or of the shell's cluster.
-    foreign = ("EVERSTEP_", "PET_", "SLURM_", "TORCHELASTIC_", "REPLICA_GROUP_", "NUM_REPLICA_", "JOB_COMPLETION_INDEX")
+    foreign = (
+        "EVERSTEP_",
+        "PET_",
+        "SLURM_",
+        "TORCHELASTIC_",
+        "REPLICA_GROUP_",
+        "NUM_REPLICA_",
+        "JOB_COMPLETION_INDEX",
+    )
     environ = {name: value for name, value in os.environ.items() if not name.startswith(foreign)}
     # On the CPU whatever the machine has: its devices might not divide among the groups.
     environ |= {"CUDA_VISIBLE_DEVICES": "", "TORCH_CPP_LOG_LEVEL": "ERROR"}
     killed_at = os.path.join(tempfile.gettempdir(), f"everstep-demo-{os.getpid()}")
-    command = ["run", "--replica-groups", "3", "--max-restarts", "1", "-m", "everstep.demo", killed_at]
+    command = [
+        "run",
+        "--replica-groups",
+        "3",
+        "--max-restarts",
+        "1",
+        "-m",
+        "everstep.demo",
+        killed_at,
+    ]
     os.execve(sys.executable, [sys.executable, "-m", "everstep.cli", *command], environ)
 
 

@@ -71,15 +71,21 @@ class ManagerSettings:
 
     def __post_init__(self) -> None:
         if self.backend not in ("gloo", "nccl"):
-            raise ConfigError(f"backend={self.backend!r} is unknown; use gloo, or nccl for tensors on GPUs")
+            raise ConfigError(
+                f"backend={self.backend!r} is unknown; use gloo, or nccl for tensors on GPUs"
+            )
         check_flag("proactive_recovery", self.proactive_recovery)
         for name in ("collective_timeout_s", "drain_grace_s", "connect_timeout_s"):
             check_duration(name, getattr(self, name))
         check_job_id("job_id", self.job_id)
         check_token("token", self.token)
-        check_name("replica_group_id (REPLICA_GROUP_ID)", self.replica_group_id, REPLICA_ID_CHARS_MAX)
+        check_name(
+            "replica_group_id (REPLICA_GROUP_ID)", self.replica_group_id, REPLICA_ID_CHARS_MAX
+        )
         check_name("EVERSTEP_WORKER", self.worker or "none", WORKER_CHARS_MAX)
-        check_count("replica_groups (NUM_REPLICA_GROUPS)", self.replica_groups, 0, REPLICA_GROUPS_MAX)
+        check_count(
+            "replica_groups (NUM_REPLICA_GROUPS)", self.replica_groups, 0, REPLICA_GROUPS_MAX
+        )
         check_count("min_replicas", self.min_replicas, 1, REPLICA_GROUPS_MAX)
         if 0 < self.replica_groups < self.min_replicas:
             raise ConfigError(
@@ -125,7 +131,9 @@ class LighthouseSettings:
         for job_id in self.jobs:
             check_job_id("jobs", job_id)
         if self.state and self.state_dir is not None:
-            raise ConfigError("--state and --state-dir are two places to remember jobs in: give one of them")
+            raise ConfigError(
+                "--state and --state-dir are two places to remember jobs in: give one of them"
+            )
         if not self.bind:
             raise ConfigError("bind is empty: give an address, 127.0.0.1 or 0.0.0.0, say")
         if self.token is None and not is_loopback(self.bind):
@@ -183,19 +191,27 @@ def manager_settings(
             f"TORCHFT_LIGHTHOUSE={env['TORCHFT_LIGHTHOUSE']} is the address of torchft's lighthouse: start `everstep "
             "lighthouse`, and set EVERSTEP_LIGHTHOUSE"
         )
-    group = str(replica_group_id) if replica_group_id is not None else env.get("REPLICA_GROUP_ID", "")
+    group = (
+        str(replica_group_id) if replica_group_id is not None else env.get("REPLICA_GROUP_ID", "")
+    )
     if address is not None and not group:
-        raise ConfigError("this replica group has no name: set REPLICA_GROUP_ID (0, 1, 2, …), or pass replica_group_id")
+        raise ConfigError(
+            "this replica group has no name: set REPLICA_GROUP_ID (0, 1, 2, …), or pass replica_group_id"
+        )
     return ManagerSettings(
         lighthouse=lighthouse_url(address, named) if address is not None else None,
         job_id=job_id if job_id is not None else env.get("EVERSTEP_JOB_ID") or "default",
         token=job_token(token, token_file, env),
         tls_ca=Path(authorities) if authorities else None,
         replica_group_id=group or "0",
-        replica_groups=replica_groups if replica_groups is not None else count_in(env, "NUM_REPLICA_GROUPS"),
+        replica_groups=replica_groups
+        if replica_groups is not None
+        else count_in(env, "NUM_REPLICA_GROUPS"),
         nccl_environment={name: value for name, value in env.items() if name.startswith("TORCH_")},
         proactive_recovery=(
-            proactive_recovery if proactive_recovery is not None else _flag_in(env, "EVERSTEP_PROACTIVE_RECOVERY", "1")
+            proactive_recovery
+            if proactive_recovery is not None
+            else _flag_in(env, "EVERSTEP_PROACTIVE_RECOVERY", "1")
         ),
         group=own_group(group_rank, group_size, env),
         worker=env.get("EVERSTEP_WORKER", ""),
@@ -210,13 +226,19 @@ def own_group(
     """This process among the ranks that were started together. Raises ConfigError."""
     env = os.environ if environ is None else environ
     if (rank is None) != (size is None):
-        raise ConfigError(f"group_rank={rank} and group_size={size} belong together: give both, or neither")
+        raise ConfigError(
+            f"group_rank={rank} and group_size={size} belong together: give both, or neither"
+        )
     if rank is None or size is None:
         if not (env.get("RANK") and env.get("WORLD_SIZE")):
             return GroupSettings()
         rank, size = count_in(env, "RANK"), count_in(env, "WORLD_SIZE")
     store = None
-    if env.get("TORCHELASTIC_USE_AGENT_STORE") == "True" and env.get("MASTER_ADDR") and env.get("MASTER_PORT"):
+    if (
+        env.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+        and env.get("MASTER_ADDR")
+        and env.get("MASTER_PORT")
+    ):
         store = env["MASTER_ADDR"], count_in(env, "MASTER_PORT")
     return GroupSettings(
         rank=rank,
@@ -228,7 +250,9 @@ def own_group(
 
 
 def job_token(
-    token: bytes | None = None, token_file: str | Path | None = None, environ: Mapping[str, str] | None = None
+    token: bytes | None = None,
+    token_file: str | Path | None = None,
+    environ: Mapping[str, str] | None = None,
 ) -> bytes | None:
     """The job token: the argument, else from the given file, EVERSTEP_TOKEN_FILE or EVERSTEP_TOKEN; else None."""
     env = os.environ if environ is None else environ
@@ -254,7 +278,9 @@ def read_token_file(path: Path) -> bytes:
     except OSError as error:
         raise ConfigError(f"token file {path} cannot be read: {error.strerror}") from error
     if mode & 0o077:
-        raise ConfigError(f"token file {path} has mode {mode:04o}, so others can read it: chmod 600 {path}")
+        raise ConfigError(
+            f"token file {path} has mode {mode:04o}, so others can read it: chmod 600 {path}"
+        )
     token = content.strip()
     check_token(f"token file {path}", token)
     return token
@@ -275,11 +301,20 @@ def _one_lighthouse_url(address: str, name: str) -> str:
         port = parts.port if parts.port is not None or "://" in text else LIGHTHOUSE_PORT
     except ValueError:
         parts, port = urlsplit(""), 0
-    is_plain = parts.username is None and not parts.query and not parts.fragment and not any(c.isspace() for c in text)
+    is_plain = (
+        parts.username is None
+        and not parts.query
+        and not parts.fragment
+        and not any(c.isspace() for c in text)
+    )
     if parts.scheme not in ("http", "https") or not parts.hostname or port == 0 or not is_plain:
-        raise ConfigError(f"{name}={address!r} is no address of a lighthouse; give host:port or http://host:port")
+        raise ConfigError(
+            f"{name}={address!r} is no address of a lighthouse; give host:port or http://host:port"
+        )
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
-    return f"{parts.scheme}://{host}{f':{port}' if port is not None else ''}{parts.path.rstrip('/')}"
+    return (
+        f"{parts.scheme}://{host}{f':{port}' if port is not None else ''}{parts.path.rstrip('/')}"
+    )
 
 
 def is_ipv6(host: str) -> bool:
@@ -303,7 +338,12 @@ def is_loopback(host: str) -> bool:
 
 def check_duration(name: str, value: object) -> None:
     """Finite and above zero, in seconds."""
-    if isinstance(value, bool) or not isinstance(value, (int, float)) or not math.isfinite(value) or value <= 0:
+    if (
+        isinstance(value, bool)
+        or not isinstance(value, (int, float))
+        or not math.isfinite(value)
+        or value <= 0
+    ):
         raise ConfigError(f"{name}={value!r} is no duration: give seconds, a finite number above 0")
 
 
@@ -333,7 +373,9 @@ def check_token(name: str, token: bytes | None) -> None:
 
 def check_name(name: str, value: str, chars_max: int) -> None:
     if not 0 < len(value) <= chars_max or not value.isprintable() or value != value.strip():
-        raise ConfigError(f"{name}={value[:chars_max]!r} must have 1 to {chars_max} printable characters")
+        raise ConfigError(
+            f"{name}={value[:chars_max]!r} must have 1 to {chars_max} printable characters"
+        )
 
 
 def count_in(env: Mapping[str, str], variable: str) -> int:

@@ -41,7 +41,9 @@ class GPT(nn.Module):
         block = nn.TransformerEncoderLayer(
             width, 4, 4 * width, dropout=0.0, activation="gelu", batch_first=True, norm_first=True
         )
-        self.blocks = nn.TransformerEncoder(block, layers, nn.LayerNorm(width), enable_nested_tensor=False)
+        self.blocks = nn.TransformerEncoder(
+            block, layers, nn.LayerNorm(width), enable_nested_tensor=False
+        )
         self.head = nn.Linear(width, 256, bias=False)
 
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:
@@ -74,7 +76,10 @@ def digest_of(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> int:
     """Over every bit of the parameters and the optimizer's state."""
     digest = xxhash.xxh3_64()
     states = optimizer.state_dict()["state"].values()
-    for tensor in [*model.state_dict().values(), *(value for state in states for value in state.values())]:
+    for tensor in [
+        *model.state_dict().values(),
+        *(value for state in states for value in state.values()),
+    ]:
         # torch works without numpy, and so do we
         digest.update(bytes(tensor.reshape(-1).view(torch.uint8).tolist()))
     return digest.intdigest() >> 1
@@ -102,11 +107,15 @@ class Story:
         if step <= STEPS_BEFORE_KILL or participants == before:
             return
         if participants < before:
-            say(f"group {self._group} commits step {step} {self._since_kill_ms():.0f} ms after the kill")
+            say(
+                f"group {self._group} commits step {step} {self._since_kill_ms():.0f} ms after the kill"
+            )
             return
         self.last_step = step + STEPS_TOGETHER
         if before == 0:
-            say(f"group {self._group} is back {self._since_kill_ms():.0f} ms after the kill, at step {step}")
+            say(
+                f"group {self._group} is back {self._since_kill_ms():.0f} ms after the kill, at step {step}"
+            )
             self._killed_at.unlink()
 
     def _die(self) -> None:

@@ -25,9 +25,15 @@ COLLECTIVE_S = 90.0
 
 def examine(target: LinkTarget | None) -> Iterator[Finding]:
     """Yields the findings one by one. `target` is the lighthouse that the job would use, if any."""
-    yield Finding("versions", f"everstep {__version__}, Python {platform.python_version()}, {platform.release()}")
+    yield Finding(
+        "versions",
+        f"everstep {__version__}, Python {platform.python_version()}, {platform.release()}",
+    )
     if target is None:
-        yield Finding("lighthouse", "none is named; `everstep run` brings one of its own for jobs on one machine")
+        yield Finding(
+            "lighthouse",
+            "none is named; `everstep run` brings one of its own for jobs on one machine",
+        )
         yield port()
     else:
         yield from _lighthouse(target)
@@ -79,9 +85,15 @@ def _name(target: LinkTarget | None) -> Finding:
     except OSError as error:
         remedy = f"add it to /etc/hosts: an address of this machine, then {name}"
         return Finding("name", f"{name} has no address: {error.strerror}", remedy, is_fatal=True)
-    is_far = target is not None and urlsplit(target.urls[0]).hostname not in ("127.0.0.1", "localhost", "::1")
+    is_far = target is not None and urlsplit(target.urls[0]).hostname not in (
+        "127.0.0.1",
+        "localhost",
+        "::1",
+    )
     remedy = f"let /etc/hosts name the address that other machines reach, or set GLOO_SOCKET_IFNAME for {name}"
-    return Finding("name", f"{name} is {address}", remedy if is_far and str(address).startswith("127.") else "")
+    return Finding(
+        "name", f"{name} is {address}", remedy if is_far and str(address).startswith("127.") else ""
+    )
 
 
 def _open_files() -> Finding:
@@ -96,18 +108,25 @@ def _gpus() -> Iterator[Finding]:
         yield Finding("GPUs", "none")
         return
     if torch_accelerator() != "cuda":
-        yield Finding("GPUs", "this torch cannot use them", "install a torch that is built for CUDA")
+        yield Finding(
+            "GPUs", "this torch cannot use them", "install a torch that is built for CUDA"
+        )
     yield from gpus()
 
 
 def _collective() -> Finding:
     command = [sys.executable, "-m", "everstep.collectives.self_test"]
     try:
-        ended = subprocess.run(command, capture_output=True, text=True, timeout=COLLECTIVE_S, check=False)
+        ended = subprocess.run(
+            command, capture_output=True, text=True, timeout=COLLECTIVE_S, check=False
+        )
     except subprocess.TimeoutExpired:
         said, is_well = f"it does not end within {COLLECTIVE_S:.0f} s", False
     else:
         is_well = ended.returncode == 0
-        said = ((ended.stdout if is_well else ended.stderr).strip().splitlines() or ["it failed in silence"])[-1]
+        said = (
+            (ended.stdout if is_well else ended.stderr).strip().splitlines()
+            or ["it failed in silence"]
+        )[-1]
     remedy = "torch itself fails here: TORCH_DISTRIBUTED_DEBUG=DETAIL, and NCCL_DEBUG=INFO with GPUs, say more"
     return Finding("collective", said, "" if is_well else remedy, is_fatal=not is_well)

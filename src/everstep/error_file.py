@@ -82,7 +82,11 @@ def _said_by_argparse(trace: TracebackType | None) -> str:
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
     is_argparse = trace is not None and trace.tb_frame.f_globals.get("__name__") == "argparse"
-    return str(trace.tb_frame.f_locals.get("message") or "") if trace is not None and is_argparse else ""
+    return (
+        str(trace.tb_frame.f_locals.get("message") or "")
+        if trace is not None and is_argparse
+        else ""
+    )
 
 
 def is_failure(error: BaseException) -> bool:

@@ -82,7 +82,9 @@ def kept_report(job_id: str | None) -> str:
     newest = max(kept, key=_written_at, default=None)
     if newest is None or not newest.exists():
         name = f"job {job_id}" if job_id is not None else "job of yours"
-        raise ConfigError(f"no {name} runs or has ended here: set EVERSTEP_LIGHTHOUSE, or give --lighthouse HOST:PORT")
+        raise ConfigError(
+            f"no {name} runs or has ended here: set EVERSTEP_LIGHTHOUSE, or give --lighthouse HOST:PORT"
+        )
     return newest.read_text(encoding="utf-8")
 
 
@@ -118,9 +120,13 @@ def _folder() -> Path:
         folder.mkdir(mode=0o700, exist_ok=True)
         status = folder.lstat()
     except OSError as error:
-        raise ConfigError(f"{folder} cannot be made: {error.strerror}; set TMPDIR to a folder of yours") from error
+        raise ConfigError(
+            f"{folder} cannot be made: {error.strerror}; set TMPDIR to a folder of yours"
+        ) from error
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or status.st_mode & 0o077:
-        raise ConfigError(f"{folder} must be a folder that is yours alone: remove it, or set TMPDIR to another")
+        raise ConfigError(
+            f"{folder} must be a folder that is yours alone: remove it, or set TMPDIR to another"
+        )
     return folder
 
 

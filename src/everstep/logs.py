@@ -19,11 +19,15 @@ TEXT = "%(asctime)s %(levelname)s %(message)s"
 class JobLog(logging.LoggerAdapter):  # type: ignore[type-arg]  # generic only in the stubs before Python 3.11
     """Puts `[job group/rank - step n]` before every line, and the same into the record for JSON."""
 
-    def __init__(self, logger: logging.Logger, where: Callable[[], tuple[str, str, int, int]]) -> None:
+    def __init__(
+        self, logger: logging.Logger, where: Callable[[], tuple[str, str, int, int]]
+    ) -> None:
         super().__init__(logger, {})
         self._where = where
 
-    def process(self, msg: object, kwargs: MutableMapping[str, Any]) -> tuple[str, MutableMapping[str, Any]]:
+    def process(
+        self, msg: object, kwargs: MutableMapping[str, Any]
+    ) -> tuple[str, MutableMapping[str, Any]]:
         job_id, group, rank, step = self._where()
         about = {"job_id": job_id, "replica_id": group, "group_rank": rank, "step": step}
         given = kwargs.get("extra") or {}
@@ -42,7 +46,9 @@ class JsonFormatter(logging.Formatter):
         }
         line |= getattr(record, "everstep", {})
         text = getattr(record, "everstep_text", None)
-        line["message"] = record.getMessage() if text is None else text % record.args if record.args else text
+        line["message"] = (
+            record.getMessage() if text is None else text % record.args if record.args else text
+        )
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
         return json.dumps(line, default=str)

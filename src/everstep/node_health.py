@@ -108,7 +108,9 @@ class NodeHealth:
                     self._verdict = _run(self._command, self._environment)
             is_full = 0 < self._failures_max == len(self._failures)
             if is_full and not self._verdict and time.monotonic() - self._failures[0] < HOUR_S:
-                self._verdict = f"{self._failures_max} failures within an hour, the last: {self._last}"
+                self._verdict = (
+                    f"{self._failures_max} failures within an hour, the last: {self._last}"
+                )
             return self._verdict
 
     def _look(self) -> None:
@@ -128,7 +130,9 @@ class NodeHealth:
     def _find_ill(self) -> set[str]:
         found = {one for one in self._find() if one.is_fatal}
         if self._known is None:
-            self._known = {one for one in found if one.what == "clock" or one.what.startswith("GPU ")}
+            self._known = {
+                one for one in found if one.what == "clock" or one.what.startswith("GPU ")
+            }
             for one in self._known:
                 log.warning("%s: %s; %s", one.what, one.said, one.remedy)
         return {f"{one.what}: {one.said}" for one in found - self._known if one.what != "clock"}
@@ -157,7 +161,9 @@ def _run(command: str, environment: Mapping[str, str] | None) -> str:
         output.seek(max(0, output.seek(0, os.SEEK_END) - LOGGED_BYTES))
         written = output.read()
         if written:
-            log.warning("health check: %s; its output:\n%s", how, written.decode(errors="replace").rstrip())
+            log.warning(
+                "health check: %s; its output:\n%s", how, written.decode(errors="replace").rstrip()
+            )
         said = " ".join(written[-OUTPUT_BYTES:].decode(errors="replace").split())
         return f"health check: {how}{f': {said}' if said else ''}"
 
@@ -176,7 +182,12 @@ def shared_memory() -> Finding:
     """A small one is enough for many jobs. A full one ends DataLoader's workers, and NCCL."""
     free, error = _room("/dev/shm")
     remedy = "DataLoader's workers need more: `docker run --shm-size=8g`, or a memory volume on /dev/shm in Kubernetes"
-    return Finding("shared memory", f"{free} MiB free", remedy if free < SHARED_MEMORY_MIB else "", error in FULL)
+    return Finding(
+        "shared memory",
+        f"{free} MiB free",
+        remedy if free < SHARED_MEMORY_MIB else "",
+        error in FULL,
+    )
 
 
 def disk() -> Finding:
@@ -188,8 +199,12 @@ def disk() -> Finding:
     free, error = _room(folder)
     if error:
         said = f"{folder} cannot be written: {os.strerror(error)}"
-        return Finding("disk", said, "free space there, or set TMPDIR", error in (errno.EIO, errno.EROFS))
-    return Finding("disk", f"{free} MiB free in {folder}", "free space there" if free < DISK_MIB else "")
+        return Finding(
+            "disk", said, "free space there, or set TMPDIR", error in (errno.EIO, errno.EROFS)
+        )
+    return Finding(
+        "disk", f"{free} MiB free in {folder}", "free space there" if free < DISK_MIB else ""
+    )
 
 
 def _room(folder: str) -> tuple[int, int]:
@@ -205,13 +220,17 @@ def _room(folder: str) -> tuple[int, int]:
 
 def clock(target: LinkTarget) -> Finding | None:
     """None where the lighthouse does not say."""
-    with contextlib.suppress(OSError, http.client.HTTPException, LighthouseRefused, ConfigError, TypeError, ValueError):
+    with contextlib.suppress(
+        OSError, http.client.HTTPException, LighthouseRefused, ConfigError, TypeError, ValueError
+    ):
         with contextlib.closing(connect(target, target.urls[0], CLOCK_WAIT_S)) as connection:
             said = request(connection, target, "GET", "/healthz", "read").headers["Date"]
         apart = abs(time.time() - email.utils.parsedate_to_datetime(said).timestamp())
         remedy = "synchronize both clocks (chrony, ntp): logs of different machines will not fit together"
         said = f"{apart:.0f} s from the lighthouse's"
-        return Finding("clock", said, remedy if apart > CLOCK_S else "", is_fatal=apart > CLOCK_BROKEN_S)
+        return Finding(
+            "clock", said, remedy if apart > CLOCK_S else "", is_fatal=apart > CLOCK_BROKEN_S
+        )
     return None
 
 
@@ -221,15 +240,24 @@ def gpus(devices: Sequence[str] = ()) -> Iterator[Finding]:
     if devices and not devices[0].startswith("MIG"):
         query.append(f"--id={','.join(devices)}")
     try:
-        said = subprocess.run(query, capture_output=True, text=True, timeout=GPU_WAIT_S, check=False)
+        said = subprocess.run(
+            query, capture_output=True, text=True, timeout=GPU_WAIT_S, check=False
+        )
     except OSError:  # there is none
         return
     except subprocess.TimeoutExpired:
-        yield Finding("GPUs", "nvidia-smi does not answer", "reset the driver, or restart this machine", is_fatal=True)
+        yield Finding(
+            "GPUs",
+            "nvidia-smi does not answer",
+            "reset the driver, or restart this machine",
+            is_fatal=True,
+        )
         return
     if said.returncode:
         why = " ".join((said.stdout + said.stderr).strip().splitlines()[-1:])
-        yield Finding("GPUs", f"nvidia-smi fails: {why}", "restart this machine, or its driver", is_fatal=True)
+        yield Finding(
+            "GPUs", f"nvidia-smi fails: {why}", "restart this machine, or its driver", is_fatal=True
+        )
         return
     for row in said.stdout.splitlines():
         if row.count(",") != GPU_FIELDS.count(","):

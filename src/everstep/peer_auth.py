@@ -106,7 +106,12 @@ class Gate:
     about, and may still refuse it. The gate owns `listener`.
     """
 
-    def __init__(self, listener: socket.socket, badge: Badge, welcomes: Callable[[bytes], bool] = lambda _: True):
+    def __init__(
+        self,
+        listener: socket.socket,
+        badge: Badge,
+        welcomes: Callable[[bytes], bool] = lambda _: True,
+    ):
         self._listener = listener
         self._badge = badge
         self._welcomes = welcomes
@@ -127,7 +132,9 @@ class Gate:
     def next_s(self) -> float | None:
         """After how many seconds to call `admit` even if nothing arrives; None: never."""
         due = [] if self._paused_until is None else [self._paused_until]
-        due += [oldest.since + HANDSHAKE_S for oldest in itertools.islice(self._visitors.values(), 1)]
+        due += [
+            oldest.since + HANDSHAKE_S for oldest in itertools.islice(self._visitors.values(), 1)
+        ]
         return max(0.0, min(due) - time.monotonic()) if due else None
 
     def admit(self) -> Iterator[tuple[socket.socket, bytes]]:
@@ -153,7 +160,9 @@ class Gate:
     def _accept(self, now: float) -> None:
         pause_until = None
         for _ in range(UNPROVEN_MAX):
-            oldest = next(iter(self._visitors.values())) if len(self._visitors) >= UNPROVEN_MAX else None
+            oldest = (
+                next(iter(self._visitors.values())) if len(self._visitors) >= UNPROVEN_MAX else None
+            )
             if oldest is not None and now < oldest.since + self._yield_s:
                 pause_until = oldest.since + self._yield_s
                 break
@@ -213,7 +222,11 @@ class Gate:
             raise NotProven("it does not speak this protocol")
         if len(hello) < length:
             return None
-        nonce, mac, about = hello[:NONCE_BYTES], hello[NONCE_BYTES:][:MAC_BYTES], hello[NONCE_BYTES + MAC_BYTES :]
+        nonce, mac, about = (
+            hello[:NONCE_BYTES],
+            hello[NONCE_BYTES:][:MAC_BYTES],
+            hello[NONCE_BYTES + MAC_BYTES :],
+        )
         expected = self._badge.prove(_CALLER, about, visitor.nonce, nonce)
         if not hmac.compare_digest(mac, expected) or not self._welcomes(about):
             visitor.sock.send(_REFUSED)
@@ -305,7 +318,9 @@ class Call:
             self._expected, self._received = badge.prove(_LISTENER, badge.about, theirs, mine), b""
         self._read(MAC_BYTES)
         if self._received == _REFUSED:
-            raise NotProven("the other end refuses: it has another job token, or expects somebody else")
+            raise NotProven(
+                "the other end refuses: it has another job token, or expects somebody else"
+            )
         if not hmac.compare_digest(self._received, self._expected):
             raise NotProven("the other end did not prove that it knows the job token")
         return True
@@ -315,11 +330,15 @@ class Call:
         while len(self._received) < count:
             more = self.sock.recv(count - len(self._received))
             if not more:
-                raise ConnectionResetError("the other end closed the connection within the handshake")
+                raise ConnectionResetError(
+                    "the other end closed the connection within the handshake"
+                )
             self._received += more
 
 
-def complete(call: Call, deadline: float, check: Callable[[], None] = lambda: None) -> socket.socket:
+def complete(
+    call: Call, deadline: float, check: Callable[[], None] = lambda: None
+) -> socket.socket:
     """Wait for a call. Returns its connection, which does not block. Raises OSError, or TimeoutError at `deadline`.
 
     `check` is called every few milliseconds. It may raise an exception to end the wait.

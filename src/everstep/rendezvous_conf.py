@@ -36,7 +36,9 @@ class RendezvousConf:
     token_file: str = ""
     tls_ca: str = ""
 
-    def spec(self, *, node_id: str, nonce: str, nodes: tuple[int, int], number: "NodeNumber") -> NodeSpec:
+    def spec(
+        self, *, node_id: str, nonce: str, nodes: tuple[int, int], number: "NodeNumber"
+    ) -> NodeSpec:
         ranks = _policy(self.ranks, number, nodes[1])
         return NodeSpec(
             node_id=self.node_id or node_id,
@@ -64,7 +66,9 @@ def rendezvous_conf(said: Mapping[str, Any]) -> RendezvousConf:
         if isinstance(defaults[key], float):
             conf[key] = _duration(key, value)
         else:
-            conf[key] = str(value) if isinstance(defaults[key], str) else count_in({key: str(value)}, key)
+            conf[key] = (
+                str(value) if isinstance(defaults[key], str) else count_in({key: str(value)}, key)
+            )
     return RendezvousConf(**conf)
 
 
@@ -79,7 +83,14 @@ class NodeNumber:
 
 def scheduled(environ: Mapping[str, str]) -> NodeNumber:
     """As Slurm and others tell each node that they start."""
-    variable = next((name for name in ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "GROUP_RANK") if environ.get(name)), "")
+    variable = next(
+        (
+            name
+            for name in ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "GROUP_RANK")
+            if environ.get(name)
+        ),
+        "",
+    )
     return NodeNumber(
         number=count_in(environ, variable) if variable else None,
         tasks=count_in(environ, "SLURM_NTASKS") if variable == "SLURM_PROCID" else 0,
@@ -90,7 +101,11 @@ def scheduled(environ: Mapping[str, str]) -> NodeNumber:
 def _policy(name: str, node: NodeNumber, nodes_max: int) -> RankPolicy:
     if not name:
         is_numbered = node.is_default and node.number is not None and node.number < nodes_max
-        return RankPolicy.INFRASTRUCTURE if is_numbered and node.tasks <= nodes_max else RankPolicy.PREVIOUS
+        return (
+            RankPolicy.INFRASTRUCTURE
+            if is_numbered and node.tasks <= nodes_max
+            else RankPolicy.PREVIOUS
+        )
     if name not in [*RankPolicy]:
         known = ", ".join(policy.value for policy in RankPolicy)
         raise ConfigError(f"--rdzv-conf ranks={name!r} is unknown; use one of {known}")
@@ -121,5 +136,7 @@ def _duration(key: str, value: Any) -> float:
     except (TypeError, ValueError):
         seconds = math.nan
     if not 0 <= seconds <= DURATION_MAX_S or (seconds == 0 and key != "last_call_timeout"):
-        raise ConfigError(f"--rdzv-conf {key}={value!r} is no duration: give seconds, up to {DURATION_MAX_S:g}")
+        raise ConfigError(
+            f"--rdzv-conf {key}={value!r} is no duration: give seconds, up to {DURATION_MAX_S:g}"
+        )
     return seconds

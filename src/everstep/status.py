@@ -30,15 +30,28 @@ def headline(summary: Summary) -> str:
     if summary["step_s_ago"] is not None:
         words.append(f"step {summary['step']:,}")
     if summary["state"] == "training" and summary["steps_per_s"] is not None:
-        usual = f" (usual {speed(summary['usual_steps_per_s'])})" if summary["usual_steps_per_s"] else ""
+        usual = (
+            f" (usual {speed(summary['usual_steps_per_s'])})"
+            if summary["usual_steps_per_s"]
+            else ""
+        )
         words.append(f"{speed(summary['steps_per_s'])} steps/s{usual}")
     more = [f"loss {float(summary['loss']):.4g}"] if summary["loss"] is not None else []
     if summary["saved_s_ago"] is not None and summary["state"] != "finished":
         more.append(f"checkpoint {span(summary['saved_s_ago'])} ago")
     if summary["goodput"] is not None:
-        lost = [f"{why} {100 * part:.1f}%" for why, part in summary["lost"].items() if part >= LOST_SHOWN_MIN]
-        more.append(f"goodput {100 * summary['goodput']:.1f}%" + (f"; lost to {', '.join(lost)}" if lost else ""))
-    slow = [f"group {one['group']} is slow: {one['why']}" for one in summary["slow"][:SLOW_SHOWN_MAX]]
+        lost = [
+            f"{why} {100 * part:.1f}%"
+            for why, part in summary["lost"].items()
+            if part >= LOST_SHOWN_MIN
+        ]
+        more.append(
+            f"goodput {100 * summary['goodput']:.1f}%"
+            + (f"; lost to {', '.join(lost)}" if lost else "")
+        )
+    slow = [
+        f"group {one['group']} is slow: {one['why']}" for one in summary["slow"][:SLOW_SHOWN_MAX]
+    ]
     return "\n".join(filter(None, ("  ".join(words), summary["why"], "  ".join(more), *slow)))
 
 
@@ -49,12 +62,25 @@ def groups_table(summary: Summary, width: int, rows_max: int | None = None) -> s
         restarts = f"{group['restarts']}/{group['restarts_max']}" if group["restarts_max"] else ""
         step = f"{group['step']:,}" if group["step"] is not None else ""
         since, failure = span(summary["at"] - group["since"]), " ".join(group["failure"].split())
-        rows.append((group["name"] or "all workers", group["host"], group["state"], since, step, restarts, failure))
+        rows.append(
+            (
+                group["name"] or "all workers",
+                group["host"],
+                group["state"],
+                since,
+                step,
+                restarts,
+                failure,
+            )
+        )
         colours.append(GREEN if group["is_well"] else RED if group["state"] in LOST else YELLOW)
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = []
     for row, colour in zip(rows, colours, strict=True):
-        cells = [cell.rjust(widths[n]) if n in (3, 4, 5) else cell.ljust(widths[n]) for n, cell in enumerate(row)]
+        cells = [
+            cell.rjust(widths[n]) if n in (3, 4, 5) else cell.ljust(widths[n])
+            for n, cell in enumerate(row)
+        ]
         line = _fitted("  ".join(cells).rstrip(), width)
         lines.append(f"{colour}{line}{PLAIN}" if colour and sys.stdout.isatty() else line)
     return "\n".join(lines)
@@ -65,12 +91,18 @@ def why(summary: Summary, name: str, target: LinkTarget) -> str:
     group = next((group for group in summary["groups"] if group["name"] == name), None)
     if group is None:
         known = ", ".join(group["name"] for group in summary["groups"][:20]) or "none yet"
-        raise ConfigError(f"no group {name!r} is known in job {summary['job']}; its groups: {known}")
+        raise ConfigError(
+            f"no group {name!r} is known in job {summary['job']}; its groups: {known}"
+        )
     where = f" on {group['host']}" if group["host"] else ""
     lines = [f"group {name}{where}: {group['state']} for {span(summary['at'] - group['since'])}"]
     log = f" (log: {group['host']}:{group['log']})" if group["log"] and not group["is_well"] else ""
     lines += [f"why:  {group['why']}{log}"] if group["why"] or log else []
-    lines += [f"next: {group['next']}".replace("HOST:PORT", urlsplit(target.urls[0]).netloc)] if group["next"] else []
+    lines += (
+        [f"next: {group['next']}".replace("HOST:PORT", urlsplit(target.urls[0]).netloc)]
+        if group["next"]
+        else []
+    )
     return "\n".join(lines)
 
 
@@ -98,7 +130,9 @@ def top(target: LinkTarget) -> None:
     try:
         while True:
             width, height = shutil.get_terminal_size()
-            sys.stdout.write("\x1b[H" + "\x1b[K\n".join(view(summary, width, height, note)) + "\x1b[J")
+            sys.stdout.write(
+                "\x1b[H" + "\x1b[K\n".join(view(summary, width, height, note)) + "\x1b[J"
+            )
             sys.stdout.flush()
             time.sleep(INTERVAL_S)
             try:

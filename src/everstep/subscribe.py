@@ -44,7 +44,12 @@ def subscribe_events(
     event) and what follows. `follow=False` ends after what is kept. `kinds` selects. Raises ConfigError; see
     Subscription for the rest.
     """
-    where = target(lighthouse=lighthouse, job_id=job_id, token_file=token_file, connect_timeout_s=connect_timeout_s)
+    where = target(
+        lighthouse=lighthouse,
+        job_id=job_id,
+        token_file=token_file,
+        connect_timeout_s=connect_timeout_s,
+    )
     return Subscription(where, after=after, follow=follow, kinds=kinds)
 
 
@@ -97,7 +102,9 @@ def _local(url: str | None, job_id: str | None) -> LocalLighthouse | None:
         return local_lighthouses.find(url)
     found = local_lighthouses.running(job_id)
     if len(found) > 1:
-        jobs = "; ".join(f"--lighthouse {urlsplit(here.url).netloc} --job {here.job_id}" for here in found)
+        jobs = "; ".join(
+            f"--lighthouse {urlsplit(here.url).netloc} --job {here.job_id}" for here in found
+        )
         raise ConfigError(f"{len(found)} jobs run here; say which: {jobs}")
     return found[0] if found else None
 
@@ -109,5 +116,7 @@ def line(event: JobEvent) -> str:
     for name, value in msgspec.to_builtins(event).items():
         if name not in NOT_SHOWN:
             called = "group" if name == "replica_id" else name.replace("_", " ")
-            words.append(f"{called} {', '.join(value) if isinstance(value, list | tuple) else value}")
+            words.append(
+                f"{called} {', '.join(value) if isinstance(value, list | tuple) else value}"
+            )
     return "  ".join([when, event.kind.value, *words])

@@ -16,14 +16,23 @@ from tests.checkers.history import Failure, History, Record, load, violations
 
 def check(folder: Path) -> tuple[list[str], str]:
     """The violations, and what was looked at, for people."""
-    histories = [load(path) for path in sorted((folder / "histories").glob("*.jsonl")) if path.stat().st_size]
+    histories = [
+        load(path) for path in sorted((folder / "histories").glob("*.jsonl")) if path.stat().st_size
+    ]
     faults = read(folder / "faults.jsonl")
     failures = list(failures_in(folder))
-    killed = [member for fault in faults if fault["kind"] in ("kill", "double kill") for member in fault["members"]]
+    killed = [
+        member
+        for fault in faults
+        if fault["kind"] in ("kill", "double kill")
+        for member in fault["members"]
+    ]
     found = violations(histories, failures, killed)
     replayed = read(folder / "replay.jsonl")
     found += replay_violations(histories, replayed)
-    steps = max((record["step"] for history in histories for record in history.committed), default=0)
+    steps = max(
+        (record["step"] for history in histories for record in history.committed), default=0
+    )
     if not steps:
         found.append("I7 no step was committed at all")
     looked_at = (
@@ -38,12 +47,20 @@ def replay_violations(histories: list[History], replayed: list[Record]) -> list[
     reference = {record["step"]: record for record in replayed}
     committed = [record for history in histories for record in history.committed]
     missing = sorted({record["step"] for record in committed if record["step"] not in reference})
-    found = [f"I2 {len(missing)} steps were not replayed: {missing[0]} to {missing[-1]}"] if missing else []
+    found = (
+        [f"I2 {len(missing)} steps were not replayed: {missing[0]} to {missing[-1]}"]
+        if missing
+        else []
+    )
     for what in ("digest", "lineage"):
-        others = [r for r in committed if r["step"] in reference and r[what] != reference[r["step"]][what]]
+        others = [
+            r for r in committed if r["step"] in reference and r[what] != reference[r["step"]][what]
+        ]
         if others:
             first = min(record["step"] for record in others)
-            found.append(f"I2 the reference run has another {what} from step {first} on, {len(others)} times in all")
+            found.append(
+                f"I2 the reference run has another {what} from step {first} on, {len(others)} times in all"
+            )
     return found
 
 

@@ -21,14 +21,32 @@ def recorded(steps: int = 4) -> list[History]:
     lineage = genesis("h")
     for step in range(1, steps + 1):
         attempt = int(step == 2)
-        entry = {"step": step, "attempt": attempt, "quorum": "1.1", "contributors": 2, "samples": f"{step:02x}"}
+        entry = {
+            "step": step,
+            "attempt": attempt,
+            "quorum": "1.1",
+            "contributors": 2,
+            "samples": f"{step:02x}",
+        }
         lineage = lineage.extended(entry_of(entry))
         for number, member in enumerate(MEMBERS):
             positions = [2 * (step - 1) + number]
             for tried in range(attempt + 1):
-                draw = {"event": "draw", "member": member, "step": step, "attempt": tried, "positions": [*positions]}
+                draw = {
+                    "event": "draw",
+                    "member": member,
+                    "step": step,
+                    "attempt": tried,
+                    "positions": [*positions],
+                }
                 records[number].append(draw)
-            commit = {"event": "step", "committed": True, "step": step, "positions": positions, "entry": entry}
+            commit = {
+                "event": "step",
+                "committed": True,
+                "step": step,
+                "positions": positions,
+                "entry": entry,
+            }
             commit |= {"lineage": f"h:{step}:{lineage.digest.hex()}", "digest": f"d{step}"}
             records[number].append(commit)
     return [History(member[0], number, records[number]) for number, member in enumerate(MEMBERS)]

@@ -64,7 +64,9 @@ def load(path: Path) -> History:
     return History(start["group"], start["number"], records)
 
 
-def violations(histories: list[History], failures: Iterable[Failure], killed: Iterable[str] = ()) -> list[str]:
+def violations(
+    histories: list[History], failures: Iterable[Failure], killed: Iterable[str] = ()
+) -> list[str]:
     """One line for each broken invariant. `histories`: every process that ever ran; `killed`: members that were."""
     return [
         *_one_lineage_a_step(histories),
@@ -82,7 +84,9 @@ def violations(histories: list[History], failures: Iterable[Failure], killed: It
 
 def entries_of(histories: list[History]) -> dict[int, Record]:
     """By step, what the lineage says of it; empty for histories that do not record it."""
-    found = {r["step"]: r["entry"] for history in histories for r in history.committed if r.get("entry")}
+    found = {
+        r["step"]: r["entry"] for history in histories for r in history.committed if r.get("entry")
+    }
     return dict(sorted(found.items()))
 
 
@@ -94,7 +98,11 @@ def members_of(histories: list[History]) -> dict[str, tuple[str, ...]]:
 
 def draws_of(histories: list[History]) -> dict[tuple[str, int, int], Record]:
     """By (member, step, attempt). A killed member's are here, whether or not it lived to see the step commit."""
-    return {(r["member"], r["step"], r["attempt"]): r for history in histories for r in history.of("draw")}
+    return {
+        (r["member"], r["step"], r["attempt"]): r
+        for history in histories
+        for r in history.of("draw")
+    }
 
 
 # ---- I1, I2
@@ -105,7 +113,11 @@ def _one_lineage_a_step(histories: list[History]) -> list[str]:
     for history in histories:
         for record in history.committed:
             lineages[record["step"]].add(record["lineage"])
-    return [f"I1 step {step} has the lineages {sorted(seen)}" for step, seen in lineages.items() if len(seen) > 1]
+    return [
+        f"I1 step {step} has the lineages {sorted(seen)}"
+        for step, seen in lineages.items()
+        if len(seen) > 1
+    ]
 
 
 def _lineages_are_the_chain_of_their_entries(histories: list[History]) -> list[str]:
@@ -115,13 +127,19 @@ def _lineages_are_the_chain_of_their_entries(histories: list[History]) -> list[s
     for step, entry in entries_of(histories).items():
         if step > 1 and step - 1 not in lineages:
             continue  # that no step is missing is I3's
-        before = lineage_of(lineages[step - 1]) if step > 1 else genesis(lineages[step].partition(":")[0])
+        before = (
+            lineage_of(lineages[step - 1])
+            if step > 1
+            else genesis(lineages[step].partition(":")[0])
+        )
         try:
             is_chained = before.extended(entry_of(entry)) == lineage_of(lineages[step])
         except LocalProtocolError:
             is_chained = False
         if not is_chained:
-            found.append(f"I1 the lineage of step {step} does not follow from that of step {step - 1} and {entry}")
+            found.append(
+                f"I1 the lineage of step {step} does not follow from that of step {step - 1} and {entry}"
+            )
     return found
 
 
@@ -133,7 +151,9 @@ def lineage_of(text: str) -> Lineage:
 def entry_of(record: Record) -> LineageEntry:
     quorum_id = QuorumId(*map(int, record["quorum"].split(".")))
     samples = bytes.fromhex(record["samples"])
-    return LineageEntry(record["step"], record["attempt"], quorum_id, record["contributors"], samples)
+    return LineageEntry(
+        record["step"], record["attempt"], quorum_id, record["contributors"], samples
+    )
 
 
 def _same_bits_for_a_lineage(histories: list[History]) -> list[str]:
@@ -141,7 +161,11 @@ def _same_bits_for_a_lineage(histories: list[History]) -> list[str]:
     for history in histories:
         for record in history.committed:
             digests[record["lineage"]].add(record["digest"])
-    return [f"I2 {len(seen)} different states at {lineage}" for lineage, seen in digests.items() if len(seen) > 1]
+    return [
+        f"I2 {len(seen)} different states at {lineage}"
+        for lineage, seen in digests.items()
+        if len(seen) > 1
+    ]
 
 
 # ---- I3
@@ -164,7 +188,14 @@ def _a_step_commits_once(histories: list[History]) -> list[str]:
             found.append(f"I3 group {group} committed again: {again}")
     known = {step for history in histories for step in _steps(history)}
     missing = sorted(set(range(1, max(known, default=0))) - known)
-    return [*found, *(f"I3 nobody committed step {step}, but later ones" for step in missing if min(known) == 1)]
+    return [
+        *found,
+        *(
+            f"I3 nobody committed step {step}, but later ones"
+            for step in missing
+            if min(known) == 1
+        ),
+    ]
 
 
 def _steps(history: History) -> list[int]:
@@ -187,7 +218,9 @@ def _a_sample_counts_once(histories: list[History]) -> list[str]:
         widest = max(widest, len(positions))
         for position in positions:
             if position in steps:
-                found.append(f"I4 position {position} counts in step {steps[position]} and in {step}")
+                found.append(
+                    f"I4 position {position} counts in step {steps[position]} and in {step}"
+                )
             steps[position] = step
     # what a dead member drew is drawn again, in the very next steps
     if entries_of(histories) and steps:
@@ -235,12 +268,25 @@ def _quorum_ids_grow_and_name_one_membership(histories: list[History]) -> list[s
                 named[m[1]].add(m[2])
     entries = entries_of(histories)
     for step, entry in entries.items():
-        if step - 1 in entries and entry_of(entry).quorum_id < entry_of(entries[step - 1]).quorum_id:
+        if (
+            step - 1 in entries
+            and entry_of(entry).quorum_id < entry_of(entries[step - 1]).quorum_id
+        ):
             found.append(f"I5 step {step} was reduced in an older quorum than step {step - 1}")
-    return found + [f"I5 quorum {quorum} names {sorted(seen)}" for quorum, seen in named.items() if len(seen) > 1]
+    return found + [
+        f"I5 quorum {quorum} names {sorted(seen)}"
+        for quorum, seen in named.items()
+        if len(seen) > 1
+    ]
 
 
 def _every_failure_says_who_and_why(failures: list[Failure], killed: Iterable[str]) -> list[str]:
-    found = [f"I8 {failure}" for failure in failures if not (failure.member and failure.cause and failure.evidence)]
+    found = [
+        f"I8 {failure}"
+        for failure in failures
+        if not (failure.member and failure.cause and failure.evidence)
+    ]
     told = {failure.member for failure in failures}
-    return found + [f"I8 {member} was killed, and nobody said so" for member in killed if member not in told]
+    return found + [
+        f"I8 {member} was killed, and nobody said so" for member in killed if member not in told
+    ]

@@ -13,11 +13,21 @@ from tests.checkers.history import History
 from tests.support.processes import Spawner
 
 FAULTS = [{"kind": "kill", "members": ["1#2"]}, {"kind": "stop", "members": ["0#1"]}]
-TOLD = [{"event": "member failed", "member": "1#2", "cause": "link-closed", "evidence": "the link closed"}]
+TOLD = [
+    {
+        "event": "member failed",
+        "member": "1#2",
+        "cause": "link-closed",
+        "evidence": "the link closed",
+    }
+]
 
 
 def write(folder: Path, histories: list[History], **changed: list[dict[str, Any]]) -> None:
-    reference = [{"step": r["step"], "digest": r["digest"], "lineage": r["lineage"]} for r in histories[0].committed]
+    reference = [
+        {"step": r["step"], "digest": r["digest"], "lineage": r["lineage"]}
+        for r in histories[0].committed
+    ]
     (folder / "histories").mkdir()
     for history in histories:
         put(folder / "histories" / f"{history.number}.jsonl", history.records)
@@ -30,15 +40,21 @@ def put(path: Path, records: Iterable[dict[str, Any]]) -> None:
     path.write_text("".join(json.dumps(record) + "\n" for record in records))
 
 
-def test_a_good_folder_is_exit_0_and_says_what_was_looked_at(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_good_folder_is_exit_0_and_says_what_was_looked_at(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     write(tmp_path, recorded())
     process = spawn(["-m", "tests.checkers", str(tmp_path)])
     line = process.read_line()
     assert process.wait() == 0, process.output()
-    assert line == "2 processes, 2 faults, 4 steps, 4 of them replayed, 1 failures told: no violation"
+    assert (
+        line == "2 processes, 2 faults, 4 steps, 4 of them replayed, 1 failures told: no violation"
+    )
 
 
-def test_a_bad_folder_is_exit_1_and_a_line_for_each_violation(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_bad_folder_is_exit_1_and_a_line_for_each_violation(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     histories = recorded()
     step_of(histories[1], 2)["digest"] = "another"
     write(tmp_path, histories)
@@ -53,10 +69,15 @@ def test_a_bad_folder_is_exit_1_and_a_line_for_each_violation(spawn: Spawner, tm
 @pytest.mark.parametrize("what", ["digest", "lineage"])
 def test_a_reference_run_that_comes_to_something_else_is_found(tmp_path: Path, what: str) -> None:
     histories = recorded()
-    reference = [{"step": r["step"], "digest": r["digest"], "lineage": r["lineage"]} for r in histories[0].committed]
+    reference = [
+        {"step": r["step"], "digest": r["digest"], "lineage": r["lineage"]}
+        for r in histories[0].committed
+    ]
     reference[2][what] = "another"
     write(tmp_path, histories, replay=reference)
-    assert check(tmp_path)[0] == [f"I2 the reference run has another {what} from step 3 on, 2 times in all"]
+    assert check(tmp_path)[0] == [
+        f"I2 the reference run has another {what} from step 3 on, 2 times in all"
+    ]
 
 
 def test_a_step_that_was_not_replayed_is_found(tmp_path: Path) -> None:

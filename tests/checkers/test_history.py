@@ -35,17 +35,25 @@ def change_entry(at: int, **changed: Any) -> Callable[[list[History]], None]:
 
 
 def add_logs(*lines: str) -> Callable[[list[History]], None]:
-    return lambda histories: histories[1].records.extend({"event": "log", "text": line} for line in lines)
+    return lambda histories: histories[1].records.extend(
+        {"event": "log", "text": line} for line in lines
+    )
 
 
 def draw(step: int, **changed: Any) -> Callable[[list[History]], None]:
-    return lambda histories: [r for r in histories[1].of("draw") if r["step"] == step][-1].update(changed)
+    return lambda histories: [r for r in histories[1].of("draw") if r["step"] == step][-1].update(
+        changed
+    )
 
 
 def drop(*steps: int, of: tuple[int, ...] = (0, 1)) -> Callable[[list[History]], None]:
     def change(histories: list[History]) -> None:
         for index in of:
-            kept = [r for r in histories[index].records if not (r["event"] == "step" and r["step"] in steps)]
+            kept = [
+                r
+                for r in histories[index].records
+                if not (r["event"] == "step" and r["step"] in steps)
+            ]
             histories[index].records[:] = kept
 
     return change

@@ -71,7 +71,9 @@ class Slurm:
         for name in ("home", "state", "munge"):
             (self._folder / name).mkdir()
         (self._folder / "slurm.conf").write_text(
-            CONF.format(folder=self._folder, proctrack="cgroup" if FREEZER.is_dir() else "linuxproc")
+            CONF.format(
+                folder=self._folder, proctrack="cgroup" if FREEZER.is_dir() else "linuxproc"
+            )
         )
         (self._folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")
         (self._folder / "gres.conf").write_text("Name=gpu File=/dev/tty[10-11]\n")
@@ -83,7 +85,10 @@ class Slurm:
         munge = self._folder / "munge"
         (munge / "key").write_bytes(os.urandom(1024))
         (munge / "key").chmod(0o400)
-        files = [f"--{name}={munge / name.partition('-')[0]}" for name in ("key-file", "socket", "pid-file")]
+        files = [
+            f"--{name}={munge / name.partition('-')[0]}"
+            for name in ("key-file", "socket", "pid-file")
+        ]
         files += [f"--log-file={munge / 'log'}", f"--seed-file={munge / 'seed'}"]
         self._start_daemon("munged", LOGIN, ["munged", "--foreground", "--force", *files])
         wait_until((munge / "socket").exists, START_S)
@@ -149,9 +154,18 @@ class Slurm:
             self._freezer(host).mkdir()
         script = f"mount --bind {self._freezer(host)} {FREEZER} && " if FREEZER.is_dir() else ""
         script += (
-            f"hostname {host} && mount --bind {self._folder}/hosts /etc/hosts && ip link set lo up && touch {ready}"
+            f"hostname {host} && mount --bind {self._folder}/hosts /etc/hosts "
+            f"&& ip link set lo up && touch {ready}"
         )
-        command = ["unshare", "--net", "--mount", "--uts", "bash", "-c", f"{script} && exec sleep infinity"]
+        command = [
+            "unshare",
+            "--net",
+            "--mount",
+            "--uts",
+            "bash",
+            "-c",
+            f"{script} && exec sleep infinity",
+        ]
         self._hosts[host] = subprocess.Popen(command, env=self._environ, stdin=subprocess.DEVNULL)
         wait_until(ready.exists, START_S)
 
@@ -173,16 +187,29 @@ class Slurm:
     def _start_daemon(self, name: str, host: str, command: list[str]) -> None:
         with (self._folder / f"{name}.log").open("ab") as log:
             self._daemons[name] = subprocess.Popen(
-                [*self._inside(host), *command], env=self._environ, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                [*self._inside(host), *command],
+                env=self._environ,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
             )
 
     def _inside(self, host: str) -> list[str]:
-        return ["nsenter", f"--target={self._hosts[host].pid}", "--net", "--mount", "--uts", f"--wdns={self.home}"]
+        return [
+            "nsenter",
+            f"--target={self._hosts[host].pid}",
+            "--net",
+            "--mount",
+            "--uts",
+            f"--wdns={self.home}",
+        ]
 
     def _wait_idle(self) -> None:
         def is_idle() -> bool:
             with contextlib.suppress(AssertionError):  # the controller does not answer yet
-                states = self.run("sinfo", "--partition=urgent", "--noheader", "--Node", "--format=%T").split()
+                states = self.run(
+                    "sinfo", "--partition=urgent", "--noheader", "--Node", "--format=%T"
+                ).split()
                 return states == ["idle"] * len(NODES)
             return False
 
@@ -242,7 +269,11 @@ def submit(slurm: Slurm, *arguments: str) -> Job:
 @contextlib.contextmanager
 def slurm_cluster() -> Iterator[Slurm]:
     """Fails where it cannot be, and says what is missing."""
-    missing = [program for program in PROGRAMS if shutil.which(program, path="/usr/sbin:/usr/bin:/sbin:/bin") is None]
+    missing = [
+        program
+        for program in PROGRAMS
+        if shutil.which(program, path="/usr/sbin:/usr/bin:/sbin:/bin") is None
+    ]
     assert not missing, f"{', '.join(missing)} missing: apt-get install slurm-wlm munge iproute2"
     assert os.geteuid() == 0, "a Slurm cluster of namespaces needs root"
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:

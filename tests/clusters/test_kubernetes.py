@@ -25,14 +25,22 @@ print("trains: group {REPLICA_GROUP_ID}, rank {RANK} of {WORLD_SIZE}".format_map
 
 
 def test_one_line_gives_every_pod_the_users_image_and_changes_nothing_else(tmp_path: Path) -> None:
-    assert shutil.which("kubectl") is not None, "kubectl is missing: apt-get install kubernetes-client"
+    assert shutil.which("kubectl") is not None, (
+        "kubectl is missing: apt-get install kubernetes-client"
+    )
     shutil.copytree(EXAMPLE, tmp_path / "mine")
     settings = tmp_path / "mine/kustomization.yaml"
-    changed = settings.read_text().replace("newName: registry.example.com/everstep", "newName: gpu.example.org/mine")
+    changed = settings.read_text().replace(
+        "newName: registry.example.com/everstep", "newName: gpu.example.org/mine"
+    )
     settings.write_text(changed)
-    built = subprocess.run(["kubectl", "kustomize", settings.parent], capture_output=True, text=True, timeout=60.0)
+    built = subprocess.run(
+        ["kubectl", "kustomize", settings.parent], capture_output=True, text=True, timeout=60.0
+    )
     assert built.returncode == 0, built.stderr
-    written = "---\n".join((EXAMPLE / name).read_text() for name in yaml.safe_load(changed)["resources"])
+    written = "---\n".join(
+        (EXAMPLE / name).read_text() for name in yaml.safe_load(changed)["resources"]
+    )
     wanted = written.replace("registry.example.com/everstep:latest", "gpu.example.org/mine:latest")
     assert wanted.count("gpu.example.org/mine") == 2
     assert _by_kind(built.stdout) == _by_kind(wanted)
@@ -49,8 +57,13 @@ def test_the_manifests_are_valid_in_every_field() -> None:
 
 def test_the_containers_commands_train_as_they_stand(tmp_path: Path) -> None:
     """But for the GPUs. A lighthouse and the two pods of a group, in a network and with host names of their own."""
-    lighthouse = _by_kind((EXAMPLE / "lighthouse.yaml").read_text())["Deployment"]["spec"]["template"]["spec"]
-    agents = [_command(_job()["spec"]["template"]["spec"], index).replace("=gpu", "=2") for index in range(2)]
+    lighthouse = _by_kind((EXAMPLE / "lighthouse.yaml").read_text())["Deployment"]["spec"][
+        "template"
+    ]["spec"]
+    agents = [
+        _command(_job()["spec"]["template"]["spec"], index).replace("=gpu", "=2")
+        for index in range(2)
+    ]
     probe = lighthouse["containers"][0]["readinessProbe"]["httpGet"]["path"]
     script = f"""
         mount --bind hosts /etc/hosts && ip link set lo up || exit
@@ -72,7 +85,9 @@ def test_the_containers_commands_train_as_they_stand(tmp_path: Path) -> None:
         timeout=120.0,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    said = sorted(line.partition("trains: ")[2] for line in done.stdout.splitlines() if "trains: " in line)
+    said = sorted(
+        line.partition("trains: ")[2] for line in done.stdout.splitlines() if "trains: " in line
+    )
     assert said == [f"group 0, rank {rank} of 4" for rank in range(4)]
 
 
@@ -89,7 +104,9 @@ def _command(pod: Any, index: int = 0) -> str:
         "REPLICA_GROUP_ID": "0",
         "POD_IP": f"127.0.0.{index + 2}",
     }
-    variables = {entry["name"]: entry.get("value") or given[entry["name"]] for entry in container["env"]}
+    variables = {
+        entry["name"]: entry.get("value") or given[entry["name"]] for entry in container["env"]
+    }
     variables["JOB_COMPLETION_INDEX"] = str(index)
     settings = [f"{name}={value}" for name, value in variables.items()]
     arguments = [argument.replace("$(POD_IP)", given["POD_IP"]) for argument in container["args"]]

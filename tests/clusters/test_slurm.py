@@ -17,7 +17,11 @@ ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "examples/slurm/train.sbatch"
 README = ROOT / "examples/slurm/README.md"
 FUNCTION = re.compile(r"^train\(\) \{.*?^\}\n", re.MULTILINE | re.DOTALL)
-SMALL = ("--gpus-per-node=1", "--cpus-per-task=1", "--export=ALL,EVERSTEP_NO_STANDBY=1,OMP_NUM_THREADS=1")
+SMALL = (
+    "--gpus-per-node=1",
+    "--cpus-per-task=1",
+    "--export=ALL,EVERSTEP_NO_STANDBY=1,OMP_NUM_THREADS=1",
+)
 EPOCH = r"epoch (\d+) step (\d+)"
 START_S = 120.0  # five nodes import torch on this machine
 LEAVES_S = 45.0  # on a busy machine; Slurm would kill it after 60 s
@@ -73,7 +77,9 @@ def test_a_spare_node_takes_a_place_in_whichever_group_lost_one(slurm: Slurm) ->
     found = FUNCTION.search(README.read_text())
     assert found is not None
     train = found[0].replace("--nproc-per-node gpu", "--nproc-per-node 1")
-    (slurm.home / "spare.sbatch").write_text(FUNCTION.sub(lambda _: train, (slurm.home / "train.sbatch").read_text()))
+    (slurm.home / "spare.sbatch").write_text(
+        FUNCTION.sub(lambda _: train, (slurm.home / "train.sbatch").read_text())
+    )
     script = (f"{ROOT}/examples/fsdp.py", "1000000")
     job = submit(slurm, "--partition=urgent", "--nodes=5", *SMALL, "spare.sbatch", *script)
     job.expect("groups 2$", START_S)
@@ -152,7 +158,9 @@ def test_the_log_does_not_mix_the_lines_of_two_nodes(slurm: Slurm) -> None:
     job = submit(slurm, "--nodes=2", *SMALL, "train.sbatch", "lines.py")
     job.expect_state("COMPLETED")
     for number, node in enumerate(("n1 ", "n2 ")):
-        said = "".join(line.removeprefix(node) for line in job.log.splitlines() if line.startswith(node))
+        said = "".join(
+            line.removeprefix(node) for line in job.log.splitlines() if line.startswith(node)
+        )
         assert said.count(str(number) * 3000) == 200
 
 
@@ -165,7 +173,9 @@ open("/no/such/data")
 """
 
 
-def test_a_job_whose_script_fails_before_its_first_step_ends_though_it_was_queued_again(slurm: Slurm) -> None:
+def test_a_job_whose_script_fails_before_its_first_step_ends_though_it_was_queued_again(
+    slurm: Slurm,
+) -> None:
     (slurm.home / "fails.py").write_text(FAILS)
     job = submit(slurm, "--nodes=2", *SMALL, "train.sbatch", "fails.py")
     job.expect(r"FileNotFoundError")
@@ -176,7 +186,9 @@ def test_a_job_whose_script_fails_before_its_first_step_ends_though_it_was_queue
 
 
 def test_a_task_of_an_array_shares_a_node_and_leaves_alone(slurm: Slurm) -> None:
-    array = slurm.run("sbatch", "--parsable", "--nodes=1", "--nodelist=n1", "--array=0-1", *SMALL, "train.sbatch")
+    array = slurm.run(
+        "sbatch", "--parsable", "--nodes=1", "--nodelist=n1", "--array=0-1", *SMALL, "train.sbatch"
+    )
     ids = slurm.run("squeue", "--noheader", "--array", "--format=%A").split()
     assert len(ids) == 2
     assert array in ids  # the last task has the array's own id
@@ -195,5 +207,7 @@ def test_a_job_that_is_done_ends_also_in_an_interactive_allocation(slurm: Slurm)
     job.expect_state("COMPLETED")
     # goes on from there
     command = ("salloc", "--no-kill", "--nodes=2", "--gpus-per-node=1", "bash", *train, "2")
-    said = slurm.run("env", "EVERSTEP_NO_STANDBY=1", "OMP_NUM_THREADS=1", *command, timeout_s=START_S)
+    said = slurm.run(
+        "env", "EVERSTEP_NO_STANDBY=1", "OMP_NUM_THREADS=1", *command, timeout_s=START_S
+    )
     assert re.search(EPOCH, said)

@@ -75,7 +75,9 @@ class Member:
     def outcome(self, order: int, timeout_s: float = DEADLINE_S) -> Outcome:
         deadline = time.monotonic() + timeout_s
         while order not in self._answers:
-            assert self._pipe.poll(max(0.0, deadline - time.monotonic())), f"member {self.pid} does not answer"
+            assert self._pipe.poll(max(0.0, deadline - time.monotonic())), (
+                f"member {self.pid} does not answer"
+            )
             number, answer = self._pipe.recv()
             self._answers[number] = answer
         return self._answers.pop(order)
@@ -134,14 +136,18 @@ def configure(group: list[Member], seq: int, store: str) -> list[Outcome]:
     return outcomes
 
 
-def outcomes_in_any_order(group: list[Member], orders: list[int], timeout_s: float) -> list[Outcome]:
+def outcomes_in_any_order(
+    group: list[Member], orders: list[int], timeout_s: float
+) -> list[Outcome]:
     """As many as are asked for, or AssertionError with those that came: who waits may wait for one that has failed."""
     deadline = time.monotonic() + timeout_s
     asked = list(zip(group, orders, strict=True))
     while silent := [member for member, order in asked if not member.has_answered(order)]:
         if not wait([member.pipe for member in silent], max(0.0, deadline - time.monotonic())):
             came = [member.outcome(order) for member, order in asked if member not in silent]
-            raise AssertionError(f"members {[member.pid for member in silent]} do not answer; the others: {came}")
+            raise AssertionError(
+                f"members {[member.pid for member in silent]} do not answer; the others: {came}"
+            )
     return [member.outcome(order) for member, order in asked]
 
 
@@ -191,9 +197,13 @@ def _serve(pipe: Connection) -> None:
         obey(*orders.get())
 
 
-def _configure(state: _State, seq: int, rank: int, size: int, store: str, timeout_s: float = 6.0) -> float:
+def _configure(
+    state: _State, seq: int, rank: int, size: int, store: str, timeout_s: float = 6.0
+) -> float:
     began_at = time.monotonic()
-    membership = Membership(quorum_id=QuorumId(1, seq), rank=rank, size=size, store=store, timeout_s=timeout_s)
+    membership = Membership(
+        quorum_id=QuorumId(1, seq), rank=rank, size=size, store=store, timeout_s=timeout_s
+    )
     state.pg.configure(membership)
     return time.monotonic() - began_at
 
@@ -299,7 +309,9 @@ def _load_data(state: _State) -> list[float]:
     return [float(batch.sum()) for (batch,) in loader]
 
 
-def _stop_before_connecting(state: _State, seq: int, rank: int, size: int, store: str, host: str) -> None:
+def _stop_before_connecting(
+    state: _State, seq: int, rank: int, size: int, store: str, host: str
+) -> None:
     """Takes part in building a group up to the point where its peers wait for its connection, and stops there."""
     client = connect_store(host_and_port(store), lambda: False)
 

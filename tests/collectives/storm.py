@@ -33,7 +33,10 @@ def storm(seconds: float, seed: int) -> list[float]:
         ends_at = time.monotonic() + seconds
         while time.monotonic() < ends_at:
             seq += 1
-            configured = [m.begin("configure", seq, rank, len(group), store, TIMEOUT_S) for rank, m in enumerate(group)]
+            configured = [
+                m.begin("configure", seq, rank, len(group), store, TIMEOUT_S)
+                for rank, m in enumerate(group)
+            ]
             if rng.random() < 0.1:  # a death within the building
                 victims = _strike(rng, group, seq)
                 running = configured
@@ -85,7 +88,10 @@ def _strike(rng: random.Random, group: list[Member], seq: int) -> list[Member]:
     strokes: list[tuple[float, Member, bool]] = [(rng.uniform(0, 0.01), m, True) for m in victims]
     for member in survivors:
         times = rng.choice((1, 1, 2))
-        strokes += [(rng.choice((0.0, 0.002, 0.02)) * rng.random() + 0.005, member, False) for _ in range(times)]
+        strokes += [
+            (rng.choice((0.0, 0.002, 0.02)) * rng.random() + 0.005, member, False)
+            for _ in range(times)
+        ]
     began_at = time.monotonic()
     aborts: list[tuple[Member, int]] = []
     for due, member, is_kill in sorted(strokes, key=lambda s: s[0]):
@@ -108,4 +114,6 @@ def _all_went_on(group: list[Member], orders: list[int], where: str, took: list[
 
 if __name__ == "__main__":
     seconds = sorted(storm(float(sys.argv[1]), int(sys.argv[2]) if len(sys.argv) > 2 else 1))
-    print(f"{len(seconds)} groups: median {seconds[len(seconds) // 2]:.3f} s, slowest {seconds[-5:]}")
+    print(
+        f"{len(seconds)} groups: median {seconds[len(seconds) // 2]:.3f} s, slowest {seconds[-5:]}"
+    )

@@ -10,7 +10,9 @@ def _opened(sock: socket.socket) -> OpenSocket:
     return next(opened for opened in open_sockets() if opened.fd == sock.fileno())
 
 
-def test_an_epoll_no_longer_reports_a_socket_that_it_is_to_leave_alone_and_its_owner_can_still_remove_it() -> None:
+def test_an_epoll_no_longer_reports_a_socket_that_it_is_to_leave_alone_and_its_owner_can_still_remove_it() -> (
+    None
+):
     left, far = socket.socketpair()
     other, other_far = socket.socketpair()
     with left, far, other, other_far, select.epoll() as poll:

@@ -68,10 +68,15 @@ def test_a_member_goes_on_without_an_operation_that_does_not_end() -> None:
             built = configure(group, 2, store)
             assert max(outcome.took_s for outcome in built) < 2.0  # it has been waited for already
             sums = [member.begin("allreduce", [1.0]) for member in group]
-            assert [m.outcome(number).value for m, number in zip(group, sums, strict=True)] == [[2.0]] * 2
+            assert [m.outcome(number).value for m, number in zip(group, sums, strict=True)] == [
+                [2.0]
+            ] * 2
         for member in group:
             member.do("release_previous")
-        wait_until(lambda: _is_as_before(stuck.do("census"), before), what="the operation ended, and left nothing")
+        wait_until(
+            lambda: _is_as_before(stuck.do("census"), before),
+            what="the operation ended, and left nothing",
+        )
 
 
 def _is_as_before(now: tuple[int, int], before: tuple[int, int]) -> bool:

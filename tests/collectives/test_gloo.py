@@ -58,12 +58,18 @@ def wait_until_reducing(group: list[Member]) -> None:
 def test_members_sum_and_take_extremes(store: str) -> None:
     with members(3) as group:
         configure(group, 1, store)
-        for op, expected in ((ReduceOp.SUM, [3.0, 6.0]), (ReduceOp.MIN, [1.0, 2.0]), (ReduceOp.MAX, [1.0, 2.0])):
+        for op, expected in (
+            (ReduceOp.SUM, [3.0, 6.0]),
+            (ReduceOp.MIN, [1.0, 2.0]),
+            (ReduceOp.MAX, [1.0, 2.0]),
+        ):
             assert [o.value for o in outcomes(group, "allreduce", [1.0, 2.0], op)] == [expected] * 3
 
 
 @pytest.mark.parametrize("count", [3, 5])
-def test_a_peer_killed_in_an_allreduce_raises_on_every_survivor_and_they_go_on_at_once(store: str, count: int) -> None:
+def test_a_peer_killed_in_an_allreduce_raises_on_every_survivor_and_they_go_on_at_once(
+    store: str, count: int
+) -> None:
     with members(count) as group:
         configure(group, 1, store)
         running = [m.begin("reduce_many", 10_000) for m in group]
@@ -72,7 +78,12 @@ def test_a_peer_killed_in_an_allreduce_raises_on_every_survivor_and_they_go_on_a
         victim.kill()
         since = abort(survivors, 1)
         assert_interrupted_soon(
-            [m.outcome(number) for m, number in zip(group, running, strict=True) if m is not victim], since
+            [
+                m.outcome(number)
+                for m, number in zip(group, running, strict=True)
+                if m is not victim
+            ],
+            since,
         )
         configure(survivors, 2, store)
         results = outcomes(survivors, "allreduce", [1.0])
@@ -87,7 +98,9 @@ def test_an_allreduce_stuck_on_a_stopped_peer_raises_when_aborted(store: str) ->
         for member in group[:2]:
             member.do("ping")
         since = abort(group[:2], 1)
-        assert_interrupted_soon([m.outcome(n) for m, n in zip(group[:2], stuck, strict=True)], since)
+        assert_interrupted_soon(
+            [m.outcome(n) for m, n in zip(group[:2], stuck, strict=True)], since
+        )
         configure(group[:2], 2, store)
         assert [o.value for o in outcomes(group[:2], "allreduce", [1.0])] == [[2.0]] * 2
 
@@ -120,7 +133,9 @@ def test_a_build_waiting_for_a_member_that_never_comes_is_aborted(store: str) ->
         configure(group, 2, store)
 
 
-def test_a_build_waiting_for_the_connection_of_a_stopped_member_is_aborted_and_leaves_nothing(store: str) -> None:
+def test_a_build_waiting_for_the_connection_of_a_stopped_member_is_aborted_and_leaves_nothing(
+    store: str,
+) -> None:
     with members(3) as group:
         for member in group:
             configure([member], 1, store)
@@ -130,8 +145,13 @@ def test_a_build_waiting_for_the_connection_of_a_stopped_member_is_aborted_and_l
         waiting = [m.begin("configure", 2, rank, 3, store) for rank, m in enumerate(group[:2])]
         wait_until(lambda: _state_of(group[2].pid) == "T", what="the third member stops")
         since = abort(group[:2], 2)
-        assert_interrupted_soon([m.outcome(n) for m, n in zip(group[:2], waiting, strict=True)], since)
-        wait_until(lambda: is_within(before, [m.do("census") for m in group[:2]]), what="all of the build is gone")
+        assert_interrupted_soon(
+            [m.outcome(n) for m, n in zip(group[:2], waiting, strict=True)], since
+        )
+        wait_until(
+            lambda: is_within(before, [m.do("census") for m in group[:2]]),
+            what="all of the build is gone",
+        )
 
 
 def _state_of(pid: int) -> str:
@@ -140,24 +160,37 @@ def _state_of(pid: int) -> str:
 
 
 def test_a_build_waits_no_longer_than_its_timeout_and_names_who_is_missing(store: str) -> None:
-    with GlooProcessGroup() as group, pytest.raises(PeerLost, match=r"ranks \[1\] did not come") as lost:
-        group.configure(Membership(quorum_id=QuorumId(1, 1), rank=0, size=2, store=store, timeout_s=0.2))
+    with (
+        GlooProcessGroup() as group,
+        pytest.raises(PeerLost, match=r"ranks \[1\] did not come") as lost,
+    ):
+        group.configure(
+            Membership(quorum_id=QuorumId(1, 1), rank=0, size=2, store=store, timeout_s=0.2)
+        )
     assert lost.value.peer == 1
 
 
 def test_a_store_that_is_gone_is_said_at_once() -> None:
     with reserved_port() as port, GlooProcessGroup() as group:
         with pytest.raises(PeerLost, match="nothing listens at the store's address"):
-            group.configure(Membership(quorum_id=QuorumId(1, 1), rank=0, size=2, store=f"127.0.0.1:{port}"))
+            group.configure(
+                Membership(quorum_id=QuorumId(1, 1), rank=0, size=2, store=f"127.0.0.1:{port}")
+            )
 
 
 def test_a_bind_host_of_another_machine_is_an_error_of_the_operator(store: str) -> None:
-    with GlooProcessGroup(bind_host="192.0.2.1") as group, pytest.raises(ConfigError, match="bind_host"):
+    with (
+        GlooProcessGroup(bind_host="192.0.2.1") as group,
+        pytest.raises(ConfigError, match="bind_host"),
+    ):
         group.configure(Membership(quorum_id=QuorumId(1, 1), rank=0, size=2, store=store))
 
 
 def test_more_members_than_a_store_serves_are_an_error_of_the_operator(store: str) -> None:
-    with GlooProcessGroup() as group, pytest.raises(ConfigError, match="5000 replica groups are more than the 4096"):
+    with (
+        GlooProcessGroup() as group,
+        pytest.raises(ConfigError, match="5000 replica groups are more than the 4096"),
+    ):
         group.configure(Membership(quorum_id=QuorumId(1, 1), rank=0, size=5000, store=store))
 
 
@@ -188,7 +221,9 @@ def test_a_group_of_one_is_the_identity() -> None:
         assert (group.rank, group.size, group.quorum_id) == (0, 1, QuorumId(1, 1))
 
 
-def test_a_tensor_that_cannot_be_reduced_is_the_callers_error_and_the_group_lives_on(store: str) -> None:
+def test_a_tensor_that_cannot_be_reduced_is_the_callers_error_and_the_group_lives_on(
+    store: str,
+) -> None:
     with members(2) as group:
         configure(group, 1, store)
         for result in outcomes(group, "allreduce_unreducible"):
@@ -228,7 +263,10 @@ def test_fifty_reconfigurations_leave_no_descriptor_and_no_thread(store: str) ->
             configure(group, seq, store)
             for member in group:
                 member.do("release_previous")
-        wait_until(lambda: is_within(before, [m.do("census") for m in group]), what="descriptors and threads as before")
+        wait_until(
+            lambda: is_within(before, [m.do("census") for m in group]),
+            what="descriptors and threads as before",
+        )
         for member in group:
             member.do("close")
 
@@ -279,7 +317,9 @@ def test_other_sockets_of_the_process_survive_an_abort(store: str) -> None:
             try:
                 for seq in range(1, 6):
                     number = peers[0].begin("configure", seq, 1, 2, store)
-                    group.configure(Membership(quorum_id=QuorumId(1, seq), rank=0, size=2, store=store))
+                    group.configure(
+                        Membership(quorum_id=QuorumId(1, seq), rank=0, size=2, store=store)
+                    )
                     assert not peers[0].outcome(number).error
                     group.abort(QuorumId(1, seq))
                     peers[0].do("abort", seq)

@@ -23,7 +23,13 @@ class Loss:
 def test_a_failed_operation_keeps_nothing_alive_of_the_step_that_waited_for_it() -> None:
     def configured(group: GlooProcessGroup, rank: int) -> None:
         group.configure(
-            Membership(quorum_id=QuorumId(1, 1), rank=rank, size=2, store=hosted.address, timeout_s=DEADLINE_S)
+            Membership(
+                quorum_id=QuorumId(1, 1),
+                rank=rank,
+                size=2,
+                store=hosted.address,
+                timeout_s=DEADLINE_S,
+            )
         )
 
     def step(loss: Loss) -> None:

@@ -62,7 +62,9 @@ class StandInWork:
 
     def has_ended(self) -> bool:
         """On the GPU."""
-        return len(self._brought) == self._communicator.size or self._communicator.is_aborted.is_set()
+        return (
+            len(self._brought) == self._communicator.size or self._communicator.is_aborted.is_set()
+        )
 
     def is_completed(self) -> bool:
         return self.has_ended() or self._communicator.has_error
@@ -132,7 +134,9 @@ class Party:
         self._store, self._id_key = store.address, id_key
         self.stand_ins: list[StandIn] = []
         gpu = Gpu(device=torch.device("cpu"), new_nccl=self._make, end_of=end_of)
-        self.groups = [RebuiltProcessGroup(lambda m: NcclGroup(m, gpu), nccl.HELPER_NAME) for _ in range(count)]
+        self.groups = [
+            RebuiltProcessGroup(lambda m: NcclGroup(m, gpu), nccl.HELPER_NAME) for _ in range(count)
+        ]
         self._threads = [ThreadPoolExecutor(1) for _ in range(count)]
 
     def _make(self, rank: int, size: int, timeout_s: float) -> tuple[torch_private.TorchNccl, Any]:
@@ -153,14 +157,22 @@ class Party:
 
     def configure(self, seq: int, members: list[int], timeout_s: float = DEADLINE_S) -> None:
         begun = [
-            self.begin(member, RebuiltProcessGroup.configure, self.membership(seq, rank, len(members), timeout_s))
+            self.begin(
+                member,
+                RebuiltProcessGroup.configure,
+                self.membership(seq, rank, len(members), timeout_s),
+            )
             for rank, member in enumerate(members)
         ]
         for each in begun:
             each.result(DEADLINE_S)
 
-    def membership(self, seq: int, rank: int, size: int, timeout_s: float = DEADLINE_S) -> Membership:
-        return Membership(quorum_id=QuorumId(1, seq), rank=rank, size=size, store=self._store, timeout_s=timeout_s)
+    def membership(
+        self, seq: int, rank: int, size: int, timeout_s: float = DEADLINE_S
+    ) -> Membership:
+        return Membership(
+            quorum_id=QuorumId(1, seq), rank=rank, size=size, store=self._store, timeout_s=timeout_s
+        )
 
     def close(self) -> None:
         for group in self.groups:
@@ -201,13 +213,17 @@ def awaited(_: RebuiltProcessGroup, work: Work) -> None:
 
 
 @pytest.mark.parametrize("id_key", ["0", "everstep/nccl_storekey_0"], ids=["older", "newer"])
-def test_members_pass_the_id_on_then_sum_and_gather(party: Callable[..., Party], id_key: str) -> None:
+def test_members_pass_the_id_on_then_sum_and_gather(
+    party: Callable[..., Party], id_key: str
+) -> None:
     members = party(3, id_key)
     members.configure(1, [0, 1, 2])
     assert members.do_all(reduced) == [[3.0, 3.0]] * 3
 
 
-def test_after_an_abort_in_the_middle_of_an_allreduce_the_survivors_form_a_group(party: Callable[..., Party]) -> None:
+def test_after_an_abort_in_the_middle_of_an_allreduce_the_survivors_form_a_group(
+    party: Callable[..., Party],
+) -> None:
     members = party(3)
     members.configure(1, [0, 1, 2])
     stuck = [members.begin(member, reduced) for member in (0, 1)]  # the third never comes
@@ -219,10 +235,14 @@ def test_after_an_abort_in_the_middle_of_an_allreduce_the_survivors_form_a_group
         with pytest.raises(StepInterrupted, match="was aborted"):
             order.result(DEADLINE_S)
     members.configure(2, [0, 1])
-    assert [order.result(DEADLINE_S) for order in [members.begin(m, reduced) for m in (0, 1)]] == [[2.0, 2.0]] * 2
+    assert [order.result(DEADLINE_S) for order in [members.begin(m, reduced) for m in (0, 1)]] == [
+        [2.0, 2.0]
+    ] * 2
 
 
-def test_what_completed_before_the_abort_is_kept_and_nothing_else_is_believed(party: Callable[..., Party]) -> None:
+def test_what_completed_before_the_abort_is_kept_and_nothing_else_is_believed(
+    party: Callable[..., Party],
+) -> None:
     members = party(2)
     members.configure(1, [0, 1])
     first, second = torch.ones(2), torch.ones(2)
@@ -251,14 +271,18 @@ def test_an_error_of_nccl_is_the_loss_of_a_peer(party: Callable[..., Party]) -> 
         members.do(0, reduced)
 
 
-def test_a_collective_that_outlives_its_timeout_severs_the_group(party: Callable[..., Party]) -> None:
+def test_a_collective_that_outlives_its_timeout_severs_the_group(
+    party: Callable[..., Party],
+) -> None:
     members = party(2)
     members.configure(1, [0, 1], timeout_s=0.5)
     with pytest.raises(PeerLost, match="did not end in time"):
         members.do(0, reduced)
 
 
-def test_a_build_that_waits_for_a_member_ends_when_it_is_aborted(party: Callable[..., Party]) -> None:
+def test_a_build_that_waits_for_a_member_ends_when_it_is_aborted(
+    party: Callable[..., Party],
+) -> None:
     members = party(2)
     waiting = members.begin(0, RebuiltProcessGroup.configure, members.membership(1, 0, 2))
     wait_until(lambda: members.stand_ins, what="the first member has made its communicator")
@@ -332,8 +356,14 @@ with NcclProcessGroup(device, environ=os.environ, even_alone=True) as group:
 
 
 def start_members(spawn: Spawner, count: int, store: HostedStore) -> list[Spawned]:
-    environment = {**QUIET, "PYTHONPATH": os.pathsep.join([str(BENCH), os.environ.get("PYTHONPATH", "")])}
-    return [spawn(["-c", MEMBER, str(rank), str(count), store.address], env=environment) for rank in range(count)]
+    environment = {
+        **QUIET,
+        "PYTHONPATH": os.pathsep.join([str(BENCH), os.environ.get("PYTHONPATH", "")]),
+    }
+    return [
+        spawn(["-c", MEMBER, str(rank), str(count), store.address], env=environment)
+        for rank in range(count)
+    ]
 
 
 def order_all(members: list[Spawned], order: str, seq: int) -> list[str]:
@@ -360,7 +390,9 @@ def test_one_member_builds_reduces_and_builds_again(spawn: Spawner, store: Hoste
 
 
 @pytest.mark.gpu
-def test_two_members_survive_an_abort_in_the_middle_of_an_allreduce(spawn: Spawner, store: HostedStore) -> None:
+def test_two_members_survive_an_abort_in_the_middle_of_an_allreduce(
+    spawn: Spawner, store: HostedStore
+) -> None:
     members = start_members(spawn, 2, store)
     assert order_all(members, "configure", 1) == ["2", "2"]
     assert order_all(members, "reduce", 1) == ["[3.0]", "[3.0]"]
@@ -372,7 +404,9 @@ def test_two_members_survive_an_abort_in_the_middle_of_an_allreduce(spawn: Spawn
 
 
 @pytest.mark.gpu
-def test_fifty_new_groups_leave_the_gpus_memory_as_it_was(spawn: Spawner, store: HostedStore) -> None:
+def test_fifty_new_groups_leave_the_gpus_memory_as_it_was(
+    spawn: Spawner, store: HostedStore
+) -> None:
     members = start_members(spawn, 2, store)
     free_mib = []
     for seq in range(1, 51):

@@ -7,7 +7,8 @@ from everstep.core.types import QuorumId
 
 
 @pytest.mark.parametrize(
-    ("rank", "size", "timeout_s"), [(1, 1, 1.0), (-1, 1, 1.0), (0, 0, 1.0), (0, 1, 0.0), (0, 1, float("nan"))]
+    ("rank", "size", "timeout_s"),
+    [(1, 1, 1.0), (-1, 1, 1.0), (0, 0, 1.0), (0, 1, 0.0), (0, 1, float("nan"))],
 )
 def test_a_membership_that_cannot_be_is_refused(rank: int, size: int, timeout_s: float) -> None:
     with pytest.raises(ValueError):

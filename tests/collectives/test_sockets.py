@@ -6,7 +6,13 @@ import socket
 import threading
 from collections.abc import Iterator
 
-from everstep.collectives.sockets import OpenSocket, find_lasting, has_peer_gone, is_open, open_sockets
+from everstep.collectives.sockets import (
+    OpenSocket,
+    find_lasting,
+    has_peer_gone,
+    is_open,
+    open_sockets,
+)
 from tests.support.waiting import wait_until
 
 

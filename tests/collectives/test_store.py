@@ -60,11 +60,16 @@ def test_a_hosted_store_listens_on_the_given_address_only_and_not_after_close() 
 
 
 def listeners(port: int) -> list[Ends]:
-    found = [ends_of(sock) for sock in find_sockets(lambda ends: ends.is_listening and ends.local[1] == port)]
+    found = [
+        ends_of(sock)
+        for sock in find_sockets(lambda ends: ends.is_listening and ends.local[1] == port)
+    ]
     return [ends for ends in found if ends is not None]
 
 
-def test_everybody_gets_what_everybody_brought_in_rank_order_and_keys_are_apart(hosted: HostedStore) -> None:
+def test_everybody_gets_what_everybody_brought_in_rank_order_and_keys_are_apart(
+    hosted: HostedStore,
+) -> None:
     clients = [client_of(hosted) for _ in range(5)]
     large = bytes(200_000)
     first = [Gathering(c, "a", rank, 3, b"%d" % rank + large) for rank, c in enumerate(clients[:3])]
@@ -77,7 +82,9 @@ def test_everybody_gets_what_everybody_brought_in_rank_order_and_keys_are_apart(
         client.close()
 
 
-def test_a_member_that_leaves_before_all_have_come_is_named_to_the_others_early_and_late(hosted: HostedStore) -> None:
+def test_a_member_that_leaves_before_all_have_come_is_named_to_the_others_early_and_late(
+    hosted: HostedStore,
+) -> None:
     waiting, leaving, late = (client_of(hosted) for _ in range(3))
     first = Gathering(waiting, "k", 0, 3, b"")
     second = Gathering(leaving, "k", 1, 3, b"")
@@ -129,9 +136,13 @@ def test_a_wait_ends_at_once_when_severed_or_when_the_store_ends() -> None:
 
 
 @pytest.mark.parametrize(
-    "illegal", [b"\xff\xff\xff\xff", struct.pack(">I", 3) + b"abc", struct.pack(">I", 1) + b"\xc0"], ids=repr
+    "illegal",
+    [b"\xff\xff\xff\xff", struct.pack(">I", 3) + b"abc", struct.pack(">I", 1) + b"\xc0"],
+    ids=repr,
 )
-def test_who_sends_something_illegal_is_dropped_and_the_others_are_served(hosted: HostedStore, illegal: bytes) -> None:
+def test_who_sends_something_illegal_is_dropped_and_the_others_are_served(
+    hosted: HostedStore, illegal: bytes
+) -> None:
     with proven(host_and_port(hosted.address), PURPOSE) as sock:
         sock.sendall(illegal)
         assert sock.recv(1) == b""
@@ -141,7 +152,9 @@ def test_who_sends_something_illegal_is_dropped_and_the_others_are_served(hosted
 
 
 @pytest.mark.parametrize(("rank", "size"), [(0, 2), (1, 3), (3, 3), (-1, 3), (0, 5000)])
-def test_a_rank_or_size_that_does_not_fit_is_dropped(hosted: HostedStore, rank: int, size: int) -> None:
+def test_a_rank_or_size_that_does_not_fit_is_dropped(
+    hosted: HostedStore, rank: int, size: int
+) -> None:
     good, bad = client_of(hosted), client_of(hosted)
     waiting = Gathering(good, "k", 1, 3, b"")
     poll_missing(hosted, "k", [0, 2])
@@ -196,13 +209,17 @@ def test_addresses_are_read_as_they_are_written() -> None:
             host_and_port(text)
 
 
-def test_a_backward_callback_runs_once_after_all_gradients_and_its_error_comes_out_of_backward() -> None:
+def test_a_backward_callback_runs_once_after_all_gradients_and_its_error_comes_out_of_backward() -> (
+    None
+):
     weight = torch.ones(2, requires_grad=True)
     other = torch.ones(2, requires_grad=True)
     seen: list[bool] = []
 
     def queue(gradient: torch.Tensor) -> None:
-        queue_backward_callback(lambda: seen.append(weight.grad is not None and other.grad is not None))
+        queue_backward_callback(
+            lambda: seen.append(weight.grad is not None and other.grad is not None)
+        )
 
     weight.register_hook(queue)  # type: ignore[no-untyped-call]
     (weight * other).sum().backward()  # type: ignore[no-untyped-call]

@@ -24,11 +24,19 @@ def test_each_member_gets_what_all_have_brought_by_rank_and_can_vote_then() -> N
     have_ended = threading.Barrier(size)  # nobody leaves the group while another still votes
 
     def enter_and_vote(rank: int) -> tuple[list[bytes], Sequence[int]]:
-        place = Membership(quorum_id=QuorumId(1, 1), rank=rank, size=size, store=store.address, timeout_s=DEADLINE_S)
+        place = Membership(
+            quorum_id=QuorumId(1, 1),
+            rank=rank,
+            size=size,
+            store=store.address,
+            timeout_s=DEADLINE_S,
+        )
         group = ProcessGroupWithVotes(GlooProcessGroup(bind_host=HOST))
         with group:
             try:
-                return group.configure(place, b"%d" % rank), group.least("a vote", [5 + rank, -rank])
+                return group.configure(place, b"%d" % rank), group.least(
+                    "a vote", [5 + rank, -rank]
+                )
             finally:
                 have_ended.wait(DEADLINE_S)
 
@@ -70,7 +78,9 @@ def test_members_about_to_do_different_things_all_hear_of_it_and_can_go_on() -> 
     assert together(3, differ) == [3.0] * 3
 
 
-def test_a_large_reduction_that_came_before_does_not_wait_for_the_others_and_one_that_differs_is_told_to_all() -> None:
+def test_a_large_reduction_that_came_before_does_not_wait_for_the_others_and_one_that_differs_is_told_to_all() -> (
+    None
+):
     everyone_has_begun = threading.Barrier(3)
 
     def differ(group: ProcessGroupWithVotes) -> list[list[float]]:
@@ -92,7 +102,9 @@ def test_a_large_reduction_that_came_before_does_not_wait_for_the_others_and_one
     assert together(3, differ) == [[[0.0, 0.0], [1.0, 1.0], [2.0, 2.0]]] * 3
 
 
-def test_a_member_that_votes_while_the_others_wait_for_reductions_that_came_before_is_told_to_all_five() -> None:
+def test_a_member_that_votes_while_the_others_wait_for_reductions_that_came_before_is_told_to_all_five() -> (
+    None
+):
     def differ(group: ProcessGroupWithVotes) -> list[float]:
         def begin() -> list[Work]:
             return [group.allreduce(torch.ones(numbers)) for numbers in (5000, 6000)]

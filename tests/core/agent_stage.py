@@ -48,11 +48,15 @@ class AgentStage(Stage):
         name = worker.partition("/")[0]
         if self._runs.get(name) == worker:
             del self._runs[name]
-        self._say(name, WorkerEnded(worker, "exit code 0" if is_clean else " ".join(detail), is_clean))
+        self._say(
+            name, WorkerEnded(worker, "exit code 0" if is_clean else " ".join(detail), is_clean)
+        )
 
     def do_failed(self, name: str, cause: str) -> None:
         """Its agent says what it makes of the failure."""
-        failed = WorkersFailed(group=name, what=f"group {name} died", then="restart 1 of 9", cause=cause, restarts=1)
+        failed = WorkersFailed(
+            group=name, what=f"group {name} died", then="restart 1 of 9", cause=cause, restarts=1
+        )
         self._say(name, failed)
 
     def do_state(self, name: str, state: str) -> None:

@@ -29,7 +29,11 @@ def listed(quorum: Quorum) -> str:
 
 
 def reported(report: Report) -> str:
-    state = f"step {report.step} attempt {report.attempt} {report.phase.name}" if report.has_state else "no state"
+    state = (
+        f"step {report.step} attempt {report.attempt} {report.phase.name}"
+        if report.has_state
+        else "no state"
+    )
     vote = {None: "", True: " voted ok", False: " voted no"}[report.vote]
     where = f" in {report.quorum_id}" if report.quorum_id else ""
     return f"{report.member} {state}{vote}{where}{' unsettled' if report.is_unsettled and report.has_state else ''}"

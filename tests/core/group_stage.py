@@ -94,7 +94,9 @@ class GroupStage(Stage):
             follower.is_alive = False
             follower.up.clear()
             follower.down.clear()
-        self._write(f"{name} dies; with it end {', '.join(n for n in self._names_of(leader) if n != name)}")
+        self._write(
+            f"{name} dies; with it end {', '.join(n for n in self._names_of(leader) if n != name)}"
+        )
         super().do_kill(leader.name)
 
     def do_wait(self, seconds: str) -> None:
@@ -114,7 +116,9 @@ class GroupStage(Stage):
             if name not in self.followers:
                 super().do_build(name)
                 continue
-            self._tell_follower(self.followers[name], self._barrier(name, self.followers[name].replica))
+            self._tell_follower(
+                self.followers[name], self._barrier(name, self.followers[name].replica)
+            )
 
     def do_recover(self, *names: str) -> None:
         for name in names:
@@ -141,7 +145,9 @@ class GroupStage(Stage):
             assert isinstance(follower, Follower)
             if follower.has_begun:
                 begun = follower.begin_batch()
-                self._write(f"{name} begins step {begun.batch.step} among {' '.join(map(str, begun.members))}")
+                self._write(
+                    f"{name} begins step {begun.batch.step} among {' '.join(map(str, begun.members))}"
+                )
             else:
                 self._write(f"{name} may not begin yet")
 
@@ -162,7 +168,9 @@ class GroupStage(Stage):
                 self._write(f"{name} waits for the other ranks' ballots, or for the lighthouse")
                 continue
             self._votes.setdefault(cast.quorum_id, {})[actor.replica.member] = cast
-            self._write(f"{name} votes {'ok' if cast.is_ok else 'no'} for {cast.proposal} in {cast.quorum_id}")
+            self._write(
+                f"{name} votes {'ok' if cast.is_ok else 'no'} for {cast.proposal} in {cast.quorum_id}"
+            )
 
     def do_step(self, *names: str) -> None:
         """A whole step of these groups, all ranks: reduced, voted ok, committed."""
@@ -181,7 +189,9 @@ class GroupStage(Stage):
             actor = self.actors[name]
             assert isinstance(actor.replica, Leader)
             committed = actor.replica.attempt == 0
-            self._member_did(actor, actor.replica.end_batch(Outcome(committed, actor.replica.step, "")))
+            self._member_did(
+                actor, actor.replica.end_batch(Outcome(committed, actor.replica.step, ""))
+            )
             self._deliver()
             for follower in self._followers_of(actor):
                 follower.replica.end_batch()
@@ -189,7 +199,9 @@ class GroupStage(Stage):
     def do_fail(self, name: str, peer: str = "") -> None:
         quorum = self._machine(name).quorum
         assert quorum is not None
-        self._feed(name, CollectiveFailed(quorum.id, int(peer) if peer else None, "connection reset"))
+        self._feed(
+            name, CollectiveFailed(quorum.id, int(peer) if peer else None, "connection reset")
+        )
 
     def do_drain(self, name: str) -> None:
         self._feed(name, AskToLeave())
@@ -281,7 +293,9 @@ def _said(message: object) -> str:
     match message:
         case View():
             where = f"quorum {message.quorum_id or 'none'}, step {message.lineage.step if message.lineage else -1}"
-            flags = [word for word in ("settled", "frozen", "in_doubt") if getattr(message, f"is_{word}")]
+            flags = [
+                word for word in ("settled", "frozen", "in_doubt") if getattr(message, f"is_{word}")
+            ]
             flags += ["has_left"] if message.has_left else []
             severed = f", severed {message.severed}" if message.severed else ""
             units = f", given {message.units}" if message.units else ""
@@ -293,7 +307,9 @@ def _said(message: object) -> str:
         case RankDid(Ballot(objection=objection)):
             return f"Ballot {'no' if objection else 'ok'}"
         case RankDid(UnitReduced(_, unit), StepKey() as key):
-            return f"UnitReduced step {key.step} attempt {key.attempt} unit {unit} in {key.quorum_id}"
+            return (
+                f"UnitReduced step {key.step} attempt {key.attempt} unit {unit} in {key.quorum_id}"
+            )
         case RankDid(event):
             return _said(event)
         case RankFroze(round_):

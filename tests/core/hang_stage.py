@@ -16,7 +16,17 @@
 
 import dataclasses
 
-from everstep.core.hangs.hang import Cleared, Clock, Finding, HangJudge, HangPolicy, Hung, Section, Suspected, View
+from everstep.core.hangs.hang import (
+    Cleared,
+    Clock,
+    Finding,
+    HangJudge,
+    HangPolicy,
+    Hung,
+    Section,
+    Suspected,
+    View,
+)
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Observed
 
 KEYS = {"heartbeat": HEARTBEAT, "outside": OUTSIDE}
@@ -42,7 +52,9 @@ class HangStage:
         self.now = 0.0
         self.looks = 0
         self.found: list[tuple[float, Finding]] = []
-        self._policy = HangPolicy(stopped_s=None, uninterruptible_s=None, limits=LimitPolicy(learns=False))
+        self._policy = HangPolicy(
+            stopped_s=None, uninterruptible_s=None, limits=LimitPolicy(learns=False)
+        )
         self._judge: HangJudge | None = None
         self._pages: dict[int, Page] = {}
         self._waits: set[str] = set()
@@ -155,7 +167,9 @@ class HangStage:
     def view(self, rank: int) -> View:
         page = self._pages[rank]
         sections = tuple(
-            Section(name, since, thread, name in self._waits, name in self._mixed, name in self._cold)
+            Section(
+                name, since, thread, name in self._waits, name in self._mixed, name in self._cold
+            )
             for (name, thread), since in page.open.items()
         )
         threads = {thread for _, thread in (*page.open, *page.closed)}
@@ -166,7 +180,9 @@ class HangStage:
             heartbeat_at=page.heartbeat_at,
             sections=sections,
             outside_since=None if is_inside or not ends else max(ends),
-            passed_at=max((at for (name, _), at in page.closed.items() if name in self._waits), default=None),
+            passed_at=max(
+                (at for (name, _), at in page.closed.items() if name in self._waits), default=None
+            ),
             observed=dict(page.observed),
             state=page.state,
             cpu_s=page.cpu_s,
@@ -196,7 +212,9 @@ def _told(finding: Finding) -> str:
 
 
 def _ran_out(clock: Clock) -> str:
-    return " ".join(filter(None, [clock.mechanism.value, clock.section, f"(limit {clock.limit_s:.1f} s)"]))
+    return " ".join(
+        filter(None, [clock.mechanism.value, clock.section, f"(limit {clock.limit_s:.1f} s)"])
+    )
 
 
 def _limits(words: tuple[str, ...]) -> dict[str, float | None]:

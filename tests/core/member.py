@@ -48,7 +48,12 @@ def welcome(member: MemberId = A) -> Welcome:
 
 
 def grant(
-    action: Action, *, step: int = 0, attempt: int = 0, quorum: Quorum = LATER, round_: FailureRound = ROUND
+    action: Action,
+    *,
+    step: int = 0,
+    attempt: int = 0,
+    quorum: Quorum = LATER,
+    round_: FailureRound = ROUND,
 ) -> Grant:
     return Grant(round_, quorum.id, whole(quorum), step, attempt, action)
 

@@ -37,7 +37,15 @@ from everstep.core.rendezvous.rendezvous import (
 )
 from everstep.core.status.events import JobEvent
 
-UNTOLD = ("node", "heartbeat_interval_s", "heartbeat_timeout_s", "group", "nonce", "detail", "reason")
+UNTOLD = (
+    "node",
+    "heartbeat_interval_s",
+    "heartbeat_timeout_s",
+    "group",
+    "nonce",
+    "detail",
+    "reason",
+)
 
 
 @dataclasses.dataclass
@@ -196,7 +204,9 @@ class RendezvousStage:
             self._perform(self._machine.tick(self.now))
             for actor in self.actors.values():
                 if actor.link and not actor.is_stopped and self.now == beat:
-                    self._perform(self._machine.receive(NodeMessage(actor.link, NodeHeartbeat()), self.now))
+                    self._perform(
+                        self._machine.receive(NodeMessage(actor.link, NodeHeartbeat()), self.now)
+                    )
             self._settle()
 
     # ---- the lighthouse
@@ -212,9 +222,16 @@ class RendezvousStage:
         for effect in effects:
             match effect:
                 case SendToNodes(message, links):
-                    to = [actor for link in links for actor in self.actors.values() if actor.link == link]
+                    to = [
+                        actor
+                        for link in links
+                        for actor in self.actors.values()
+                        if actor.link == link
+                    ]
                     if to:
-                        self._write(f"lighthouse -> {','.join(a.name for a in to)}: {_said(message)}")
+                        self._write(
+                            f"lighthouse -> {','.join(a.name for a in to)}: {_said(message)}"
+                        )
                     for actor in to:
                         actor.inbox.append(message)
                 case Close(link):
@@ -228,7 +245,9 @@ class RendezvousStage:
     def _settle(self) -> None:
         """Messages travel until nothing moves."""
         while True:
-            ready = [a for a in self.actors.values() if a.inbox and not a.is_stopped and not a.is_held]
+            ready = [
+                a for a in self.actors.values() if a.inbox and not a.is_stopped and not a.is_held
+            ]
             if not ready:
                 return
             actor = ready[0]
@@ -258,7 +277,9 @@ def _of_rank(event: JobEvent) -> str:
     if not event.rank:
         return ""
     culprit = f", waits for {event.culprit}" if event.culprit else ""
-    return f": {event.rank} of node {event.node}, {event.age_s:g} s{culprit}; stacks {event.stacks!r}"
+    return (
+        f": {event.rank} of node {event.node}, {event.age_s:g} s{culprit}; stacks {event.stacks!r}"
+    )
 
 
 def _said(message: object) -> str:

@@ -69,7 +69,9 @@ class RestartStage:
 
     def _joined(self, group: str, *more: str) -> None:
         settings = dict(word.split("=") for word in more)
-        self._tell(Joined(_name(group), int(settings.get("restarts", "0")), int(settings.get("size", "1"))))
+        self._tell(
+            Joined(_name(group), int(settings.get("restarts", "0")), int(settings.get("size", "1")))
+        )
 
     def _ends(self, group: str, rank: str, how: str, *more: str) -> None:
         name = _name(group)
@@ -153,7 +155,9 @@ def _said(action: RestartAction) -> str:
         case JoinNext(group, restarts):
             return f"{group or '-'}: join the next round, after {restarts} restarts"
         case StartWorkers(group, attempt, restarts):
-            return f"{group or '-'}: start the workers of attempt {attempt}, after {restarts} restarts"
+            return (
+                f"{group or '-'}: start the workers of attempt {attempt}, after {restarts} restarts"
+            )
         case StopWorkers(group, attempt, how):
             return f"{group or '-'}: stop attempt {attempt}: {how.value}"
         case TellHealth(group, health):

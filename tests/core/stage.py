@@ -8,7 +8,13 @@ Idea: etcd raft's data-driven tests.
 import dataclasses
 from collections.abc import Callable
 
-from everstep.core.lighthouse.lighthouse import DrainGroup, Event, LighthouseMachine, LinkMessage, StartNewHistory
+from everstep.core.lighthouse.lighthouse import (
+    DrainGroup,
+    Event,
+    LighthouseMachine,
+    LinkMessage,
+    StartNewHistory,
+)
 from everstep.core.lighthouse.lighthouse_state import JobConfig
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import (
@@ -71,7 +77,12 @@ class Stage:
         self.actors: dict[str, Actor] = {}
         self.lighthouse: LighthouseMachine | None = None
         self._config = JobConfig(
-            job_id="job", lighthouse="lh", history="h", join_timeout_s=5.0, stuck_timeout_s=8.0, stuck_initial_s=20.0
+            job_id="job",
+            lighthouse="lh",
+            history="h",
+            join_timeout_s=5.0,
+            stuck_timeout_s=8.0,
+            stuck_initial_s=20.0,
         )
         self._disk: JournalRecord | None = None
         self._copy: JournalRecord | None = None
@@ -106,8 +117,13 @@ class Stage:
             what, self._disk = "start", self._copy
         if what == "start":
             if identity not in ("lh", "doubtful"):
-                self._config, self._disk = dataclasses.replace(self._config, lighthouse=identity), None
-            self.lighthouse = LighthouseMachine(self._config, self._disk, is_doubtful=identity == "doubtful")
+                self._config, self._disk = (
+                    dataclasses.replace(self._config, lighthouse=identity),
+                    None,
+                )
+            self.lighthouse = LighthouseMachine(
+                self._config, self._disk, is_doubtful=identity == "doubtful"
+            )
             self._lighthouse_did(self.lighthouse.start(self.now))
             return
         self.lighthouse = None
@@ -206,11 +222,19 @@ class Stage:
 
     def do_fetch(self, name: str, *words: str) -> None:
         replica = self._replica_of(name)
-        self._did(name, replica.show_recovery(self._recoveries.fetch(name, replica, self.now, words), self.now))
+        self._did(
+            name,
+            replica.show_recovery(self._recoveries.fetch(name, replica, self.now, words), self.now),
+        )
 
     def do_fetched(self, name: str, *words: str) -> None:
         replica = self._replica_of(name)
-        self._did(name, replica.show_recovery(self._recoveries.fetched(name, replica, self.now, words), self.now))
+        self._did(
+            name,
+            replica.show_recovery(
+                self._recoveries.fetched(name, replica, self.now, words), self.now
+            ),
+        )
 
     def do_recoveries(self) -> None:
         assert self.lighthouse is not None
@@ -225,12 +249,16 @@ class Stage:
         """vote NAME ok|no ..."""
         for name, ok in zip(words[::2], words[1::2], strict=True):
             actor = self.actors[name]
-            cast = actor.replica.cast_vote(self._ballot(actor.replica, "" if ok == "ok" else f"{name} objects"))
+            cast = actor.replica.cast_vote(
+                self._ballot(actor.replica, "" if ok == "ok" else f"{name} objects")
+            )
             if cast is None:
                 self._write(f"{name} may not vote")
                 continue
             self._votes.setdefault(cast.quorum_id, {})[actor.replica.member] = cast
-            self._write(f"{name} votes {'ok' if cast.is_ok else 'no'} for {cast.proposal} in {cast.quorum_id}")
+            self._write(
+                f"{name} votes {'ok' if cast.is_ok else 'no'} for {cast.proposal} in {cast.quorum_id}"
+            )
 
     def do_voted(self, *names: str) -> None:
         """The result of the vote reaches these members."""
@@ -253,19 +281,27 @@ class Stage:
         """A collective fails on it, naming the peer of that rank."""
         quorum = self.actors[name].replica.quorum
         assert quorum is not None
-        self._tell(self.actors[name], CollectiveFailed(quorum.id, int(peer) if peer else None, "connection reset"))
+        self._tell(
+            self.actors[name],
+            CollectiveFailed(quorum.id, int(peer) if peer else None, "connection reset"),
+        )
 
     def do_unreachable(self, name: str, peer: str) -> None:
         """A collective fails on it because the peer of that rank does not answer."""
         quorum = self.actors[name].replica.quorum
         assert quorum is not None
-        self._tell(self.actors[name], CollectiveFailed(quorum.id, int(peer), "no answer", is_unreachable=True))
+        self._tell(
+            self.actors[name],
+            CollectiveFailed(quorum.id, int(peer), "no answer", is_unreachable=True),
+        )
 
     def do_differ(self, name: str, *odd: str) -> None:
         """The vote shows that its weights are not the others'; `odd`: most others agree with each other."""
         quorum = self.actors[name].replica.quorum
         assert quorum is not None
-        self._tell(self.actors[name], VoteEnded(quorum.id, True, quorum.id, quorum.id, are_equal=False))
+        self._tell(
+            self.actors[name], VoteEnded(quorum.id, True, quorum.id, quorum.id, are_equal=False)
+        )
         difference = Difference.HERE if odd else Difference.NONE
         self._tell(self.actors[name], Compared(quorum.id, difference, "layer 3"))
 
@@ -292,9 +328,15 @@ class Stage:
     def do_show(self) -> None:
         for actor in (a for a in self.actors.values() if a.is_alive):
             replica = actor.replica
-            flags = [word for word, is_so in (("frozen", replica.is_frozen), ("settled", replica.is_settled)) if is_so]
+            flags = [
+                word
+                for word, is_so in (("frozen", replica.is_frozen), ("settled", replica.is_settled))
+                if is_so
+            ]
             quorum = replica.quorum.id if replica.quorum else "none"
-            where = f"quorum {quorum}, step {replica.step}, attempt {replica.attempt}{given(replica)}"
+            where = (
+                f"quorum {quorum}, step {replica.step}, attempt {replica.attempt}{given(replica)}"
+            )
             move = replica.next_move()
             self._write(
                 f"{actor.name} {replica.member}: {where}, {replica.phase.name} {' '.join(flags)}; {type(move).__name__}"
@@ -323,7 +365,9 @@ class Stage:
     def _ballot(self, replica: ReplicaState, objection: str) -> Ballot:
         assert replica.lineage is not None
         first = self._first_units[replica.lineage.digest, replica.attempt]
-        return Ballot(objection=objection, reduced_in=first.id, contributors=len(first.members), samples=b"s")
+        return Ballot(
+            objection=objection, reduced_in=first.id, contributors=len(first.members), samples=b"s"
+        )
 
     def _replica_of(self, name: str) -> ReplicaState:
         return self.actors[name].replica
@@ -382,16 +426,22 @@ class Stage:
             match effect:
                 case Send(message, links):
                     to = [a for a in self.actors.values() if a.link in links]
-                    self._write(f"    lighthouse -> {','.join(a.name for a in to)}: {described(message)}")
+                    self._write(
+                        f"    lighthouse -> {','.join(a.name for a in to)}: {described(message)}"
+                    )
                     for actor in to:
                         actor.down.append(message)  # type: ignore[arg-type]
                 case Persist(record):
                     self._disk = record
                     current = listed(record.current) if record.current else "no quorum"
                     proposals = "".join(f", proposed {listed(q)}" for q in record.proposals)
-                    leaving = f", leaving {' '.join(map(str, record.leaving))}" if record.leaving else ""
+                    leaving = (
+                        f", leaving {' '.join(map(str, record.leaving))}" if record.leaving else ""
+                    )
                     gives_up = ", gives up the state" if record.gives_up else ""
-                    self._write(f"    lighthouse writes: epoch {record.epoch}, {current}{proposals}{leaving}{gives_up}")
+                    self._write(
+                        f"    lighthouse writes: epoch {record.epoch}, {current}{proposals}{leaving}{gives_up}"
+                    )
                 case Close(link, reason):
                     for actor in self.actors.values():
                         if actor.link == link:
@@ -402,7 +452,9 @@ class Stage:
                             self._cut(actor)
                             self._feed_lighthouse(LinkClosed(link, reason))
                 case Publish(event):
-                    self._write(f"    lighthouse publishes {event.kind.value} {event.member}".rstrip())
+                    self._write(
+                        f"    lighthouse publishes {event.kind.value} {event.member}".rstrip()
+                    )
 
     def _deliver(self) -> None:
         moved = True

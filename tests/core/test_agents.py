@@ -85,7 +85,9 @@ def test_an_agent_beyond_the_bounds_loses_its_link(said: WorkersRunning | Worker
 
 
 def detector() -> FailureDetector[MemberId]:
-    found: FailureDetector[MemberId] = FailureDetector(heartbeat_timeout_s=2.0, link_grace_s=0.02, ask_before_s=0.25)
+    found: FailureDetector[MemberId] = FailureDetector(
+        heartbeat_timeout_s=2.0, link_grace_s=0.02, ask_before_s=0.25
+    )
     found.watch(A, 0.0)
     return found
 
@@ -130,7 +132,9 @@ class _Told(AgentStage):
 
 
 @pytest.mark.parametrize("after", ["wait 12", "start c'\nwait 5"])
-def test_a_failure_while_no_lighthouse_led_is_told_by_the_next_as_the_agent_saw_it(after: str) -> None:
+def test_a_failure_while_no_lighthouse_led_is_told_by_the_next_as_the_agent_saw_it(
+    after: str,
+) -> None:
     stage = _Told()
     script = f"""
         groups 3\nagents a b c\nlighthouse start\nstart a b c\nbuild a b c\nrecover b c\nstep a b c

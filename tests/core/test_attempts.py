@@ -41,11 +41,15 @@ def test_nobody_begins_before_all_are_ready() -> None:
 
 def test_a_failure_ends_the_others_once_and_all_begin_again() -> None:
     attempts = _running()
-    assert attempts.receive(1, Failed("bad record"), 2.0) == _to_all(End("rank 1: bad record"), 0, 2)
+    assert attempts.receive(1, Failed("bad record"), 2.0) == _to_all(
+        End("rank 1: bad record"), 0, 2
+    )
     assert attempts.receive(2, Failed("connection closed"), 2.0) == []
     assert attempts.receive(1, Ready(), 2.1) == []
     assert attempts.receive(2, Ready(), 2.1) == []
-    assert attempts.receive(0, Ready(), 2.2) == _to_all(Begin(1, (0, 1, 2), "bad record", 1), 0, 1, 2)
+    assert attempts.receive(0, Ready(), 2.2) == _to_all(
+        Begin(1, (0, 1, 2), "bad record", 1), 0, 1, 2
+    )
 
 
 def test_a_lost_rank_is_the_cause_also_where_others_failed_for_it_first() -> None:
@@ -53,7 +57,9 @@ def test_a_lost_rank_is_the_cause_also_where_others_failed_for_it_first() -> Non
     attempts.receive(0, Failed("connection closed"), 2.0)
     attempts.lose(2, 2.0)
     attempts.receive(0, Ready(), 2.1)
-    assert attempts.receive(1, Ready(), 2.1) == _to_all(Begin(1, (0, 1), "its process ended", 2), 0, 1)
+    assert attempts.receive(1, Ready(), 2.1) == _to_all(
+        Begin(1, (0, 1), "its process ended", 2), 0, 1
+    )
 
 
 def test_a_rank_that_has_finished_goes_through_the_next_attempt_too() -> None:
@@ -106,7 +112,10 @@ def test_too_few_wait_for_one_to_come_back_and_then_give_up() -> None:
     assert attempts.next_deadline() == 63.0
     assert attempts.tick(62.0) == []
     ((rank, over),) = attempts.tick(63.0)
-    assert (rank, over) == (2, Over("1 more ranks did not come within 60 s; before, rank 1: its process ended"))
+    assert (rank, over) == (
+        2,
+        Over("1 more ranks did not come within 60 s; before, rank 1: its process ended"),
+    )
 
 
 def test_a_rank_that_comes_back_joins_the_next_attempt() -> None:
@@ -116,7 +125,9 @@ def test_a_rank_that_comes_back_joins_the_next_attempt() -> None:
     attempts.receive(2, Ready(), 2.1)
     assert attempts.receive(0, Ready(), 9.0) == _to_all(End("rank 0: it is back"), 1, 2)
     attempts.receive(1, Ready(), 9.1)
-    assert attempts.receive(2, Ready(), 9.1) == _to_all(Begin(2, (0, 1, 2), "it is back", 0), 0, 1, 2)
+    assert attempts.receive(2, Ready(), 9.1) == _to_all(
+        Begin(2, (0, 1, 2), "it is back", 0), 0, 1, 2
+    )
 
 
 def test_ranks_that_never_come_are_named() -> None:
@@ -155,8 +166,15 @@ class _Rank:
         return [Ready()]
 
 
-@given(st.lists(st.tuples(st.integers(0, 3), st.sampled_from(["hear", "hear", "fail", "finish", "die"])), max_size=200))
-def test_whatever_happens_in_whatever_order_all_that_live_finish_the_same_attempt(moves: list[tuple[int, str]]) -> None:
+@given(
+    st.lists(
+        st.tuples(st.integers(0, 3), st.sampled_from(["hear", "hear", "fail", "finish", "die"])),
+        max_size=200,
+    )
+)
+def test_whatever_happens_in_whatever_order_all_that_live_finish_the_same_attempt(
+    moves: list[tuple[int, str]],
+) -> None:
     attempts = Attempts(Terms(size=4), 0.0)
     ranks = {number: _Rank() for number in range(4)}
 

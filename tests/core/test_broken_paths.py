@@ -11,7 +11,11 @@ PAUSE_S = 10.0
 
 
 def judged(
-    paths: BrokenPaths, *complaints: tuple[MemberId, MemberId], now: float = 0.0, step: int = 5, first: MemberId = A
+    paths: BrokenPaths,
+    *complaints: tuple[MemberId, MemberId],
+    now: float = 0.0,
+    step: int = 5,
+    first: MemberId = A,
 ) -> dict[MemberId, str]:
     for reporter, peer in complaints:
         paths.complain(reporter, peer)

@@ -12,9 +12,19 @@ def told(*events: JobEvent) -> Chronicle:
     return chronicle
 
 
-FOUNDED = JobEvent(kind=EventKind.JOB_FOUNDED, at=100.0, joined=("0#1", "1#2"), members=("0#1", "1#2"), member_count=2)
+FOUNDED = JobEvent(
+    kind=EventKind.JOB_FOUNDED,
+    at=100.0,
+    joined=("0#1", "1#2"),
+    members=("0#1", "1#2"),
+    member_count=2,
+)
 FAILED = JobEvent(
-    kind=EventKind.MEMBER_FAILED, at=200.0, replica_id="1", cause=Cause.PROCESS_EXITED, evidence="ValueError: bad"
+    kind=EventKind.MEMBER_FAILED,
+    at=200.0,
+    replica_id="1",
+    cause=Cause.PROCESS_EXITED,
+    evidence="ValueError: bad",
 )
 WENT_ON = JobEvent(
     kind=EventKind.QUORUM_CHANGED,
@@ -53,19 +63,30 @@ def test_a_failed_group_is_said_to_restart_only_once_its_agent_says_so() -> None
     group = chronicle.groups["1"]
     assert (group.state, group.since, group.step) == (GroupState.FAILED, 200.0, 7)
     chronicle.hear(AGENT_SAYS)
-    assert (group.state, group.since, group.host, group.restarts) == (GroupState.RESTARTING, 200.0, "gpu02", 2)
+    assert (group.state, group.since, group.host, group.restarts) == (
+        GroupState.RESTARTING,
+        200.0,
+        "gpu02",
+        2,
+    )
     assert chronicle.groups["0"].state is GroupState.TRAINING
 
 
 def test_an_agent_that_gives_up_leaves_the_group_failed() -> None:
-    final = JobEvent(kind=EventKind.GROUP_FAILED, at=200.5, replica_id="1", action="no restarts (--max-restarts)")
+    final = JobEvent(
+        kind=EventKind.GROUP_FAILED, at=200.5, replica_id="1", action="no restarts (--max-restarts)"
+    )
     group = told(FOUNDED, FAILED, final).groups["1"]
     assert (group.state, group.then) == (GroupState.FAILED, "no restarts (--max-restarts)")
 
 
 def test_a_silent_group_has_failed_once_the_others_went_on_without_it() -> None:
     silent = JobEvent(
-        kind=EventKind.MEMBER_FAILED, at=200.0, replica_id="1", cause=Cause.SILENT, evidence="nothing heard for 2 s"
+        kind=EventKind.MEMBER_FAILED,
+        at=200.0,
+        replica_id="1",
+        cause=Cause.SILENT,
+        evidence="nothing heard for 2 s",
     )
     chronicle = told(FOUNDED, silent)
     group = chronicle.groups["1"]
@@ -83,7 +104,8 @@ def test_a_group_that_leaves_on_purpose_is_no_incident() -> None:
 
 def test_groups_that_left_at_the_end_of_their_script_have_finished_when_the_job_has() -> None:
     left = [
-        JobEvent(kind=EventKind.MEMBER_LEFT, at=8.0, replica_id=n, evidence=why) for n, why in (("0", DONE), ("1", ""))
+        JobEvent(kind=EventKind.MEMBER_LEFT, at=8.0, replica_id=n, evidence=why)
+        for n, why in (("0", DONE), ("1", ""))
     ]
     chronicle = told(FOUNDED, *left, JobEvent(kind=EventKind.JOB_ENDED, at=9.0))
     assert [chronicle.groups[name].state for name in "01"] == [GroupState.FINISHED, GroupState.LEFT]
@@ -93,4 +115,7 @@ def test_what_the_machine_knows_counts_more_than_the_events() -> None:
     chronicle = told()
     chronicle.agree({"0": GroupState.TRAINING}, 300.0)
     chronicle.agree({"0": GroupState.TRAINING}, 400.0)
-    assert (chronicle.groups["0"].state, chronicle.groups["0"].since) == (GroupState.TRAINING, 300.0)
+    assert (chronicle.groups["0"].state, chronicle.groups["0"].since) == (
+        GroupState.TRAINING,
+        300.0,
+    )

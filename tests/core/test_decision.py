@@ -40,7 +40,12 @@ def entry(step: int, attempt: int, sample: bytes) -> LineageEntry:
 ONE = genesis("h").extended(entry(1, 0, b"x"))
 OTHER = genesis("h").extended(entry(1, 0, b"y"))
 LINEAGES = [genesis("h"), ONE, ONE.extended(entry(2, 0, b"x")), OTHER]
-TAGS = [entry(step, attempt, sample) for step in (1, 2, 3) for attempt in (0, 1) for sample in (b"x", b"y")]
+TAGS = [
+    entry(step, attempt, sample)
+    for step in (1, 2, 3)
+    for attempt in (0, 1)
+    for sample in (b"x", b"y")
+]
 
 
 def reports(member: MemberId) -> st.SearchStrategy[Report]:
@@ -69,7 +74,9 @@ def as_members_say(report: Report) -> Report:
         attempt=report.attempt,
         phase=report.phase,
         vote=report.vote,  # also while RUNNING: it was cast in an earlier quorum, and stands
-        tag=entry(report.step + 1, report.attempt, report.tag.samples) if is_voting and report.tag else None,
+        tag=entry(report.step + 1, report.attempt, report.tag.samples)
+        if is_voting and report.tag
+        else None,
         voted_for=report.voted_for if is_voting else None,
     )
 
@@ -83,13 +90,23 @@ def slow_resolve(said: list[Report]) -> Resolution | None:
     highest = max(r.attempt for r in holders)
     for r in said:
         if r.step < top:  # it commits late
-            if r.phase != Phase.VOTING or not r.vote or r.tag is None or r.lineage is None or r.tag.step != top:
+            if (
+                r.phase != Phase.VOTING
+                or not r.vote
+                or r.tag is None
+                or r.lineage is None
+                or r.tag.step != top
+            ):
                 return None
             if r.lineage.extended(r.tag) != holders[0].lineage:
                 return None
-        elif r.attempt < highest and r.phase != Phase.VOTING:  # nobody aborts what it did not vote on
+        elif (
+            r.attempt < highest and r.phase != Phase.VOTING
+        ):  # nobody aborts what it did not vote on
             return None
-    if any(r.step < top or r.attempt < highest for r in said) or any(r.phase == Phase.RUNNING for r in said):
+    if any(r.step < top or r.attempt < highest for r in said) or any(
+        r.phase == Phase.RUNNING for r in said
+    ):
         action = Action.GO_ON
     elif any(r.tag != said[0].tag for r in said):
         return None
@@ -98,7 +115,11 @@ def slow_resolve(said: list[Report]) -> Resolution | None:
     return Resolution(step=top, attempt=highest, action=action)
 
 
-@given(st.lists(st.sampled_from(NAMES), min_size=1, unique=True).flatmap(lambda ms: st.tuples(*map(reports, ms))))
+@given(
+    st.lists(st.sampled_from(NAMES), min_size=1, unique=True).flatmap(
+        lambda ms: st.tuples(*map(reports, ms))
+    )
+)
 def test_the_step_is_resolved_as_the_table_says(drawn: tuple[Report, ...]) -> None:
     said = [as_members_say(report) for report in drawn]
     expected = slow_resolve(said)
@@ -121,7 +142,9 @@ def test_the_resolution_depends_on_nobodys_place(data: st.DataObject) -> None:
 
 @given(st.data())
 def test_a_report_that_cannot_be_by_what_most_others_say_is_left_out(data: st.DataObject) -> None:
-    sound = [Report(member, CURRENT, True, ONE, 0, Phase.RUNNING, None, None) for member in NAMES[:3]]
+    sound = [
+        Report(member, CURRENT, True, ONE, 0, Phase.RUNNING, None, None) for member in NAMES[:3]
+    ]
     liar = as_members_say(data.draw(reports(NAMES[3])))
     place = data.draw(st.integers(0, 3))
     said = [*sound[:place], liar, *sound[place:]]
@@ -138,7 +161,9 @@ def slow_count(view: RoundView) -> str | tuple[MemberId, ...]:
         return "wait"
     with_state = tuple(m for m in waited_for if view.reports[m].lineage is not None)
     if not with_state:
-        none_among_them = [m for m in everybody if m in view.reports and view.reports[m].lineage is None]
+        none_among_them = [
+            m for m in everybody if m in view.reports and view.reports[m].lineage is None
+        ]
         return "unused" if view.is_founding and none_among_them else "lost"
     for proposal in view.proposals:
         if proposal.id <= view.current.id:
@@ -149,7 +174,9 @@ def slow_count(view: RoundView) -> str | tuple[MemberId, ...]:
             voted_for_it = said.phase == Phase.VOTING and said.voted_for == proposal.id
             if proposal.is_member(m) or not voted_for_it:
                 witnesses += 1
-        witnesses += sum(m in view.reports and view.reports[m].lineage is None for m in proposal.member_ids)
+        witnesses += sum(
+            m in view.reports and view.reports[m].lineage is None for m in proposal.member_ids
+        )
         if witnesses == 0:
             return "wait"
     return with_state
@@ -169,9 +196,19 @@ def views(draw: st.DrawFn) -> RoundView:
         report = as_members_say(draw(reports(member)))
         lineage: Lineage | None = report.lineage if draw(st.integers(0, 3)) else None
         said[member] = Report(
-            member, CURRENT, True, lineage, report.attempt, report.phase, report.vote, report.tag, report.voted_for
+            member,
+            CURRENT,
+            True,
+            lineage,
+            report.attempt,
+            report.phase,
+            report.vote,
+            report.tag,
+            report.voted_for,
         )
-    proposals = [quorum(QuorumId(1, seq), some()) for seq in draw(st.sampled_from([[], [2], [2, 3], [0, 2]]))]
+    proposals = [
+        quorum(QuorumId(1, seq), some()) for seq in draw(st.sampled_from([[], [2], [2, 3], [0, 2]]))
+    ]
     return RoundView(
         current=quorum(CURRENT, some()),
         proposals=proposals,

@@ -13,7 +13,12 @@ from everstep.core.rendezvous.node_messages import (
     NodeSpec,
     NodeWelcome,
 )
-from everstep.core.rendezvous.rendezvous import LinkClosed, NodeMessage, RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous import (
+    LinkClosed,
+    NodeMessage,
+    RendezvousConfig,
+    RendezvousMachine,
+)
 from everstep.core.rendezvous.rendezvous_nodes import EXCLUDED_MAX, REASON_CHARS_MAX, Exclusions
 
 SPEC = NodeSpec(node_id="n_77", nonce="n", machine="n")
@@ -42,16 +47,24 @@ def test_a_machine_is_excluded_from_every_group_of_the_job_whatever_its_node_is_
     one.receive(NodeMessage(1, ExcludeNode("a broken GPU")), 0.0)
     again = NodeSpec(node_id="n_78", nonce="m", machine="n")
     assert refused(other, 2, NodeHello(group="other", node=again, is_joining=True))
-    assert not refused(other, 3, NodeHello(group="other", node=NodeSpec(node_id="o", nonce="o"), is_joining=True))
+    assert not refused(
+        other, 3, NodeHello(group="other", node=NodeSpec(node_id="o", nonce="o"), is_joining=True)
+    )
 
 
-def test_what_a_node_knows_counts_for_another_life_of_the_lighthouse_and_not_for_the_one_that_knows_better() -> None:
+def test_what_a_node_knows_counts_for_another_life_of_the_lighthouse_and_not_for_the_one_that_knows_better() -> (
+    None
+):
     machine = RendezvousMachine(RendezvousConfig(group="", life="now"))
     known = (ExcludedNode("n", "a broken GPU"),)
     other = NodeSpec(node_id="o", nonce="o")
-    machine.receive(NodeMessage(1, NodeHello(group="", node=other, lighthouse="now", excluded=known)), 0.0)
+    machine.receive(
+        NodeMessage(1, NodeHello(group="", node=other, lighthouse="now", excluded=known)), 0.0
+    )
     assert not refused(machine, 2, NodeHello(group="", node=SPEC, is_joining=True))
-    machine.receive(NodeMessage(1, NodeHello(group="", node=other, lighthouse="before", excluded=known)), 0.0)
+    machine.receive(
+        NodeMessage(1, NodeHello(group="", node=other, lighthouse="before", excluded=known)), 0.0
+    )
     assert refused(machine, 3, NodeHello(group="", node=SPEC, is_joining=True))
 
 
@@ -68,7 +81,9 @@ class Machine:
 
     def __init__(self) -> None:
         self.excluded = Exclusions()
-        self._groups = {name: RendezvousMachine(config(name), self.excluded) for name in ("one", "other")}
+        self._groups = {
+            name: RendezvousMachine(config(name), self.excluded) for name in ("one", "other")
+        }
         self._now = 0.0
         self._links = itertools.count(1)
         self._open: dict[str, int] = {}
@@ -79,7 +94,10 @@ class Machine:
         spec = NodeSpec(node_id=f"n_{agent}", nonce=agent, machine="n", failures_max=3)
         self._open = {name: next(self._links) for name in self._groups}
         hellos = [NodeHello(group=name, node=spec, is_joining=True) for name in self._groups]
-        answers = [refused(self._groups[one.group], self._open[one.group], one, self._now) for one in hellos]
+        answers = [
+            refused(self._groups[one.group], self._open[one.group], one, self._now)
+            for one in hellos
+        ]
         return not any(answers)
 
     def leave(self) -> None:
@@ -110,7 +128,9 @@ def test_a_machine_whose_agents_are_lost_again_and_again_is_excluded_until_it_is
     assert machine.start("e")
 
 
-def test_an_agent_that_leaves_or_comes_back_or_was_lost_long_ago_is_no_failure_of_its_machine() -> None:
+def test_an_agent_that_leaves_or_comes_back_or_was_lost_long_ago_is_no_failure_of_its_machine() -> (
+    None
+):
     machine = Machine()
     for agent in ("a", "b", "b", "b"):
         assert machine.start(agent)

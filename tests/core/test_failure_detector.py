@@ -15,7 +15,9 @@ def detector() -> FailureDetector[MemberId]:
 
 
 def suspected(watch: FailureDetector[MemberId], now: float) -> list[tuple[MemberId, Cause]]:
-    return [(found.member, found.cause) for found in watch.expire(now) if isinstance(found, Suspicion)]
+    return [
+        (found.member, found.cause) for found in watch.expire(now) if isinstance(found, Suspicion)
+    ]
 
 
 def test_silence_is_suspected_once_at_its_deadline() -> None:
@@ -106,12 +108,16 @@ def test_words_cost_no_entry_each() -> None:
 
 
 EVENTS = st.tuples(
-    st.sampled_from(["watch", "heard", "link_closed", "confirm", "forget"]), st.sampled_from([A, B]), st.floats(0, 3)
+    st.sampled_from(["watch", "heard", "link_closed", "confirm", "forget"]),
+    st.sampled_from([A, B]),
+    st.floats(0, 3),
 )
 
 
 @given(st.lists(EVENTS))
-def test_after_expiring_the_next_deadline_is_in_the_future(events: list[tuple[str, MemberId, float]]) -> None:
+def test_after_expiring_the_next_deadline_is_in_the_future(
+    events: list[tuple[str, MemberId, float]],
+) -> None:
     watch, now = detector(), 0.0
     for event, member, delay in events:
         now += delay

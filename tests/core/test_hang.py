@@ -40,7 +40,12 @@ class Act:
 
 
 ACTS = st.lists(
-    st.builds(Act, st.integers(0, 12), st.integers(0, 2), st.sampled_from(["a", "b", "c", "a/1", "b/1", "beat"])),
+    st.builds(
+        Act,
+        st.integers(0, 12),
+        st.integers(0, 2),
+        st.sampled_from(["a", "b", "c", "a/1", "b/1", "beat"]),
+    ),
     max_size=30,
 )
 
@@ -85,7 +90,11 @@ class SlowJudge:
         for _ in range(ticks):
             self.now += 1
             for rank, sections in self.open.items():
-                late = [s for s, since in sections.items() if (self.now - since) * TICK_S >= LIMITS[s[0]]]
+                late = [
+                    s
+                    for s, since in sections.items()
+                    if (self.now - since) * TICK_S >= LIMITS[s[0]]
+                ]
                 is_silent = rank in self.beats and (self.now - self.beats[rank]) * TICK_S >= 5.0
                 if (late or is_silent) and rank not in self.hung:
                     self.hung[rank] = self.now * TICK_S
@@ -113,7 +122,9 @@ def test_looks_are_never_closer_than_the_least_interval_but_for_a_deadline() -> 
 
 
 @given(st.lists(st.floats(0.001, 1000.0), min_size=1, max_size=20), st.floats(1.0, 10.0))
-def test_a_learned_limit_is_at_least_the_factor_times_what_any_rank_saw(longest: list[float], factor: float) -> None:
+def test_a_learned_limit_is_at_least_the_factor_times_what_any_rank_saw(
+    longest: list[float], factor: float
+) -> None:
     limits = Limits(LimitPolicy(safety_factor=factor, floor_s=2.0))
     for rank, seconds in enumerate(longest):
         limits.note(rank, {"step": Observed(ENOUGH, seconds)})

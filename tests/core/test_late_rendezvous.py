@@ -7,7 +7,9 @@ from everstep.core.types import RendezvousRound
 PAUSE_S = 100.0
 
 
-def test_nodes_that_nobody_listened_to_are_not_taken_for_dead_and_one_that_stays_silent_is() -> None:
+def test_nodes_that_nobody_listened_to_are_not_taken_for_dead_and_one_that_stays_silent_is() -> (
+    None
+):
     config = RendezvousConfig(group="0", life="a")
     machine = RendezvousMachine(config)
     for link, name in enumerate("ab", 1):
@@ -26,7 +28,9 @@ def test_nodes_that_nobody_listened_to_are_not_taken_for_dead_and_one_that_stays
     assert machine.status()["here"] != 2
 
 
-def test_a_node_gets_its_time_to_open_the_store_though_the_lighthouse_was_stopped_meanwhile() -> None:
+def test_a_node_gets_its_time_to_open_the_store_though_the_lighthouse_was_stopped_meanwhile() -> (
+    None
+):
     machine = RendezvousMachine(RendezvousConfig(group="0", life="a"))
     for link, name in enumerate("ab", 1):
         spec = NodeSpec(node_id=name, nonce=name, min_nodes=2, max_nodes=2)

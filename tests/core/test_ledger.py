@@ -25,7 +25,9 @@ def test_the_wait_that_a_failure_struck_is_booked_as_detecting_after_all() -> No
     ledger.enter(Account.TRAINING, 1.0)
     ledger.rebook(Account.DETECTING, 5.0, 7.0)
     ledger.enter(Account.RECONFIGURING, 7.0)
-    assert ledger.spent(8.0) == Spent(training_ms=4000, detecting_ms=2000, reconfiguring_ms=1000, waiting_ms=1000)
+    assert ledger.spent(8.0) == Spent(
+        training_ms=4000, detecting_ms=2000, reconfiguring_ms=1000, waiting_ms=1000
+    )
 
 
 def test_a_wait_that_began_under_another_account_is_rebooked_from_its_change_only() -> None:
@@ -40,7 +42,9 @@ def test_what_is_only_for_people_never_makes_a_heartbeat_that_cannot_be_sent() -
     replica = Replica(ReplicaConfig(replica_id="a", nonce="n"))
     # by the training thread, after the link's thread has looked at the clock
     replica.saved_at = 10.5
-    replica.job_time = JobTime().after(Spent(training_ms=900), Spent(detecting_ms=900), 1.0, at=100.0)
+    replica.job_time = JobTime().after(
+        Spent(training_ms=900), Spent(detecting_ms=900), 1.0, at=100.0
+    )
     assert codec.encode(replica.heartbeat(10.0))
 
 

@@ -21,7 +21,11 @@ def test_the_speed_is_what_the_members_steps_say() -> None:
 
 def test_a_job_that_stands_still_is_seen_to() -> None:
     status = after(60, stalled_s=30)
-    assert (status["steps_per_s"], status["usual_steps_per_s"], status["step_s_ago"]) == (0.0, 4.0, 30.0)
+    assert (status["steps_per_s"], status["usual_steps_per_s"], status["step_s_ago"]) == (
+        0.0,
+        4.0,
+        30.0,
+    )
 
 
 def test_the_history_reaches_back_to_the_start_however_long_the_job_runs() -> None:
@@ -30,7 +34,9 @@ def test_the_history_reaches_back_to_the_start_however_long_the_job_runs() -> No
     assert history[0][0] > 19_000
 
 
-def test_the_loss_is_the_one_of_the_latest_step_whoever_told_it_and_also_when_it_is_no_number() -> None:
+def test_the_loss_is_the_one_of_the_latest_step_whoever_told_it_and_also_when_it_is_no_number() -> (
+    None
+):
     pace = Pace()
     for second, loss in enumerate([(1, 3.0), (2, 2.5), (1, 3.0), None]):
         pace.heard(Heartbeat(step=2, loss=loss), float(second))

@@ -15,8 +15,16 @@ ALL = Quorum(QuorumId(1, 1), (Member(A), Member(B), Member(C)))
 FOUR = Quorum(QuorumId(1, 2), (Member(A), Member(B), Member(C), Member(D)))
 
 
-def computing(seconds: float, *, steps: int = 100, longest_s: float = 0.1, section: str = "") -> Heartbeat:
-    return Heartbeat(activity=Activity.COMPUTING, activity_s=seconds, steps=steps, longest_s=longest_s, section=section)
+def computing(
+    seconds: float, *, steps: int = 100, longest_s: float = 0.1, section: str = ""
+) -> Heartbeat:
+    return Heartbeat(
+        activity=Activity.COMPUTING,
+        activity_s=seconds,
+        steps=steps,
+        longest_s=longest_s,
+        section=section,
+    )
 
 
 def waiting(*, steps: int = 100, longest_s: float = 0.1) -> Heartbeat:
@@ -34,7 +42,9 @@ def test_one_that_all_others_wait_for_is_asked_at_its_limit_and_judged_by_its_an
     progress.beat(B, waiting(), 3.0)
     progress.beat(C, waiting(), 3.5)
     progress.beat(A, computing(2.0), 5.0)
-    assert progress.next_deadline() == 13.5, "counted from when the last of the others began to wait"
+    assert progress.next_deadline() == 13.5, (
+        "counted from when the last of the others began to wait"
+    )
     assert progress.ask(13.4) == []
     assert progress.ask(13.5) == [A]
     assert progress.next_deadline() is None
@@ -128,7 +138,9 @@ def test_one_that_evaluates_has_the_long_limit_from_each_forward_pass_on() -> No
     progress.beat(A, msgspec.structs.replace(computing(1.0), activity=Activity.EVALUATING), 1000.0)
     assert progress.next_deadline() == 999.0 + 300.0
     assert progress.ask(1299.0) == [A]
-    progress.beat(A, msgspec.structs.replace(computing(300.0), activity=Activity.EVALUATING), 1299.0)
+    progress.beat(
+        A, msgspec.structs.replace(computing(300.0), activity=Activity.EVALUATING), 1299.0
+    )
     assert progress.verdict(A, 1299.0) is not None, "a hang in an evaluation is ended, too"
 
 
@@ -154,9 +166,13 @@ def newcomer(seconds: float, **more: Any) -> Heartbeat:
     return computing(seconds, steps=0, longest_s=0.0, **more)
 
 
-def test_the_others_wait_for_a_newcomer_as_long_as_its_recovery_took_and_twice_as_long_each_time() -> None:
+def test_the_others_wait_for_a_newcomer_as_long_as_its_recovery_took_and_twice_as_long_each_time() -> (
+    None
+):
     progress = judge()
-    recovered = Heartbeat(activity=Activity.RECOVERING, recovery=RecoveryReport(quorum_id=ALL.id, step=9, seconds=4.0))
+    recovered = Heartbeat(
+        activity=Activity.RECOVERING, recovery=RecoveryReport(quorum_id=ALL.id, step=9, seconds=4.0)
+    )
     for times, limit in enumerate((4.0, 8.0, 16.0)):
         at = 100.0 * times
         progress.beat(B, waiting(), at)
@@ -164,7 +180,9 @@ def test_the_others_wait_for_a_newcomer_as_long_as_its_recovery_took_and_twice_a
         progress.beat(A, recovered, at)
         progress.beat(A, newcomer(2.0), at + 2.0)
         assert progress.judge_newcomer(A, at + limit - 0.1, lambda: True) is None
-        assert progress.judge_newcomer(A, at + limit, lambda: False) is None, "they are too few without it"
+        assert progress.judge_newcomer(A, at + limit, lambda: False) is None, (
+            "they are too few without it"
+        )
         stuck = progress.judge_newcomer(A, at + limit, lambda: True)
         assert stuck is not None
         assert stuck.cause is Cause.WARMING_UP
@@ -181,4 +199,6 @@ def test_nobody_goes_on_without_others_while_all_begin_or_one_of_the_old_compute
     assert progress.judge_newcomer(A, 100.0, lambda: True) is None, "c computes as well"
     progress.beat(C, waiting(), 100.0)
     progress.beat(A, newcomer(100.0, section="validation"), 100.0)
-    assert progress.judge_newcomer(A, 200.0, lambda: True) is None, "its script has said that this takes time"
+    assert progress.judge_newcomer(A, 200.0, lambda: True) is None, (
+        "its script has said that this takes time"
+    )

@@ -2,7 +2,13 @@
 
 from everstep.core.hangs.stacks import cut
 from everstep.core.rendezvous.node import REPORTS_KEPT_MAX, NodeMachine
-from everstep.core.rendezvous.node_messages import NodeSpec, NodeWelcome, RankNews, RankReport, WorkersFailed
+from everstep.core.rendezvous.node_messages import (
+    NodeSpec,
+    NodeWelcome,
+    RankNews,
+    RankReport,
+    WorkersFailed,
+)
 from everstep.core.rendezvous.rendezvous_nodes import (
     STACKS_CHARS_MAX,
     WAITING_MAX,
@@ -25,14 +31,19 @@ def test_a_node_keeps_the_newest_reports_for_a_lighthouse_that_is_away_and_says_
     for n in range(REPORTS_KEPT_MAX + 5):
         assert node.report(RankReport(news=RankNews.HUNG, rank=f"rank {n}", detail="")) == []
     said = node.receive(NodeWelcome("life", 1.0))
-    assert [m.rank for m in said if isinstance(m, RankReport)] == [f"rank {n}" for n in range(5, REPORTS_KEPT_MAX + 5)]
+    assert [m.rank for m in said if isinstance(m, RankReport)] == [
+        f"rank {n}" for n in range(5, REPORTS_KEPT_MAX + 5)
+    ]
     node.link_down()
     node.link_up()
     assert node.receive(NodeWelcome("life", 1.0)) == []
 
 
 def test_a_node_tells_the_next_lighthouse_of_a_failure_that_none_has_heard_of() -> None:
-    node, failed = NodeMachine("g", SPEC), WorkersFailed(group="g", what="group g died", then="restart 1 of 9")
+    node, failed = (
+        NodeMachine("g", SPEC),
+        WorkersFailed(group="g", what="group g died", then="restart 1 of 9"),
+    )
     node.report(failed)
     node.link_up()
     assert node.receive(NodeWelcome("life", 1.0)) == [failed]
@@ -41,18 +52,27 @@ def test_a_node_tells_the_next_lighthouse_of_a_failure_that_none_has_heard_of() 
 def test_a_report_of_any_size_becomes_an_event_within_bounds() -> None:
     long = "x" * 1_000_000
     report = RankReport(
-        news=RankNews.HUNG, rank=long, detail=long, section=long, culprit=long, waiting=(long,) * 100, stacks=long
+        news=RankNews.HUNG,
+        rank=long,
+        detail=long,
+        section=long,
+        culprit=long,
+        waiting=(long,) * 100,
+        stacks=long,
     )
     event = event_of(report, "n", "g").event
     assert len(event.stacks) == STACKS_CHARS_MAX
     assert len(event.waiting) == WAITING_MAX
-    assert sum(len(text) for text in (event.rank, event.evidence, event.section, event.culprit)) < 2000
+    assert (
+        sum(len(text) for text in (event.rank, event.evidence, event.section, event.culprit)) < 2000
+    )
 
 
 def test_stacks_that_are_cut_begin_with_what_the_main_thread_does() -> None:
     assert cut(STACKS, 1000) == STACKS
     many = (
-        STACKS.replace("  File", '  File "deep.py", line 1 in f\n' * 50 + "  File", 1) + "\nProcess 7, a child of it:\n"
+        STACKS.replace("  File", '  File "deep.py", line 1 in f\n' * 50 + "  File", 1)
+        + "\nProcess 7, a child of it:\n"
     )
     shown = cut(many, 120)
     assert shown.startswith("Current thread")

@@ -37,7 +37,11 @@ def test_survivors_go_before_newcomers_and_these_by_arrival() -> None:
 def test_previous_gives_every_rank_once_and_moves_no_survivor_without_need(
     previous: list[int | None], nodes_max: int
 ) -> None:
-    held = {f"n{i}": rank for i, rank in enumerate(previous) if rank is not None and rank not in previous[:i]}
+    held = {
+        f"n{i}": rank
+        for i, rank in enumerate(previous)
+        if rank is not None and rank not in previous[:i]
+    }
     came = [f"n{i}" for i in range(len(previous))]
     chosen = assign(nodes(*came, most=nodes_max), held) if came else ()
     assert len(chosen) == len(set(chosen)) == min(nodes_max, len(came))
@@ -49,7 +53,9 @@ def test_previous_gives_every_rank_once_and_moves_no_survivor_without_need(
 def test_infrastructure_ranks_are_the_schedulers_numbers_in_every_round() -> None:
     numbers = {"a": 2, "b": 0, "c": 1}
     specs = nodes(*numbers, ranks=RankPolicy.INFRASTRUCTURE)
-    came = [msgspec.structs.replace(spec, infrastructure_rank=numbers[spec.node_id]) for spec in specs]
+    came = [
+        msgspec.structs.replace(spec, infrastructure_rank=numbers[spec.node_id]) for spec in specs
+    ]
     assert assign(came, {"a": 0, "b": 1, "c": 2}) == ("b", "c", "a")
     assert assign(came[:2], {}) == ("b", "a")  # a lost node's number is closed up, in order
 
@@ -59,7 +65,13 @@ def test_topology_puts_whole_domains_first_and_keeps_each_together() -> None:
 
     def assigned(most: int, domain_size: int = 0) -> tuple[str, ...]:
         specs = nodes(*racks, most=most, ranks=RankPolicy.TOPOLOGY)
-        return assign([msgspec.structs.replace(s, domain=racks[s.node_id], domain_size=domain_size) for s in specs], {})
+        return assign(
+            [
+                msgspec.structs.replace(s, domain=racks[s.node_id], domain_size=domain_size)
+                for s in specs
+            ],
+            {},
+        )
 
     assert assigned(9) == ("n2", "n5", "n1", "n4", "n3", "n6")
     assert assigned(4) == ("n2", "n5", "n1", "n4")  # spares come from broken domains
@@ -83,7 +95,11 @@ def test_workers_are_numbered_over_the_job_and_within_their_role() -> None:
 def test_ranks_of_workers_are_consecutive_and_unique(shape: list[tuple[str, int]]) -> None:
     roles = [running(role, size) for role, size in shape]
     found = worker_ranks(roles)
-    ranks = [r.base_rank + i for r, node in zip(found, roles, strict=True) for i in range(node.local_world_size)]
+    ranks = [
+        r.base_rank + i
+        for r, node in zip(found, roles, strict=True)
+        for i in range(node.local_world_size)
+    ]
     assert ranks == list(range(found[0].world_size))
     for role in set("abc"):
         mine = [(r, n) for r, n in zip(found, roles, strict=True) if n.role == role]

@@ -123,11 +123,15 @@ def test_t1_without_the_state_it_recovers_from_the_planned_source_first() -> Non
     assert replica.next_move() == Reduce(FIRST, 2)
 
 
-def test_t1_who_was_given_fewer_results_has_received_the_missing_ones_when_the_barrier_ends() -> None:
+def test_t1_who_was_given_fewer_results_has_received_the_missing_ones_when_the_barrier_ends() -> (
+    None
+):
     replica = reduced()
     replica.tell(Notice(ROUND), grant(Action.GO_ON, quorum=GROWN))
     assert replica.next_move() == Build(GROWN, Claim(genesis("h"), 0, 1))
-    replica.tell(BarrierEnded(GROWN.id, tuple(Claim(genesis("h"), 0, units) for units in (1, 2, 0))))
+    replica.tell(
+        BarrierEnded(GROWN.id, tuple(Claim(genesis("h"), 0, units) for units in (1, 2, 0)))
+    )
     assert replica.units == 2
 
 
@@ -165,7 +169,9 @@ def test_t3_the_vote_carries_the_highest_proposal_or_the_quorum_itself() -> None
 
 def test_t3_a_vote_never_changes() -> None:
     replica = voting()
-    replica.tell(Notice(ROUND), grant(Action.GO_ON), BarrierEnded(LATER.id, (Claim(genesis("h"), 0, 1),)))
+    replica.tell(
+        Notice(ROUND), grant(Action.GO_ON), BarrierEnded(LATER.id, (Claim(genesis("h"), 0, 1),))
+    )
     assert replica.cast_vote(NO) == VoteCast(LATER.id, True, LATER.id)
 
 
@@ -182,13 +188,23 @@ def test_t4_a_vote_of_all_commits() -> None:
     assert tag is not None
     replica.tell(VoteEnded(FIRST.id, True, FIRST.id, FIRST.id))
     assert replica.lineage == genesis("h").extended(tag)
-    assert (replica.step, replica.attempt, replica.phase, replica.vote) == (1, 0, Phase.RUNNING, None)
+    assert (replica.step, replica.attempt, replica.phase, replica.vote) == (
+        1,
+        0,
+        Phase.RUNNING,
+        None,
+    )
 
 
 def test_t4_a_no_ends_the_attempt() -> None:
     replica = voting()
     replica.tell(VoteEnded(FIRST.id, False, FIRST.id, FIRST.id))
-    assert (replica.step, replica.attempt, replica.phase, replica.tag) == (0, 1, Phase.RUNNING, None)
+    assert (replica.step, replica.attempt, replica.phase, replica.tag) == (
+        0,
+        1,
+        Phase.RUNNING,
+        None,
+    )
 
 
 @pytest.mark.parametrize("is_ok", [True, False])
@@ -215,13 +231,17 @@ def test_t4_who_is_not_in_the_adopted_quorum_leaves() -> None:
     replica = reduced()
     replica.tell(proposal(WITHOUT_A))
     replica.cast_vote(OK)
-    assert sent(replica.tell(VoteEnded(FIRST.id, True, WITHOUT_A.id, WITHOUT_A.id))) == [Adopted(WITHOUT_A.id)]
+    assert sent(replica.tell(VoteEnded(FIRST.id, True, WITHOUT_A.id, WITHOUT_A.id))) == [
+        Adopted(WITHOUT_A.id)
+    ]
     assert replica.has_left
 
 
 def test_t5_a_failed_collective_is_reported_with_the_peer_and_again_while_nothing_happens() -> None:
     replica = reduced()
-    assert sent(replica.tell(CollectiveFailed(FIRST.id, 1, "reset"))) == [Failed(FIRST.id, B, "reset")]
+    assert sent(replica.tell(CollectiveFailed(FIRST.id, 1, "reset"))) == [
+        Failed(FIRST.id, B, "reset")
+    ]
     assert isinstance(replica.next_move(), Wait)
     assert replica.cast_vote(OK) is None
     again = [m for m in sent(replica.tick(1.0 + FAILED_AGAIN_S)) if isinstance(m, Failed)]
@@ -231,7 +251,9 @@ def test_t5_a_failed_collective_is_reported_with_the_peer_and_again_while_nothin
 def test_t5_a_failure_of_an_older_quorum_or_of_no_peer_of_ours_names_nobody() -> None:
     replica = settled()
     assert not told(replica, CollectiveFailed(QuorumId(1, 0), 1, "late"))
-    assert sent(replica.tell(CollectiveFailed(FIRST.id, 7, "reset"))) == [Failed(FIRST.id, None, "reset")]
+    assert sent(replica.tell(CollectiveFailed(FIRST.id, 7, "reset"))) == [
+        Failed(FIRST.id, None, "reset")
+    ]
 
 
 def test_who_has_finished_says_its_last_step_with_its_goodbye() -> None:
@@ -287,7 +309,9 @@ def test_who_differs_from_most_others_drops_its_state_and_the_others_only_say_so
     replica.tell(differing)
     assert replica.step == 0, "the vote's result counts when they know whose weights differ"
     assert replica.next_move() == Compare(FIRST)
-    assert sent(replica.tell(Compared(FIRST.id, detail="layer 3"))) == [Diverged(FIRST.id, "layer 3")]
+    assert sent(replica.tell(Compared(FIRST.id, detail="layer 3"))) == [
+        Diverged(FIRST.id, "layer 3")
+    ]
     assert replica.step == 1
     replica = voting()
     replica.tell(differing)
@@ -329,13 +353,21 @@ def test_alone_it_needs_no_lighthouse() -> None:
     assert replica.step == 1
 
 
-def test_alone_the_followers_hear_of_no_history_before_the_step_that_it_begins_at_is_known() -> None:
+def test_alone_the_followers_hear_of_no_history_before_the_step_that_it_begins_at_is_known() -> (
+    None
+):
     leader = Leader(ReplicaConfig(replica_id="a", nonce="n"), 2, 0.0)
     early = leader.receive(TrainAlone("h"), 0.0)
     early += leader.receive(FromRank(1, RankDid(ReadyToJoin())), 0.0)
-    views = [effect.message for effect in early if isinstance(effect, Tell) and isinstance(effect.message, View)]
+    views = [
+        effect.message
+        for effect in early
+        if isinstance(effect, Tell) and isinstance(effect.message, View)
+    ]
     assert [(view.quorum, view.lineage) for view in views] == [(None, None)] * len(views)
-    (told,) = (effect.message for effect in leader.receive(ReadyToJoin(4), 0.0) if isinstance(effect, Tell))
+    (told,) = (
+        effect.message for effect in leader.receive(ReadyToJoin(4), 0.0) if isinstance(effect, Tell)
+    )
     assert isinstance(told, View)
     assert told.quorum == leader.quorum
     assert told.lineage == genesis("h", 4)

@@ -64,7 +64,9 @@ from tests.core.member import (
 @pytest.mark.parametrize(
     ("make", "phase"), [(settled, Phase.RUNNING), (reduced, Phase.RUNNING), (voting, Phase.VOTING)]
 )
-def test_l1_a_notice_freezes_severs_and_is_answered_at_once(make: Callable[[], Driver], phase: Phase) -> None:
+def test_l1_a_notice_freezes_severs_and_is_answered_at_once(
+    make: Callable[[], Driver], phase: Phase
+) -> None:
     replica = make()
     effects = replica.tell(Notice(ROUND))
     assert Sever(FIRST.id) in effects
@@ -102,7 +104,15 @@ def test_l1_without_the_state_it_leaves_the_group_and_says_so() -> None:
         (voting, grant(Action.GO_ON, step=1), 1, 0, 0),
         (voting, grant(Action.GO_ON, attempt=2), 0, 2, 0),
     ],
-    ids=["commit", "abort", "go on", "go on, not voted yet", "go on, nothing yet", "late commit", "late abort"],
+    ids=[
+        "commit",
+        "abort",
+        "go on",
+        "go on, not voted yet",
+        "go on, nothing yet",
+        "late commit",
+        "late abort",
+    ],
 )
 def test_l2_a_grant_ends_the_round(
     make: Callable[[], Driver], given: Grant, step: int, attempt: int, units: int
@@ -163,7 +173,9 @@ def test_l3_proposals_are_kept_until_the_quorum_passes_them() -> None:
 
 
 def test_l4_a_switch_is_for_those_without_the_state() -> None:
-    assert not [e for e in settled().tell(Switch(GROWN.id, whole(GROWN))) if not isinstance(e, Sever)]
+    assert not [
+        e for e in settled().tell(Switch(GROWN.id, whole(GROWN))) if not isinstance(e, Sever)
+    ]
     replica = joined()
     replica.tell(Switch(GROWN.id, whole(GROWN)))
     assert replica.quorum == GROWN
@@ -241,7 +253,9 @@ def test_l6_without_the_state_it_leaves_its_group_first() -> None:
     ids=lambda event: type(event).__name__,
 )
 @pytest.mark.parametrize("make", [settled, reduced, voting])
-def test_l7_after_a_freeze_a_late_result_changes_nothing(make: Callable[[], Driver], late: ReplicaEvent) -> None:
+def test_l7_after_a_freeze_a_late_result_changes_nothing(
+    make: Callable[[], Driver], late: ReplicaEvent
+) -> None:
     replica = make()
     replica.tell(Notice(ROUND))
     assert not told(replica, late)

@@ -49,7 +49,9 @@ class World:
         groups = ("",) if self.rng.random() < 0.5 else tuple("abc"[: self.rng.randint(1, 3)])
         budget = BudgetPolicy(max_restarts=self.max_restarts)
         self.machine = RestartMachine(
-            RestartConfig(groups=groups, workers=WORKERS, policy=policy, budget=budget, shutdown_timeout_s=3.0)
+            RestartConfig(
+                groups=groups, workers=WORKERS, policy=policy, budget=budget, shutdown_timeout_s=3.0
+            )
         )
         self.alive: dict[str, dict[int, bool]] = {name: {} for name in groups}  # True: told to end
         self.attempts = dict.fromkeys(groups, 0)
@@ -98,12 +100,16 @@ class World:
     def tell(self, event: RestartEvent) -> None:
         self.perform(self.machine.receive(event, self.now))
 
-    def gone(self, group: str, rank: int, code: int | None = None, signal: int | None = None) -> None:
+    def gone(
+        self, group: str, rank: int, code: int | None = None, signal: int | None = None
+    ) -> None:
         del self.alive[group][rank]
         if code in NEVER_AGAIN:
             self.never.add(group)
         attempt = self.attempts[group]
-        self.tell(WorkerGone(group=group, attempt=attempt, local_rank=rank, code=code, signal=signal))
+        self.tell(
+            WorkerGone(group=group, attempt=attempt, local_rank=rank, code=code, signal=signal)
+        )
 
     def advance(self, seconds: float) -> None:
         until = self.now + seconds
@@ -130,7 +136,11 @@ class World:
             case 3 if rng.random() < 0.1:
                 self.tell(DrainAsked("SIGTERM"))
             case 4 if rng.random() < 0.1:
-                self.tell(Closed(group, rng.choice([closing_reason(1, "x"), "done", closing_reason(93, "y")])))
+                self.tell(
+                    Closed(
+                        group, rng.choice([closing_reason(1, "x"), "done", closing_reason(93, "y")])
+                    )
+                )
             case 5 if rng.random() < 0.1:
                 self.tell(LinkChanged(group, rng.random() < 0.5))
             case 6 if rng.random() < 0.05:
@@ -153,7 +163,11 @@ class World:
             if kind < 0.4 or self.alive[group][rank]:
                 self.gone(group, rank, signal=rng.choice([9, 11, 15]))
             else:
-                self.gone(group, rank, code=0 if kind < 0.7 else 1 if kind < 0.97 else rng.choice(NEVER_AGAIN))
+                self.gone(
+                    group,
+                    rank,
+                    code=0 if kind < 0.7 else 1 if kind < 0.97 else rng.choice(NEVER_AGAIN),
+                )
 
 
 @pytest.mark.parametrize("start", range(0, 2000, 500))
@@ -181,7 +195,9 @@ def test_no_two_attempts_run_at_once_the_budget_holds_and_it_always_ends(start: 
 
 
 def test_quick_failures_are_followed_by_growing_pauses() -> None:
-    budget = RestartBudget(BudgetPolicy(max_restarts=10, pause_s=1.0, pause_max_s=8.0, quick_s=10.0))
+    budget = RestartBudget(
+        BudgetPolicy(max_restarts=10, pause_s=1.0, pause_max_s=8.0, quick_s=10.0)
+    )
     answers = [budget.ask("", 0.5, 0) for _ in range(7)]
     assert answers == [0.0, 1.0, 2.0, 4.0, 8.0, 8.0, 8.0]
     assert budget.ask("", 11.0, 0) == 0.0
@@ -200,7 +216,14 @@ def test_attempts_that_do_not_pass_the_furthest_step_are_given_up_whatever_the_b
 
 def test_a_script_that_raises_the_same_before_its_first_step_is_given_up() -> None:
     budget = RestartBudget(BudgetPolicy(max_restarts=100, no_progress_max=3))
-    for raised in ("ValueError: a", "ValueError: a", "", "ValueError: a", "ValueError: b", "ValueError: b"):
+    for raised in (
+        "ValueError: a",
+        "ValueError: a",
+        "",
+        "ValueError: a",
+        "ValueError: b",
+        "ValueError: b",
+    ):
         assert isinstance(budget.ask("0", 60.0, 0, 0, raised), float)
     answer = budget.ask("0", 60.0, 0, 0, "ValueError: b")
     assert isinstance(answer, Exhausted)

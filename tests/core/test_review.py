@@ -52,7 +52,9 @@ def test_a_stuck_member_that_moves_on_while_no_other_holder_is_left_is_taken_bac
 
 def test_a_history_is_given_up_though_its_last_holder_was_stuck_before_it_was_killed() -> None:
     stage = stuck_c()
-    played("wait 7.9\nhold a b\nwait 0.5\nkill a\nkill b\nwait 3\nkill c\nwait 1\nrelease a b", stage)
+    played(
+        "wait 7.9\nhold a b\nwait 0.5\nkill a\nkill b\nwait 3\nkill c\nwait 1\nrelease a b", stage
+    )
     _, told = played("start a' b' c'", stage)
     assert "publishes history-lost" in told
     assert "publishes job-founded" in told
@@ -76,9 +78,14 @@ def test_asking_to_leave_again_does_not_put_the_leaving_off() -> None:
     assert a.has_left
 
 
-def test_a_group_drained_by_the_operator_does_not_come_back_when_its_link_breaks_at_that_moment() -> None:
+def test_a_group_drained_by_the_operator_does_not_come_back_when_its_link_breaks_at_that_moment() -> (
+    None
+):
     stage, _ = played(STUCK)
-    _, told = played("drain_group c\nreduce a b c\nvote a ok b ok c ok\ndisconnect c\nvoted a b c\nconnect c", stage)
+    _, told = played(
+        "drain_group c\nreduce a b c\nvote a ok b ok c ok\ndisconnect c\nvoted a b c\nconnect c",
+        stage,
+    )
     assert stage.actors["c"].replica.has_left
     assert "publishes member-waiting" not in told
 
@@ -94,7 +101,9 @@ def test_a_pause_of_the_whole_machine_makes_nobody_stuck() -> None:
 
 
 def test_a_member_whose_report_cannot_be_is_left_out_and_the_others_go_on() -> None:
-    stage, _ = played("groups 3\nlighthouse start\nstart a b c\nbuild a b c\nrecover b c\nstep a b c")
+    stage, _ = played(
+        "groups 3\nlighthouse start\nstart a b c\nbuild a b c\nrecover b c\nstep a b c"
+    )
     c = stage.actors["c"].replica
     assert c.lineage is not None
     c.lineage = msgspec.structs.replace(c.lineage, step=10**9)
@@ -109,4 +118,6 @@ def test_a_job_that_does_not_know_how_many_groups_it_has_says_why_it_waits() -> 
     stage, _ = played("groups 0\nlighthouse start\nstart a b c")
     assert stage.lighthouse is not None
     waits = stage.lighthouse.status(stage.now)["waits"]
-    assert str(waits).startswith("3 replica groups are here; more may come, as --num-replica-groups is not given")
+    assert str(waits).startswith(
+        "3 replica groups are here; more may come, as --num-replica-groups is not given"
+    )

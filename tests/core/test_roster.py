@@ -37,7 +37,9 @@ def test_a_new_link_knows_no_list() -> None:
     roster.disconnect(1)
     assert roster.split_by_known(new, base, base.member_ids) == []
     roster.add(peer("a", 2))
-    assert roster.split_by_known(new, base, base.member_ids) == [(MembersChange(None, (), new.members), (2,))]
+    assert roster.split_by_known(new, base, base.member_ids) == [
+        (MembersChange(None, (), new.members), (2,))
+    ]
 
 
 def test_a_peer_is_counted_on_to_keep_only_the_newest_lists() -> None:

@@ -23,18 +23,39 @@ IN_DDP = (
     [
         (((THREADING, "wait"), ("data.py", "stuck_layer"), ("data.py", "forward"), *IN_DDP), False),
         ((("data.py", "forward"), *IN_DDP), False),
-        (((DDP, "_sync_module_states"), (DDP, "_sync_buffers"), (DDP, "_pre_forward"), *IN_DDP[2:]), True),
+        (
+            (
+                (DDP, "_sync_module_states"),
+                (DDP, "_sync_buffers"),
+                (DDP, "_pre_forward"),
+                *IN_DDP[2:],
+            ),
+            True,
+        ),
         (((C10D, "all_reduce"), ("train.py", "<module>")), True),
         (((AUTOGRAD, "_engine_run_backward"), ("train.py", "<module>")), True),
-        ((("ops.py", "backward"), (AUTOGRAD, "_engine_run_backward"), ("train.py", "<module>")), False),
+        (
+            (("ops.py", "backward"), (AUTOGRAD, "_engine_run_backward"), ("train.py", "<module>")),
+            False,
+        ),
     ],
-    ids=["stuck in a layer", "C in a layer", "buffers", "collective", "backward", "stuck in a backward of one's own"],
+    ids=[
+        "stuck in a layer",
+        "C in a layer",
+        "buffers",
+        "collective",
+        "backward",
+        "stuck in a backward of one's own",
+    ],
 )
 def test_a_rank_waits_for_others_where_its_innermost_code_does(
     frames: tuple[tuple[str, str], ...], waits: bool
 ) -> None:
     lines = [f'  File "{file}", line 1 in {function}' for file, function in frames]
-    assert waits_for_others("\n".join(["Current thread 0x1 (most recent call first):", *lines])) is waits
+    assert (
+        waits_for_others("\n".join(["Current thread 0x1 (most recent call first):", *lines]))
+        is waits
+    )
 
 
 def test_what_a_data_loaders_worker_does_is_not_what_its_rank_does() -> None:

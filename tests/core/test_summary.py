@@ -8,17 +8,38 @@ from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.status.summary import summary
 
 TIME = {"began_at": 50.0, "until": 90.0, "training_s": 40.0, "missing_s": 5.0, "disturbed_s": 0.0}
-PACE = {"step": 7, "step_s_ago": 0.1, "steps_per_s": 4.0, "usual_steps_per_s": 4.0, "time": TIME, "history": []}
+PACE = {
+    "step": 7,
+    "step_s_ago": 0.1,
+    "steps_per_s": 4.0,
+    "usual_steps_per_s": 4.0,
+    "time": TIME,
+    "history": [],
+}
 
 
 def member(name: str, activity: str = "computing", section: str = "") -> dict[str, Any]:
-    row = {"replica_id": name, "state": "member", "connected": True, "host": "gpu01", "recovery": None, "step": 7}
+    row = {
+        "replica_id": name,
+        "state": "member",
+        "connected": True,
+        "host": "gpu01",
+        "recovery": None,
+        "step": 7,
+    }
     return row | {"activity": activity, "section": section}
 
 
 def job(*members: dict[str, Any], **fields: object) -> dict[str, Any]:
     pace = PACE
-    base = {"members": members, "excluded_nodes": {}, "rendezvous": {}, "slow": {}, "pace": pace, "waits": ""}
+    base = {
+        "members": members,
+        "excluded_nodes": {},
+        "rendezvous": {},
+        "slow": {},
+        "pace": pace,
+        "waits": "",
+    }
     return {**base, "ended": False, "expected_groups": 2, **fields}
 
 
@@ -53,7 +74,9 @@ def test_the_goodput_falls_while_nobody_trains_and_no_more_once_the_job_has_ende
 
 
 def test_commands_can_be_pasted_whatever_the_jobs_name() -> None:
-    gone = JobEvent(kind=EventKind.GROUP_FAILED, at=98.0, replica_id="1", action="no restarts (--max-restarts)")
+    gone = JobEvent(
+        kind=EventKind.GROUP_FAILED, at=98.0, replica_id="1", action="no restarts (--max-restarts)"
+    )
     chronicle = Chronicle()
     chronicle.hear(died("1"))
     chronicle.hear(gone)

@@ -18,7 +18,13 @@ TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: str(path.stem))
 def test_the_machines_still_tell_the_story(path: Path, rewrite: bool) -> None:
     recorded = path.read_text()
-    stage: Stage = GroupStage() if "> ranks" in recorded else AgentStage() if "> agents" in recorded else Stage()
+    stage: Stage = (
+        GroupStage()
+        if "> ranks" in recorded
+        else AgentStage()
+        if "> agents" in recorded
+        else Stage()
+    )
     told = told_again(recorded, stage.run)
     if rewrite:
         path.write_text(told)

@@ -15,7 +15,12 @@ from everstep.core.rendezvous.node_messages import (
     NodeSpec,
     StoreHosted,
 )
-from everstep.core.rendezvous.rendezvous import LinkClosed, NodeMessage, RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous import (
+    LinkClosed,
+    NodeMessage,
+    RendezvousConfig,
+    RendezvousMachine,
+)
 from everstep.core.rendezvous.rendezvous_nodes import Vacancies
 
 LAST_CALL_S = 5.0
@@ -38,7 +43,14 @@ class Job:
             config = RendezvousConfig(group=group, life=group)
             self._groups[group] = RendezvousMachine(config, vacancies=self._vacancies)
         self._links[node], self.places[node] = next(self._numbers), group
-        spec = NodeSpec(node_id=node, nonce=node, min_nodes=2, max_nodes=2, any_group=may_go, last_call_s=LAST_CALL_S)
+        spec = NodeSpec(
+            node_id=node,
+            nonce=node,
+            min_nodes=2,
+            max_nodes=2,
+            any_group=may_go,
+            last_call_s=LAST_CALL_S,
+        )
         self._say(node, NodeHello(group=group, node=spec, is_joining=True))
 
     def kill(self, node: str) -> None:
@@ -73,7 +85,11 @@ class Job:
 
     def trains(self) -> dict[str, list[str]]:
         found = {group: machine.status()["ranks"] for group, machine in self._groups.items()}
-        return {group: sorted(ranks) for group, ranks in found.items() if isinstance(ranks, dict) and ranks}
+        return {
+            group: sorted(ranks)
+            for group, ranks in found.items()
+            if isinstance(ranks, dict) and ranks
+        }
 
     def _say(self, node: str, message: object) -> None:
         group = self.places[node]
@@ -104,7 +120,9 @@ def job() -> Job:
     return found
 
 
-def test_a_spare_takes_a_place_in_another_group_once_its_own_node_is_not_back_in_time(job: Job) -> None:
+def test_a_spare_takes_a_place_in_another_group_once_its_own_node_is_not_back_in_time(
+    job: Job,
+) -> None:
     job.start("e", "0")
     job.wait(ENOUGH_S)
     job.kill("d")

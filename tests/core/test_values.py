@@ -29,7 +29,9 @@ LISTS = st.lists(MEMBERS, min_size=1, unique_by=lambda member: member.id).map(in
 FIRST = QuorumId(1, 1)
 
 
-def entry(step: int, attempt: int = 0, quorum_id: QuorumId = FIRST, samples: bytes = b"s") -> LineageEntry:
+def entry(
+    step: int, attempt: int = 0, quorum_id: QuorumId = FIRST, samples: bytes = b"s"
+) -> LineageEntry:
     return LineageEntry(step, attempt, quorum_id, 2, samples)
 
 
@@ -45,11 +47,15 @@ def test_quorum_ids_grow_by_epoch_first() -> None:
 
 def test_equal_steps_in_equal_order_give_equal_lineages() -> None:
     start = genesis("h")
-    assert start.extended(entry(1)).extended(entry(2)) == genesis("h").extended(entry(1)).extended(entry(2))
+    assert start.extended(entry(1)).extended(entry(2)) == genesis("h").extended(entry(1)).extended(
+        entry(2)
+    )
 
 
 @pytest.mark.parametrize(
-    "other", [entry(1, attempt=1), entry(1, quorum_id=QuorumId(1, 2)), entry(1, samples=b"t")], ids=str
+    "other",
+    [entry(1, attempt=1), entry(1, quorum_id=QuorumId(1, 2)), entry(1, samples=b"t")],
+    ids=str,
 )
 def test_whatever_differs_in_a_step_differs_for_ever(other: LineageEntry) -> None:
     one, two = genesis("h").extended(entry(1)), genesis("h").extended(other)
@@ -70,7 +76,9 @@ def test_only_the_very_next_step_extends_a_lineage(step: int) -> None:
 
 
 @given(LISTS, LISTS)
-def test_a_difference_applied_to_its_base_gives_the_new_list(old: tuple[Member, ...], new: tuple[Member, ...]) -> None:
+def test_a_difference_applied_to_its_base_gives_the_new_list(
+    old: tuple[Member, ...], new: tuple[Member, ...]
+) -> None:
     base, target = Quorum(QuorumId(1, 1), old, "s"), Quorum(QuorumId(1, 2), new, "t")
     for change, known in ((changed(target, base), base), (whole(target), None)):
         wired = msgspec.msgpack.decode(msgspec.msgpack.encode(change), type=MembersChange)

@@ -30,7 +30,20 @@ Damage = Callable[[bytes], bytes]
 def damages(draw: st.DrawFn, others: Sequence[bytes] = (b"",)) -> Damage:
     """One way to spoil bytes; `others` are spliced in."""
     kind = draw(
-        st.sampled_from(("flip", "cut", "drop", "double", "insert", "replace", "huge", "nest", "splice", "append"))
+        st.sampled_from(
+            (
+                "flip",
+                "cut",
+                "drop",
+                "double",
+                "insert",
+                "replace",
+                "huge",
+                "nest",
+                "splice",
+                "append",
+            )
+        )
     )
     where = draw(st.floats(0, 1, exclude_max=True))
     length = draw(st.integers(1, 16))
@@ -69,7 +82,9 @@ def damages(draw: st.DrawFn, others: Sequence[bytes] = (b"",)) -> Damage:
 
 
 @st.composite
-def spoiled(draw: st.DrawFn, valid: st.SearchStrategy[bytes], others: Sequence[bytes] = (b"",)) -> bytes:
+def spoiled(
+    draw: st.DrawFn, valid: st.SearchStrategy[bytes], others: Sequence[bytes] = (b"",)
+) -> bytes:
     """Valid bytes after one to four damages, now and then none; or just any bytes."""
     if draw(st.integers(0, 9)) == 0:
         return draw(st.binary(max_size=300))
@@ -87,5 +102,9 @@ def packed(values: st.SearchStrategy[object]) -> st.SearchStrategy[bytes]:
 def _packed(value: object) -> bytes:
     try:
         return msgspec.msgpack.encode(value)
-    except (OverflowError, UnicodeEncodeError, TypeError):  # TypeError: of a default that msgspec makes anew each time
+    except (
+        OverflowError,
+        UnicodeEncodeError,
+        TypeError,
+    ):  # TypeError: of a default that msgspec makes anew each time
         return b"\xc0"

@@ -17,7 +17,14 @@ from tests.fuzz.rounds import Fuzz, rounds
 
 RECORDS = tuple(
     JournalRecord(
-        "job", "lh", epoch, 1000, "history", Quorum(QuorumId(epoch, 1), (Member(MemberId("a", 1)),)), (), epoch == 2
+        "job",
+        "lh",
+        epoch,
+        1000,
+        "history",
+        Quorum(QuorumId(epoch, 1), (Member(MemberId("a", 1)),)),
+        (),
+        epoch == 2,
     )
     for epoch in (1, 2, 3)
 )
@@ -66,7 +73,9 @@ def test_a_whole_record_of_any_content_is_a_record_or_a_config_error_and_stops_n
 
 @rounds(60)
 def test_any_names_have_a_rank_order(fuzz: Fuzz) -> None:
-    @given(st.lists(st.text(max_size=128) | st.text("0²³①٣१x", max_size=12), unique=True, max_size=4))
+    @given(
+        st.lists(st.text(max_size=128) | st.text("0²³①٣१x", max_size=12), unique=True, max_size=4)
+    )
     def holds(names: list[str]) -> None:
         members = [Member(MemberId(name, 1)) for name in names]
         assert in_rank_order(members) == in_rank_order(reversed(members))
@@ -75,11 +84,16 @@ def test_any_names_have_a_rank_order(fuzz: Fuzz) -> None:
 
 
 @rounds(40)
-def test_a_token_file_of_any_content_is_a_token_or_a_config_error_without_it(fuzz: Fuzz, tmp_path: Path) -> None:
+def test_a_token_file_of_any_content_is_a_token_or_a_config_error_without_it(
+    fuzz: Fuzz, tmp_path: Path
+) -> None:
     path = tmp_path / "token"
     path.touch(0o600)
 
-    @given(spoiled(st.just(b"a token of twenty-eight bytes\n")) | st.binary(min_size=4000, max_size=5000))
+    @given(
+        spoiled(st.just(b"a token of twenty-eight bytes\n"))
+        | st.binary(min_size=4000, max_size=5000)
+    )
     def holds(content: bytes) -> None:
         path.write_bytes(content)
         complaint = ""
@@ -100,7 +114,9 @@ def texts(*examples: str) -> st.SearchStrategy[str]:
 
 @rounds(80)
 def test_any_address_is_a_url_or_a_config_error(fuzz: Fuzz) -> None:
-    @given(texts("host:1234", "http://[::1]:29400/prefix/", "https://lighthouse.example", "10.0.0.7"))
+    @given(
+        texts("host:1234", "http://[::1]:29400/prefix/", "https://lighthouse.example", "10.0.0.7")
+    )
     def holds(text: str) -> None:
         try:
             url = lighthouse_url(text)

@@ -55,10 +55,16 @@ def client_of(store: HostedStore) -> StoreClient:
 
 @rounds(120)
 @pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
-def test_whatever_a_member_says_to_the_store_the_others_meet(fuzz: Fuzz, hosted: HostedStore) -> None:
+def test_whatever_a_member_says_to_the_store_the_others_meet(
+    fuzz: Fuzz, hosted: HostedStore
+) -> None:
     sizes = st.integers(-2, 5) | st.sampled_from((1 << 40, -(1 << 40), 4096, 4097))
-    brings = st.builds(Bring, key=st.sampled_from("kl"), rank=sizes, size=sizes, value=st.binary(max_size=9))
-    valid = packed(brings | st.from_type(Request)).map(lambda payload: LENGTH.pack(len(payload)) + payload)  # type: ignore[arg-type]
+    brings = st.builds(
+        Bring, key=st.sampled_from("kl"), rank=sizes, size=sizes, value=st.binary(max_size=9)
+    )
+    valid = packed(brings | st.from_type(Request)).map(
+        lambda payload: LENGTH.pack(len(payload)) + payload
+    )  # type: ignore[arg-type]
     meetings = iter(range(1 << 62))
 
     @given(st.lists(spoiled(valid, SEEDS), min_size=1, max_size=3), st.booleans())
@@ -66,11 +72,17 @@ def test_whatever_a_member_says_to_the_store_the_others_meet(fuzz: Fuzz, hosted:
         with proven(host_and_port(hosted.address), PURPOSE) as hostile:
             with contextlib.suppress(ConnectionError):
                 for data in frames:
-                    hostile.sendall(LENGTH.pack(len(data) - 4) + data[4:] if is_framed and len(data) > 4 else data)
+                    hostile.sendall(
+                        LENGTH.pack(len(data) - 4) + data[4:]
+                        if is_framed and len(data) > 4
+                        else data
+                    )
             # One that meets itself: the store answers at once, or not at all.
             client = client_of(hosted)
             try:
-                assert client.gather(f"healthy {next(meetings)}", 0, 1, b"here", DEADLINE_S) == [b"here"]
+                assert client.gather(f"healthy {next(meetings)}", 0, 1, b"here", DEADLINE_S) == [
+                    b"here"
+                ]
             finally:
                 client.close()
 
@@ -87,7 +99,9 @@ def test_whatever_the_store_says_is_a_gathering_or_a_lost_peer(fuzz: Fuzz) -> No
         with far, contextlib.closing(StoreClient(near)) as client:
             far.setblocking(False)
             with contextlib.suppress(BlockingIOError):
-                far.send(LENGTH.pack(len(said) - 4) + said[4:] if is_framed and len(said) > 4 else said)
+                far.send(
+                    LENGTH.pack(len(said) - 4) + said[4:] if is_framed and len(said) > 4 else said
+                )
             far.shutdown(socket.SHUT_WR)
             with contextlib.suppress(PeerLost):
                 assert len(client.gather("k", 0, 1, b"v", DEADLINE_S)) == 1
@@ -96,12 +110,16 @@ def test_whatever_the_store_says_is_a_gathering_or_a_lost_peer(fuzz: Fuzz) -> No
 
 
 def wires(rank: int, seq: int = 1) -> "contextlib.closing[Wires]":
-    return contextlib.closing(Wires(Membership(quorum_id=QuorumId(1, seq), rank=rank, size=2, timeout_s=DEADLINE_S)))
+    return contextlib.closing(
+        Wires(Membership(quorum_id=QuorumId(1, seq), rank=rank, size=2, timeout_s=DEADLINE_S))
+    )
 
 
 @rounds(40)
 def test_whatever_strangers_say_to_members_that_connect_they_vote(fuzz: Fuzz) -> None:
-    hellos = st.binary(min_size=48, max_size=90).map(lambda hello: len(hello).to_bytes(2, "big") + hello)
+    hellos = st.binary(min_size=48, max_size=90).map(
+        lambda hello: len(hello).to_bytes(2, "big") + hello
+    )
 
     @given(st.lists(spoiled(hellos), max_size=4))
     def holds(said: list[bytes]) -> None:
@@ -126,7 +144,9 @@ def test_whatever_strangers_say_to_members_that_connect_they_vote(fuzz: Fuzz) ->
 
 @rounds(60)
 def test_any_address_of_a_member_is_connected_or_a_lost_peer(fuzz: Fuzz) -> None:
-    hosts = st.sampled_from(("127.0.0.1", "::1", "127.0.0.1\0x", "\xff\xfe", "..", "a" * 46, "127.0.0.1."))
+    hosts = st.sampled_from(
+        ("127.0.0.1", "::1", "127.0.0.1\0x", "\xff\xfe", "..", "a" * 46, "127.0.0.1.")
+    )
 
     @given(hosts, st.integers(0, 9))
     def holds(host: str, port: int) -> None:
@@ -163,12 +183,23 @@ QUORUM = Quorum(QuorumId(1, 1), tuple(Member(MemberId(name, 1)) for name in "ab"
 
 
 @rounds(80)
-def test_header_rows_of_any_numbers_are_contributions_or_a_remote_protocol_error(fuzz: Fuzz) -> None:
+def test_header_rows_of_any_numbers_are_contributions_or_a_remote_protocol_error(
+    fuzz: Fuzz,
+) -> None:
     limbs = st.integers(0, (1 << 21) - 1)
-    whole = st.lists(limbs | st.integers(-(1 << 63), (1 << 63) - 1), min_size=2 * ROW_NUMBERS, max_size=2 * ROW_NUMBERS)
-    floats = st.lists(limbs.map(float) | st.floats(width=32), min_size=2 * ROW_NUMBERS, max_size=2 * ROW_NUMBERS)
+    whole = st.lists(
+        limbs | st.integers(-(1 << 63), (1 << 63) - 1),
+        min_size=2 * ROW_NUMBERS,
+        max_size=2 * ROW_NUMBERS,
+    )
+    floats = st.lists(
+        limbs.map(float) | st.floats(width=32), min_size=2 * ROW_NUMBERS, max_size=2 * ROW_NUMBERS
+    )
 
-    @given(whole.map(lambda row: torch.tensor(row)) | floats.map(lambda row: torch.tensor(row, dtype=torch.float32)))
+    @given(
+        whole.map(lambda row: torch.tensor(row))
+        | floats.map(lambda row: torch.tensor(row, dtype=torch.float32))
+    )
     def holds(rows: torch.Tensor) -> None:
         header = StepHeader(Contribution(digest=3))
         header.write(torch.empty(2 * ROW_NUMBERS), QUORUM, 0)

@@ -40,7 +40,13 @@ REQUESTS = (
 class Watched:
     """A lighthouse, a member of it that must notice nothing, and what the servers log."""
 
-    def __init__(self, running: Lighthouse, member: Member, log: pytest.LogCaptureFixture, token: bytes | None) -> None:
+    def __init__(
+        self,
+        running: Lighthouse,
+        member: Member,
+        log: pytest.LogCaptureFixture,
+        token: bytes | None,
+    ) -> None:
         self.url, self.token = running.url, token
         self.port = urlsplit(running.url).port or 0
         self._member = member
@@ -57,13 +63,17 @@ class Watched:
         assert self._member.client.is_open
         assert not [seen for seen in self._member.events.so_far() if seen.what == "close"]
         assert self.status() == 1
-        errors = [r.getMessage() for r in self._log.records if r.levelno >= logging.ERROR or r.exc_info]
+        errors = [
+            r.getMessage() for r in self._log.records if r.levelno >= logging.ERROR or r.exc_info
+        ]
         assert not errors, errors[0]
         self._log.clear()
 
     def status(self) -> int:
         """How many links the member's job has."""
-        headers = {"Authorization": f"Bearer {auth.http_key(self.token, 'read')}"} if self.token else {}
+        headers = (
+            {"Authorization": f"Bearer {auth.http_key(self.token, 'read')}"} if self.token else {}
+        )
         request = urllib.request.Request(self.url + "/api/v1/status", headers=headers)
         with urllib.request.urlopen(request, timeout=DEADLINE_S) as response:
             links: int = json.loads(response.read())["jobs"]["healthy"]["links"]
@@ -73,7 +83,9 @@ class Watched:
 @pytest.fixture(params=[None, TOKEN], ids=["open", "token"])
 def watched(request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture) -> Iterator[Watched]:
     caplog.set_level(logging.WARNING)
-    with Lighthouse.in_thread(LighthouseSettings(port=0, token=request.param, jobs_max=8)) as running:
+    with Lighthouse.in_thread(
+        LighthouseSettings(port=0, token=request.param, jobs_max=8)
+    ) as running:
         with Member(running.url, "a", job_id="healthy", token=request.param) as member:
             member.events.expect("message", lambda seen: isinstance(seen.value, Switch))
             yield Watched(running, member, caplog, request.param)
@@ -90,8 +102,12 @@ def drained(sock: socket.socket, quiet_s: float = QUIET_S) -> bytes:
 
 
 @rounds(50)
-def test_any_request_is_answered_without_an_error_of_the_server(fuzz: Fuzz, watched: Watched) -> None:
-    requests = spoiled(st.sampled_from(REQUESTS), (*REQUESTS, b"\r\n", b"Content-Length: 99999999999999\r\n"))
+def test_any_request_is_answered_without_an_error_of_the_server(
+    fuzz: Fuzz, watched: Watched
+) -> None:
+    requests = spoiled(
+        st.sampled_from(REQUESTS), (*REQUESTS, b"\r\n", b"Content-Length: 99999999999999\r\n")
+    )
 
     @given(st.lists(requests, min_size=1, max_size=3))
     def holds(parts: list[bytes]) -> None:
@@ -107,16 +123,27 @@ def test_any_request_is_answered_without_an_error_of_the_server(fuzz: Fuzz, watc
 
 
 @rounds(30)
-def test_any_job_group_and_cursor_of_a_request_is_answered_in_words(fuzz: Fuzz, watched: Watched) -> None:
-    values = st.binary(max_size=40).map(quote_from_bytes) | st.sampled_from(("healthy", "%ED%A0%80", "%00", "a" * 3000))
+def test_any_job_group_and_cursor_of_a_request_is_answered_in_words(
+    fuzz: Fuzz, watched: Watched
+) -> None:
+    values = st.binary(max_size=40).map(quote_from_bytes) | st.sampled_from(
+        ("healthy", "%ED%A0%80", "%00", "a" * 3000)
+    )
     key = auth.http_key(watched.token, "operate").encode() if watched.token else b""
 
-    @given(st.sampled_from(("POST /api/v1/drain", "GET /api/v1/events", "GET /api/v1/status")), values, values, values)
+    @given(
+        st.sampled_from(("POST /api/v1/drain", "GET /api/v1/events", "GET /api/v1/status")),
+        values,
+        values,
+        values,
+    )
     def holds(page: str, job: str, group: str, cursor: str) -> None:
         job = "other" if job == "healthy" and group == "a" else job
         head = f"{page}?job={job}&group={group}&after={cursor}&follow=0 HTTP/1.1\r\nHost: localhost\r\n".encode()
         with watched.stranger() as stranger:
-            stranger.sendall(head + b"Connection: close\r\nAuthorization: Bearer " + key + b"\r\n\r\n")
+            stranger.sendall(
+                head + b"Connection: close\r\nAuthorization: Bearer " + key + b"\r\n\r\n"
+            )
             heard = drained(stranger, DEADLINE_S)
         assert heard[9:12] in (b"200", b"400", b"404"), heard[:300]
         watched.check()
@@ -150,7 +177,10 @@ def opened(stranger: socket.socket, watched: Watched, job_id: str) -> bytes:
     """The WebSocket's upgrade; returns the frame that answers the challenge."""
     stranger.sendall(UPGRADE)
     heard = b""
-    while b"challenge" not in heard or len(heard.partition(b"\r\n\r\n")[2]) < 2 + heard.partition(b"\r\n\r\n")[2][1]:
+    while (
+        b"challenge" not in heard
+        or len(heard.partition(b"\r\n\r\n")[2]) < 2 + heard.partition(b"\r\n\r\n")[2][1]
+    ):
         more = stranger.recv(1 << 12)
         assert more, heard
         heard += more
@@ -160,7 +190,9 @@ def opened(stranger: socket.socket, watched: Watched, job_id: str) -> bytes:
 
 
 @rounds(40)
-def test_any_answer_to_the_challenge_ends_in_an_answer_or_a_close(fuzz: Fuzz, watched: Watched) -> None:
+def test_any_answer_to_the_challenge_ends_in_an_answer_or_a_close(
+    fuzz: Fuzz, watched: Watched
+) -> None:
     @given(st.data())
     def holds(data: st.DataObject) -> None:
         with watched.stranger() as stranger:
@@ -176,7 +208,9 @@ def test_any_answer_to_the_challenge_ends_in_an_answer_or_a_close(fuzz: Fuzz, wa
 
 
 @rounds(60)
-def test_any_frames_after_the_handshake_leave_other_jobs_alone(fuzz: Fuzz, watched: Watched) -> None:
+def test_any_frames_after_the_handshake_leave_other_jobs_alone(
+    fuzz: Fuzz, watched: Watched
+) -> None:
     """Also well-formed messages that say absurd things: the machine of that job must not fall over them."""
 
     @given(st.lists(FRAMES | spoiled(FRAMES), min_size=1, max_size=5))
@@ -194,8 +228,12 @@ def test_any_frames_after_the_handshake_leave_other_jobs_alone(fuzz: Fuzz, watch
 
 @rounds(30)
 def test_damaged_frames_in_its_own_job_leave_a_member_alone(fuzz: Fuzz, watched: Watched) -> None:
-    undecodable = st.binary(min_size=1, max_size=60).map(lambda tail: masked(b"\x82\xa4type\xa5nobody" + tail))
-    lies = st.builds(masked, st.binary(max_size=9), st.sampled_from((0, 1, 3)), length=st.integers(0, 1 << 62))
+    undecodable = st.binary(min_size=1, max_size=60).map(
+        lambda tail: masked(b"\x82\xa4type\xa5nobody" + tail)
+    )
+    lies = st.builds(
+        masked, st.binary(max_size=9), st.sampled_from((0, 1, 3)), length=st.integers(0, 1 << 62)
+    )
 
     @given(undecodable | lies | st.just(masked(codec.encode(beat(3)))))
     def holds(frame: bytes) -> None:

@@ -18,7 +18,11 @@ from tests.link.parties import TOKEN, beat, hello
 MessageT = TypeVar("MessageT", ToLighthouse, ToMember)
 TO_LIGHTHOUSE = packed(st.from_type(ToLighthouse))  # type: ignore[arg-type]
 TO_MEMBER = packed(st.from_type(ToMember))  # type: ignore[arg-type]
-SEEDS = (codec.encode(hello()), codec.encode(beat(3)), codec.encode(Refused(RefusalCode.BUSY, "later")))
+SEEDS = (
+    codec.encode(hello()),
+    codec.encode(beat(3)),
+    codec.encode(Refused(RefusalCode.BUSY, "later")),
+)
 ASKED = auth.challenge(TOKEN)
 CREDENTIALS = auth.Credentials(job_id="job", token=TOKEN)
 ANSWERED = auth.answer(ASKED, CREDENTIALS)
@@ -70,7 +74,9 @@ def test_no_damaged_answer_gets_past_the_server_and_every_verdict_can_be_read(fu
 
 
 @rounds(100)
-def test_an_open_server_admits_or_refuses_any_answer_and_every_verdict_can_be_read(fuzz: Fuzz) -> None:
+def test_an_open_server_admits_or_refuses_any_answer_and_every_verdict_can_be_read(
+    fuzz: Fuzz,
+) -> None:
     asked = auth.challenge(None)
 
     @given(
@@ -126,7 +132,9 @@ def test_no_bearer_but_the_right_ones_is_admitted(fuzz: Fuzz) -> None:
 @pytest.mark.parametrize("depth", [100, 30_000, 1 << 20])
 @pytest.mark.parametrize("nest", NESTS)
 def test_nesting_without_end_is_a_remote_protocol_error(nest: bytes, depth: int) -> None:
-    frame = b"\x82\xa4type\xa5drain\xa1x" + nest * (min(depth, codec.FRAME_BYTES_MAX // len(nest) - 64))
+    frame = b"\x82\xa4type\xa5drain\xa1x" + nest * (
+        min(depth, codec.FRAME_BYTES_MAX // len(nest) - 64)
+    )
     with pytest.raises(RemoteProtocolError):
         codec.decode_to_lighthouse(frame)
 

@@ -18,13 +18,22 @@ from everstep.core.rendezvous.node_messages import (
     StoreHosted,
 )
 from everstep.core.rendezvous.ranks import RankPolicy
-from everstep.core.rendezvous.rendezvous import LinkClosed, NodeMessage, RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous import (
+    LinkClosed,
+    NodeMessage,
+    RendezvousConfig,
+    RendezvousMachine,
+)
 from everstep.core.types import RendezvousRound
 
 LINKS = st.integers(1, 5)
 NAMES = st.sampled_from(["a", "b", "c", ""])
-ROUNDS = st.builds(RendezvousRound, st.sampled_from([-1, 0, 1, 2, 3, 1 << 70]), st.sampled_from(["me", "old", ""]))
-INFOS = st.builds(RoundInfo, ROUNDS, st.integers(-1, 3), st.integers(-1, 3), st.sampled_from(["s:1", ""]))
+ROUNDS = st.builds(
+    RendezvousRound, st.sampled_from([-1, 0, 1, 2, 3, 1 << 70]), st.sampled_from(["me", "old", ""])
+)
+INFOS = st.builds(
+    RoundInfo, ROUNDS, st.integers(-1, 3), st.integers(-1, 3), st.sampled_from(["s:1", ""])
+)
 SPECS = st.builds(
     NodeSpec,
     node_id=NAMES,
@@ -65,7 +74,9 @@ STEPS = st.one_of(
 
 
 @given(st.booleans(), st.lists(STEPS, max_size=60))
-def test_whatever_it_is_told_it_goes_on(is_return: bool, steps: list[NodeMessage | LinkClosed | str]) -> None:
+def test_whatever_it_is_told_it_goes_on(
+    is_return: bool, steps: list[NodeMessage | LinkClosed | str]
+) -> None:
     machine = RendezvousMachine(RendezvousConfig(group="", life="me", is_return=is_return))
     now = 0.0
     effects = machine.start(now)

@@ -144,7 +144,12 @@ def restart_often(say: Say, times: int) -> int:
         model(torch.ones(2, 500)).sum().backward()
         if attempt.number in (times // 2, times):
             gc.collect()
-            say("has", len(os.listdir("/proc/self/task")), len(os.listdir("/proc/self/fd")), _resident_kb())
+            say(
+                "has",
+                len(os.listdir("/proc/self/task")),
+                len(os.listdir("/proc/self/fd")),
+                _resident_kb(),
+            )
         dist.barrier()
         if attempt.number < times:
             if attempt.number % attempt.world_size == attempt.rank:
@@ -306,7 +311,11 @@ def train_as_group(say: Say, steps: int) -> float:
     def train(attempt: es.Attempt) -> float:
         torch.manual_seed(attempt.number)  # what the others have is to be received
         model = torch.nn.Linear(4, 1)
-        with es.Manager() if attempt.number else contextlib.nullcontext(es.Manager().start()) as manager:
+        with (
+            es.Manager()
+            if attempt.number
+            else contextlib.nullcontext(es.Manager().start()) as manager
+        ):
             ddp = es.DistributedDataParallel(manager, model)
             optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
             begun_at = None
@@ -356,8 +365,12 @@ def end_within_init(say: Say, own_store: int) -> int:
             raise ValueError("bad record")
         if not own_store:
             return _sum_of_ranks()
-        store = TCPStore(os.environ["MASTER_ADDR"], own_store, attempt.world_size, attempt.rank == 0)
-        dist.init_process_group("gloo", store=store, rank=attempt.rank, world_size=attempt.world_size)
+        store = TCPStore(
+            os.environ["MASTER_ADDR"], own_store, attempt.world_size, attempt.rank == 0
+        )
+        dist.init_process_group(
+            "gloo", store=store, rank=attempt.rank, world_size=attempt.world_size
+        )
         return sum(range(dist.get_world_size()))
 
     return train()

@@ -124,23 +124,38 @@ train()
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("theirs", "iteration"), [(NVIDIAS, 1), (NVIDIAS_OPTIMAL, 2)], ids=["basic", "optimal"])
+@pytest.mark.parametrize(
+    ("theirs", "iteration"), [(NVIDIAS, 1), (NVIDIAS_OPTIMAL, 2)], ids=["basic", "optimal"]
+)
 def test_a_script_for_nvidias_wrapper_runs_with_its_import_changed(
     spawn: Spawner, tmp_path: Path, theirs: str, iteration: int
 ) -> None:
     source = theirs.replace("{package}", "everstep.integrations.inprocess")
-    agent = start_agent(spawn, tmp_path, *TWO_RANKS, script(tmp_path, source), str(tmp_path / "checkpoint"))
+    agent = start_agent(
+        spawn, tmp_path, *TWO_RANKS, script(tmp_path, source), str(tmp_path / "checkpoint")
+    )
     assert agent.wait(60.0) == 0, agent.output()
     said = agent.stdout_path.read_text().splitlines()
     assert sorted(said) == [f"rank {rank} began at 11, iteration {iteration}" for rank in (0, 1)]
 
 
 @pytest.mark.soak
-def test_with_min_healthy_the_others_go_on_in_their_processes(spawn: Spawner, tmp_path: Path) -> None:
+def test_with_min_healthy_the_others_go_on_in_their_processes(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     lighthouse = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0"], until_teardown=True)
     address = lighthouse.read_line().rpartition(" ")[2].strip()
     path = script(tmp_path, SURVIVOR)
-    options = ("--nnodes", "2:3", "--nproc-per-node", "1", "--restart-policy", "min-healthy", "--lighthouse", address)
+    options = (
+        "--nnodes",
+        "2:3",
+        "--nproc-per-node",
+        "1",
+        "--restart-policy",
+        "min-healthy",
+        "--lighthouse",
+        address,
+    )
     agents = [start_agent(spawn, tmp_path, *options, path) for _ in range(3)]
     places = [agent.expect_line("of 3", 60.0).split() for agent in agents]
     victim = next(place for place in places if place[3] == "2")
@@ -172,7 +187,9 @@ train()
 
 
 @pytest.mark.soak
-def test_the_rank_monitor_has_the_function_called_again_instead_of_killing(spawn: Spawner, tmp_path: Path) -> None:
+def test_the_rank_monitor_has_the_function_called_again_instead_of_killing(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     limit = ("--ft-rank-section-timeouts", "step:2")
     agent = start_agent(spawn, tmp_path, *TWO_RANKS, *limit, script(tmp_path, HANGING))
     assert agent.wait(60.0) == 0, agent.output()

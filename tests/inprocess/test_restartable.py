@@ -21,8 +21,12 @@ def test_four_ranks_go_through_exceptions_hangs_and_a_killed_rank_in_the_same_pr
         world.until_all_end(60.0)
         dead, *others = world.ranks
         assert dead.result is None
-        assert [rank.result for rank in others] == [(5, 0, 3), (5, 1, 3), (5, 2, 3)], world.describe()
-        warnings = "\n".join(line for rank in world.ranks for line in rank.logs if line.startswith("restart"))
+        assert [rank.result for rank in others] == [(5, 0, 3), (5, 1, 3), (5, 2, 3)], (
+            world.describe()
+        )
+        warnings = "\n".join(
+            line for rank in world.ranks for line in rank.logs if line.startswith("restart")
+        )
         for cause in [
             r"restart 1 .* rank 1: ValueError: bad record at functions.py:",
             r"restart 2 .* rank 2: it hangs at functions.py:",
@@ -64,10 +68,15 @@ def test_two_hundred_restarts_leave_nothing_behind() -> None:
         world.until_all_end(600.0)
         for rank in world.ranks:
             assert rank.result == times, world.describe()
-            (_, threads, descriptors, kilobytes), (_, threads_now, descriptors_now, kilobytes_now) = rank.said
+            (
+                (_, threads, descriptors, kilobytes),
+                (_, threads_now, descriptors_now, kilobytes_now),
+            ) = rank.said
             assert threads_now <= threads
             assert descriptors_now <= descriptors
-            assert kilobytes_now - kilobytes < 30_000, "a model is 1 MB, and the allocator keeps some"
+            assert kilobytes_now - kilobytes < 30_000, (
+                "a model is 1 MB, and the allocator keeps some"
+            )
 
 
 def test_the_gradients_of_a_kept_model_do_not_make_each_restart_look_through_all_objects() -> None:
@@ -82,13 +91,20 @@ def test_ranks_find_each_other_in_a_store_that_still_has_the_last_attempts_addre
         assert [rank.result for rank in world.ranks] == [1, 1], world.describe()
 
 
-def test_a_rank_that_waits_in_a_store_from_outside_the_function_is_ended_and_can_use_it_again() -> None:
-    with reserved_port() as port, World(one_world(2), functions.use_a_store_from_outside, port=port) as world:
+def test_a_rank_that_waits_in_a_store_from_outside_the_function_is_ended_and_can_use_it_again() -> (
+    None
+):
+    with (
+        reserved_port() as port,
+        World(one_world(2), functions.use_a_store_from_outside, port=port) as world,
+    ):
         world.until_all_end()
         assert [rank.result for rank in world.ranks] == [2, 2], world.describe()
 
 
-def test_a_function_is_ended_after_an_import_since_a_half_imported_module_would_fail_in_each_attempt() -> None:
+def test_a_function_is_ended_after_an_import_since_a_half_imported_module_would_fail_in_each_attempt() -> (
+    None
+):
     with World(one_world(1), functions.end_within_import) as world:
         world.until_all_end()
         assert world.ranks[0].result == 1, world.describe()
@@ -105,7 +121,9 @@ def test_ctrl_c_ends_a_rank_whose_function_was_just_ended_by_that_of_another() -
     with World(one_world(2), functions.stop_all) as world:
         world.until_all_end()
         assert all("KeyboardInterrupt" in rank.error for rank in world.ranks), world.describe()
-        assert not any("restart" in line for rank in world.ranks for line in rank.logs), world.describe()
+        assert not any("restart" in line for rank in world.ranks for line in rank.logs), (
+            world.describe()
+        )
 
 
 def test_a_process_that_cannot_leave_its_function_ends_and_the_others_go_on() -> None:
@@ -127,14 +145,20 @@ def test_hooks_see_each_attempt_and_a_spare_stands_in_for_a_rank_that_is_ill() -
             ("abort", 0, 0, "NoneType"),
             ("finalize", 0, 0, "ValueError"),
         ]
-        assert spare.said[-2:] == [("initialize", 1, 1, "NoneType"), ("completion", 1, 1, "NoneType")]
+        assert spare.said[-2:] == [
+            ("initialize", 1, 1, "NoneType"),
+            ("completion", 1, 1, "NoneType"),
+        ]
 
 
 def test_when_no_restart_is_left_the_culprit_raises_its_error_and_the_others_say_why() -> None:
     with World(one_world(2), functions.fail_always) as world:
         world.until_all_end()
         assert "ValueError: bad record 1" in world.ranks[1].error, world.describe()
-        assert "NotRestarted: no restart is left of 1; rank 1: ValueError: bad record 1" in world.ranks[0].error
+        assert (
+            "NotRestarted: no restart is left of 1; rank 1: ValueError: bad record 1"
+            in world.ranks[0].error
+        )
 
 
 @pytest.mark.soak
@@ -149,8 +173,13 @@ def test_the_documented_script_goes_on_where_its_checkpoint_is(tmp_path: Path) -
     source = source.replace("checkpoint.pt", str(tmp_path / "checkpoint.pt"))
     with World(one_world(2), functions.run_source, source=source) as world:
         world.until_all_end()
-        assert [rank.said for rank in world.ranks] == [[("done at step", 100)]] * 2, world.describe()
-        assert re.search(r"restart 1 of 10 after \d+ ms, on 2 of 2 ranks; rank 1: ValueError: bad", world.describe())
+        assert [rank.said for rank in world.ranks] == [[("done at step", 100)]] * 2, (
+            world.describe()
+        )
+        assert re.search(
+            r"restart 1 of 10 after \d+ ms, on 2 of 2 ranks; rank 1: ValueError: bad",
+            world.describe(),
+        )
 
 
 @pytest.mark.soak
@@ -159,6 +188,8 @@ def test_a_rank_that_was_ended_while_it_made_its_process_group_finds_the_others_
     has_own_store: bool,
 ) -> None:
     with reserved_port() as port:
-        with World(one_world(3), functions.end_within_init, own_store=port if has_own_store else 0) as world:
+        with World(
+            one_world(3), functions.end_within_init, own_store=port if has_own_store else 0
+        ) as world:
             world.until_all_end()
             assert [rank.result for rank in world.ranks] == [3, 3, 3], world.describe()

@@ -29,7 +29,10 @@ class _Said(logging.Handler):
 
 
 def _live(
-    pipe: Connection, environment: dict[str, str], function: Callable[..., Any], arguments: dict[str, Any]
+    pipe: Connection,
+    environment: dict[str, str],
+    function: Callable[..., Any],
+    arguments: dict[str, Any],
 ) -> None:
     """A rank's whole life."""
     os.environ.update(environment)
@@ -46,13 +49,17 @@ def _live(
 class Rank:
     """`said`, `logs`, `result` and `error` are what has come of it by now."""
 
-    def __init__(self, environment: dict[str, str], function: Callable[..., Any], arguments: dict[str, Any]) -> None:
+    def __init__(
+        self, environment: dict[str, str], function: Callable[..., Any], arguments: dict[str, Any]
+    ) -> None:
         self.said: list[tuple[Any, ...]] = []
         self.logs: list[str] = []
         self.result: Any = None
         self.error = ""
         self._pipe, theirs = _context.Pipe(duplex=False)
-        self.process = _context.Process(target=_live, args=(theirs, environment, function, arguments))
+        self.process = _context.Process(
+            target=_live, args=(theirs, environment, function, arguments)
+        )
         self.process.start()
         theirs.close()
         self._reader = threading.Thread(target=self._read, daemon=True)
@@ -95,7 +102,9 @@ def replica_groups(size: int, lighthouse: str) -> list[dict[str, str]]:
 class World:
     """`with World(one_world(4), function, key=value) as world`: every rank calls `function(say, key=value)`."""
 
-    def __init__(self, places: list[dict[str, str]], function: Callable[..., Any], **arguments: Any) -> None:
+    def __init__(
+        self, places: list[dict[str, str]], function: Callable[..., Any], **arguments: Any
+    ) -> None:
         self._places = places
         self._function = function
         self._arguments = arguments
@@ -113,14 +122,20 @@ class World:
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    def until(self, predicate: Callable[[], object], what: str, deadline_s: float = DEADLINE_S) -> None:
+    def until(
+        self, predicate: Callable[[], object], what: str, deadline_s: float = DEADLINE_S
+    ) -> None:
         try:
             wait_until(predicate, deadline_s, what=what)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.describe()}") from None
 
     def until_all_end(self, deadline_s: float = DEADLINE_S) -> None:
-        self.until(lambda: not any(rank.process.is_alive() for rank in self.ranks), "all ranks end", deadline_s)
+        self.until(
+            lambda: not any(rank.process.is_alive() for rank in self.ranks),
+            "all ranks end",
+            deadline_s,
+        )
         for rank in self.ranks:
             rank.end()
 

@@ -64,7 +64,9 @@ class ElasticJob:
     def agent(self, nnodes: str, node_id: str, *more: str) -> Spawned:
         """`torchrun` with one worker; its conf may be added to by `--rdzv-conf=…` in `more`."""
         conf = ",".join([f"node_id={node_id}", "last_call_timeout=60", *more])
-        path = os.pathsep.join([str(self._metadata), *filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)])])
+        path = os.pathsep.join(
+            [str(self._metadata), *filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)])]
+        )
         agent = self._spawn(
             [
                 "-m",
@@ -80,7 +82,12 @@ class ElasticJob:
                 str(self._script),
                 str(self._stop),
             ],
-            env={"PYTHONPATH": path, "TORCH_CPP_LOG_LEVEL": "ERROR", "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"},
+            env={
+                "PYTHONPATH": path,
+                "TORCH_CPP_LOG_LEVEL": "ERROR",
+                "OMP_NUM_THREADS": "1",
+                "PYTHONUNBUFFERED": "1",
+            },
         )
         self._agents.append(agent)
         return agent
@@ -130,6 +137,8 @@ def _write_entry_points(folder: Path) -> None:
     info.mkdir(parents=True)
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: everstep\nVersion: 0\n")
     lines = [
-        line for group, names in groups.items() for line in (f"[{group}]", *(f"{k} = {v}" for k, v in names.items()))
+        line
+        for group, names in groups.items()
+        for line in (f"[{group}]", *(f"{k} = {v}" for k, v in names.items()))
     ]
     (info / "entry_points.txt").write_text("\n".join(lines) + "\n")

@@ -33,7 +33,9 @@ class Net(pl.LightningModule):  # type: ignore[misc, name-defined]
         super().__init__()
         self.save_hyperparameters()
         self.drawn: list[int] = []
-        self.layers = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.ReLU(), torch.nn.Linear(8, 1))
+        self.layers = torch.nn.Sequential(
+            torch.nn.Linear(4, 8), torch.nn.ReLU(), torch.nn.Linear(8, 1)
+        )
 
     def loss(self, batch: Any) -> torch.Tensor:
         return torch.nn.functional.mse_loss(self.layers(batch[0]).squeeze(1), batch[1])
@@ -53,7 +55,9 @@ class Net(pl.LightningModule):  # type: ignore[misc, name-defined]
         return [optimizer], [{"scheduler": schedule, "interval": "step"}]
 
     def train_dataloader(self) -> Any:
-        return DataLoader(dataset(self.hparams["size"]), batch_size=4, shuffle=self.hparams["shuffle"])
+        return DataLoader(
+            dataset(self.hparams["size"]), batch_size=4, shuffle=self.hparams["shuffle"]
+        )
 
     def val_dataloader(self) -> Any:
         return DataLoader(dataset(32), batch_size=8)
@@ -76,27 +80,41 @@ class Watch(pl.Callback):  # type: ignore[misc, name-defined]
         self.write(began=trainer.global_step, epoch=trainer.current_epoch)
         self._step = trainer.global_step
 
-    def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+    def on_train_batch_end(
+        self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
+    ) -> None:
         drawn, pl_module.drawn = pl_module.drawn, []
         if trainer.global_step == self._step:  # it was not committed
             return
         self._step = trainer.global_step
         rate = trainer.optimizers[0].param_groups[0]["lr"]
         self.write(step=self._step, samples=drawn, lr=rate, digest=digest_of(pl_module))
-        if self._step == self._dies_at and self._group == "0" and not (self._folder / "died").exists():
+        if (
+            self._step == self._dies_at
+            and self._group == "0"
+            and not (self._folder / "died").exists()
+        ):
             (self._folder / "died").touch()
             os.kill(os.getpid(), signal.SIGKILL)
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
         if not trainer.sanity_checking:
-            self.write(evaluated=trainer.global_step, loss=float(trainer.callback_metrics["val_loss"]))
+            self.write(
+                evaluated=trainer.global_step, loss=float(trainer.callback_metrics["val_loss"])
+            )
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        self.write(ended=trainer.global_step, epoch=trainer.current_epoch, is_first=trainer.is_global_zero)
+        self.write(
+            ended=trainer.global_step, epoch=trainer.current_epoch, is_first=trainer.is_global_zero
+        )
 
 
 def main() -> None:
-    folder, settings, group = Path(sys.argv[1]), json.loads(sys.argv[2]), os.environ["REPLICA_GROUP_ID"]
+    folder, settings, group = (
+        Path(sys.argv[1]),
+        json.loads(sys.argv[2]),
+        os.environ["REPLICA_GROUP_ID"],
+    )
     callbacks: list[Any] = [Watch(folder, group, settings.pop("dies_at", 0))]
     if patience := settings.pop("patience", 0):
         callbacks.append(pl.callbacks.EarlyStopping("val_loss", min_delta=100.0, patience=patience))
@@ -104,7 +122,9 @@ def main() -> None:
     if settings.pop("tensorboard", False):
         logger = pl.loggers.TensorBoardLogger(folder)
     torch.manual_seed(settings.pop("weights", int(group)))  # each group would begin with its own
-    saved = pl.callbacks.ModelCheckpoint(dirpath=folder / "saved", monitor="val_loss", save_last=True, save_top_k=-1)
+    saved = pl.callbacks.ModelCheckpoint(
+        dirpath=folder / "saved", monitor="val_loss", save_last=True, save_top_k=-1
+    )
     trainer = pl.Trainer(
         strategy=EverstepStrategy(min_replicas=2),
         default_root_dir=folder,

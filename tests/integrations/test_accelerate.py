@@ -17,7 +17,9 @@ from tests.support.processes import Spawned, Spawner
 pytestmark = pytest.mark.extra
 
 if importlib.util.find_spec("accelerate") is None:
-    pytest.skip("accelerate is not installed: `make test-extra` sees to it", allow_module_level=True)
+    pytest.skip(
+        "accelerate is not installed: `make test-extra` sees to it", allow_module_level=True
+    )
 
 DEADLINE_S = 180.0  # importing a trainer takes seconds, in each of four processes, on two cores
 
@@ -90,7 +92,15 @@ accelerator.end_training()
 def start(spawn: Spawner, folder: Path, **settings: Any) -> Spawned:
     """Two groups. Neither trains without the other, so what happens does not depend on how fast a worker starts."""
     folder.mkdir(exist_ok=True)
-    options = ["--replica-groups", "2", "--max-restarts", "2", script(folder, TRAIN), str(folder), json.dumps(settings)]
+    options = [
+        "--replica-groups",
+        "2",
+        "--max-restarts",
+        "2",
+        script(folder, TRAIN),
+        str(folder),
+        json.dumps(settings),
+    ]
     return start_agent(spawn, folder, *options, OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="")
 
 
@@ -114,13 +124,17 @@ def test_a_group_is_killed_and_returns_and_both_reach_the_loss_of_an_undisturbed
     undisturbed = start(spawn, tmp_path / "calm", weights=0)
     assert undisturbed.wait(DEADLINE_S) == 0, undisturbed.output()
     # The batch that the dead group was at comes a step later.
-    assert one[-1]["loss"] == pytest.approx(told(tmp_path / "calm", "evaluated")[0][-1]["loss"], rel=0.2)
+    assert one[-1]["loss"] == pytest.approx(
+        told(tmp_path / "calm", "evaluated")[0][-1]["loss"], rel=0.2
+    )
 
 
 def test_what_would_go_wrong_is_refused() -> None:
     accelerator = importlib.import_module("accelerate").Accelerator(cpu=True)
     prepare(accelerator)
-    loader = accelerator.prepare(torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.zeros(1))))
+    loader = accelerator.prepare(
+        torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.zeros(1)))
+    )
     with pytest.raises(ConfigError, match=r"write `for epoch in loader\.epochs"):
         next(iter(loader))
     accelerator.prepare(torch.nn.Linear(1, 1))

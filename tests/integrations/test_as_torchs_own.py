@@ -19,7 +19,9 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousTimeoutError,
 )
 from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import create_backend
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import create_handler as create_c10d_handler
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import (
+    create_handler as create_c10d_handler,
+)
 
 from everstep.config import LighthouseSettings
 from everstep.integrations.torchrun import create_handler
@@ -45,9 +47,18 @@ def make(request: pytest.FixtureRequest) -> Iterator[Make]:
             backend, address = request.param, f"127.0.0.{len(made) + 1}"
             conf = {"last_call_timeout": "1", "join_timeout": "15"} | conf
             if backend == "everstep":
-                made.append(create_handler(_told(backend, lighthouse.address, least, most, address, conf)))
+                made.append(
+                    create_handler(_told(backend, lighthouse.address, least, most, address, conf))
+                )
                 return made[-1]
-            told = _told(backend, f"localhost:{port}", least, most, address, conf | {"is_host": str(not made)})
+            told = _told(
+                backend,
+                f"localhost:{port}",
+                least,
+                most,
+                address,
+                conf | {"is_host": str(not made)},
+            )
             state, store = create_backend(told)
             assert isinstance(store, TCPStore)
             port = str(store.port)
@@ -72,7 +83,9 @@ def join(*handlers: RendezvousHandler) -> list[RendezvousInfo]:
         return list(threads.map(lambda handler: handler.next_rendezvous(), handlers))
 
 
-def test_nodes_that_join_have_ranks_of_their_own_and_one_place_for_their_workers_to_meet(make: Make) -> None:
+def test_nodes_that_join_have_ranks_of_their_own_and_one_place_for_their_workers_to_meet(
+    make: Make,
+) -> None:
     infos = join(make(2, 2), make(2, 2))
     assert sorted((info.rank, info.world_size) for info in infos) == [(0, 2), (1, 2)]
     assert infos[0].bootstrap_store_info == infos[1].bootstrap_store_info
@@ -129,7 +142,8 @@ def test_a_node_whose_handler_is_dropped_leaves_its_place_to_a_spare() -> None:
     conf = {"last_call_timeout": "1", "close_timeout": "0.5"}
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
         first, spare, leaving = (
-            create_handler(_told("everstep", lighthouse.address, 1, 2, f"127.0.0.{node}", conf)) for node in (1, 2, 3)
+            create_handler(_told("everstep", lighthouse.address, 1, 2, f"127.0.0.{node}", conf))
+            for node in (1, 2, 3)
         )
         assert {info.world_size for info in join(first, leaving)} == {2}
         with ThreadPoolExecutor(1) as threads:
@@ -186,10 +200,14 @@ def test_the_store_says_that_its_time_is_over(make: Make) -> None:
 
 
 @pytest.mark.extra
-def test_torchs_own_tests_of_agent_and_store_pass_with_our_rendezvous(spawn: Spawner, tmp_path: Path) -> None:
+def test_torchs_own_tests_of_agent_and_store_pass_with_our_rendezvous(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     if not TORCHS_TESTS.exists():
         pytest.skip("torch's tests are not here: `make test-extra` fetches them")
-    run = spawn(["-m", "tests.integrations.torchs_tests", str(TORCHS_TESTS)], env={"TMPDIR": str(tmp_path)})
+    run = spawn(
+        ["-m", "tests.integrations.torchs_tests", str(TORCHS_TESTS)], env={"TMPDIR": str(tmp_path)}
+    )
     code = run.wait(TORCHS_TESTS_S)
     said = run.stderr_path.read_text()
     assert code == 0, said[-20_000:]

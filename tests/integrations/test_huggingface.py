@@ -24,7 +24,9 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.extra
 
 if importlib.util.find_spec("transformers") is None:
-    pytest.skip("transformers is not installed: `make test-extra` sees to it", allow_module_level=True)
+    pytest.skip(
+        "transformers is not installed: `make test-extra` sees to it", allow_module_level=True
+    )
 
 DEADLINE_S = 180.0  # importing a trainer takes seconds, in each of four processes, on two cores
 QUIET: dict[str, Any] = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "CUDA_VISIBLE_DEVICES": ""}
@@ -101,14 +103,24 @@ def start(spawn: Spawner, folder: Path, **settings: Any) -> Spawned:
     program = script(folder, TRAIN)
     options = ["--replica-groups", "2", "--max-restarts", "3"]
     environment = QUIET | {"WANDB_MODE": "offline", "WANDB_DIR": str(folder)}
-    return start_agent(spawn, folder, *options, program, str(folder), json.dumps(settings), **environment)
+    return start_agent(
+        spawn, folder, *options, program, str(folder), json.dumps(settings), **environment
+    )
 
 
 def test_a_group_is_killed_and_returns_and_both_reach_the_loss_of_an_undisturbed_run(
     spawn: Spawner, tmp_path: Path
 ) -> None:
-    settings = {"num_train_epochs": EPOCHS, "eval_strategy": "steps", "eval_steps": 20, "dropout": 0.0, "weights": 0}
-    agent = start(spawn, tmp_path, dies_at=25, save_steps=20, load_best_model_at_end=True, **settings)
+    settings = {
+        "num_train_epochs": EPOCHS,
+        "eval_strategy": "steps",
+        "eval_steps": 20,
+        "dropout": 0.0,
+        "weights": 0,
+    }
+    agent = start(
+        spawn, tmp_path, dies_at=25, save_steps=20, load_best_model_at_end=True, **settings
+    )
     assert agent.wait(DEADLINE_S) == 0, agent.output()
     assert_trained_once(tmp_path)
     assert [line["began"] for line in told(tmp_path, "began")[1]] == [0, 25]
@@ -123,10 +135,14 @@ def test_a_group_is_killed_and_returns_and_both_reach_the_loss_of_an_undisturbed
     undisturbed = start(spawn, tmp_path / "calm", save_strategy="no", **settings)
     assert undisturbed.wait(DEADLINE_S) == 0, undisturbed.output()
     # The batch that the dead group was at comes a step later.
-    assert one[-1]["loss"] == pytest.approx(told(tmp_path / "calm", "evaluated")[0][-1]["loss"], rel=0.2)
+    assert one[-1]["loss"] == pytest.approx(
+        told(tmp_path / "calm", "evaluated")[0][-1]["loss"], rel=0.2
+    )
 
 
-def test_all_groups_stop_early_after_the_same_step_and_one_logs_whoever_dies(spawn: Spawner, tmp_path: Path) -> None:
+def test_all_groups_stop_early_after_the_same_step_and_one_logs_whoever_dies(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     """No evaluation is better than the first one by so much."""
     judged = {
         "eval_strategy": "steps",
@@ -134,7 +150,9 @@ def test_all_groups_stop_early_after_the_same_step_and_one_logs_whoever_dies(spa
         "metric_for_best_model": "loss",
         "greater_is_better": False,
     }
-    agent = start(spawn, tmp_path, num_train_epochs=EPOCHS, dies_at=15, victim="0", patience=3, **judged)
+    agent = start(
+        spawn, tmp_path, num_train_epochs=EPOCHS, dies_at=15, victim="0", patience=3, **judged
+    )
     assert agent.wait(DEADLINE_S) == 0, agent.output()
     assert [line["ended"] for own in told(tmp_path, "ended") for line in own] == [40, 40]
     logged = Counter(line["logged"] for own in told(tmp_path, "logged") for line in own)
@@ -150,7 +168,14 @@ def test_when_the_group_that_writes_dies_another_one_writes_what_was_due_and_ope
     """Each of the Trainer's loggers is made in the main process alone."""
     loggers = ["tensorboard", "wandb"]
     agent = start(
-        spawn, tmp_path, max_steps=60, dies_at=15, victim="0", min_replicas=1, save_steps=15, report_to=loggers
+        spawn,
+        tmp_path,
+        max_steps=60,
+        dies_at=15,
+        victim="0",
+        min_replicas=1,
+        save_steps=15,
+        report_to=loggers,
     )
     assert agent.wait(DEADLINE_S) == 0, agent.output()
     assert "Traceback" not in stderr_of(agent)
@@ -162,9 +187,14 @@ def test_when_the_group_that_writes_dies_another_one_writes_what_was_due_and_ope
     assert len(list((tmp_path / "wandb").glob("offline-run-*"))) >= 2
 
 
-def test_a_job_that_is_stopped_saves_and_the_same_command_goes_on(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_job_that_is_stopped_saves_and_the_same_command_goes_on(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     agent = start(spawn, tmp_path, num_train_epochs=EPOCHS)
-    wait_until(lambda: len([*tmp_path.glob("?.jsonl")]) == 2 and len(told(tmp_path, "step")[0]) > 5, DEADLINE_S)
+    wait_until(
+        lambda: len([*tmp_path.glob("?.jsonl")]) == 2 and len(told(tmp_path, "step")[0]) > 5,
+        DEADLINE_S,
+    )
     agent.kill(signal.SIGTERM)
     assert agent.wait(DEADLINE_S) == 92, agent.output()
     (checkpoint,) = (tmp_path / "out").iterdir()
@@ -181,7 +211,9 @@ def tokenizer() -> Any:
     """Of the pretrained model that the example tunes."""
     hugging_face = importlib.import_module("transformers")
     try:
-        return hugging_face.AutoTokenizer.from_pretrained("distilbert/distilgpt2", pad_token="<|endoftext|>")
+        return hugging_face.AutoTokenizer.from_pretrained(
+            "distilbert/distilgpt2", pad_token="<|endoftext|>"
+        )
     except OSError as error:
         pytest.skip(f"distilgpt2 is neither here nor to be had from huggingface.co: {error}")
 
@@ -190,14 +222,20 @@ def tokenizer() -> Any:
 def test_the_example_tunes_a_pretrained_model_through_a_kill_and_has_nothing_left_to_do_afterwards(
     spawn: Spawner, tmp_path: Path
 ) -> None:
-    text, tuned, example = tmp_path / "text.txt", tmp_path / "tuned", str(ROOT / "examples/huggingface.py")
+    text, tuned, example = (
+        tmp_path / "text.txt",
+        tmp_path / "tuned",
+        str(ROOT / "examples/huggingface.py"),
+    )
     song = "{} green bottles are hanging on the wall, and if one of them should accidentally fall\n"
     text.write_text("".join(map(song.format, range(96))))
     command = ["--replica-groups", "2", "--max-restarts", "3", example, str(tuned), str(text)]
     environment = QUIET | {"HF_HUB_OFFLINE": None, "HF_DATASETS_CACHE": str(tmp_path / "datasets")}
     agent = start_agent(spawn, tmp_path, *command, **environment)
     first = _loss_in(agent.expect_line("'loss'", DEADLINE_S))
-    workers = [it for it in proc.descendants(agent.pid) if f"-u {example}" in proc.command_line(it.pid)]
+    workers = [
+        it for it in proc.descendants(agent.pid) if f"-u {example}" in proc.command_line(it.pid)
+    ]
     assert len(workers) == 2
     os.kill(workers[0].pid, signal.SIGKILL)
     assert agent.wait(DEADLINE_S) == 0, agent.output()
@@ -222,7 +260,10 @@ def _loss_in(line: str) -> float:
 def tokens(size: int) -> list[dict[str, torch.Tensor]]:
     """Sentences of different lengths: the labels of what pads them do not count."""
     ids = torch.randint(32, (size, 12), generator=torch.Generator().manual_seed(0))
-    return [{"input_ids": it, "labels": it.where(torch.arange(12) < 4 + n % 8, -100)} for n, it in enumerate(ids)]
+    return [
+        {"input_ids": it, "labels": it.where(torch.arange(12) < 4 + n % 8, -100)}
+        for n, it in enumerate(ids)
+    ]
 
 
 def make_trainer(folder: Path, adapts: bool = False, **settings: Any) -> Any:
@@ -231,7 +272,13 @@ def make_trainer(folder: Path, adapts: bool = False, **settings: Any) -> Any:
     importlib.import_module("tqdm").tqdm.monitor_interval = 0
     torch.manual_seed(0)
     sizes = hugging_face.GPT2Config(
-        vocab_size=32, n_positions=12, n_embd=16, n_layer=1, n_head=2, resid_pdrop=0.0, embd_pdrop=0.0
+        vocab_size=32,
+        n_positions=12,
+        n_embd=16,
+        n_layer=1,
+        n_head=2,
+        resid_pdrop=0.0,
+        embd_pdrop=0.0,
     )
     args = hugging_face.TrainingArguments(
         output_dir=str(folder),
@@ -240,24 +287,58 @@ def make_trainer(folder: Path, adapts: bool = False, **settings: Any) -> Any:
         report_to="none",
         per_device_train_batch_size=4,
         learning_rate=0.01,
-        **{"train_sampling_strategy": "sequential", "logging_steps": 1, "save_strategy": "no"} | settings,
+        **{"train_sampling_strategy": "sequential", "logging_steps": 1, "save_strategy": "no"}
+        | settings,
     )
     model = hugging_face.GPT2LMHeadModel(sizes)
     if adapts:
         peft = importlib.import_module("peft")
-        model = peft.get_peft_model(model, peft.LoraConfig(target_modules=["c_attn"], fan_in_fan_out=True))
-    return hugging_face.Trainer(model=model, args=args, train_dataset=tokens(52), eval_dataset=tokens(8))
+        model = peft.get_peft_model(
+            model, peft.LoraConfig(target_modules=["c_attn"], fan_in_fan_out=True)
+        )
+    return hugging_face.Trainer(
+        model=model, args=args, train_dataset=tokens(52), eval_dataset=tokens(8)
+    )
 
 
 @pytest.mark.parametrize(
     "settings",
     [
-        {"num_train_epochs": 2, "eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True},
-        {"num_train_epochs": 2, "gradient_accumulation_steps": 2, "logging_strategy": "epoch", "warmup_steps": 3},
-        {"num_train_epochs": 1.5, "lr_scheduler_type": "cosine", "eval_on_start": True, "eval_strategy": "steps"},
-        {"max_steps": 17, "gradient_accumulation_steps": 3, "eval_strategy": "steps", "eval_steps": 5},
-        {"num_train_epochs": 2, "lr_scheduler_type": "reduce_lr_on_plateau", "eval_strategy": "epoch"},
-        {"adapts": True, "eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True},
+        {
+            "num_train_epochs": 2,
+            "eval_strategy": "epoch",
+            "save_strategy": "epoch",
+            "load_best_model_at_end": True,
+        },
+        {
+            "num_train_epochs": 2,
+            "gradient_accumulation_steps": 2,
+            "logging_strategy": "epoch",
+            "warmup_steps": 3,
+        },
+        {
+            "num_train_epochs": 1.5,
+            "lr_scheduler_type": "cosine",
+            "eval_on_start": True,
+            "eval_strategy": "steps",
+        },
+        {
+            "max_steps": 17,
+            "gradient_accumulation_steps": 3,
+            "eval_strategy": "steps",
+            "eval_steps": 5,
+        },
+        {
+            "num_train_epochs": 2,
+            "lr_scheduler_type": "reduce_lr_on_plateau",
+            "eval_strategy": "epoch",
+        },
+        {
+            "adapts": True,
+            "eval_strategy": "epoch",
+            "save_strategy": "epoch",
+            "load_best_model_at_end": True,
+        },
     ],
     ids=["epochs", "accumulation", "half an epoch", "steps", "plateau", "adapter"],
 )
@@ -271,14 +352,21 @@ def test_alone_it_trains_as_the_trainer_does(tmp_path: Path, settings: dict[str,
         torch.testing.assert_close(one, other)
     told = [
         [
-            {k: v for k, v in line.items() if "runtime" not in k and "per_second" not in k and "time" not in k}
+            {
+                k: v
+                for k, v in line.items()
+                if "runtime" not in k and "per_second" not in k and "time" not in k
+            }
             for line in it
         ]
         for it in (plain.state.log_history, prepared.state.log_history)
     ]
     for line, other_line in zip(*told, strict=True):
         assert line == pytest.approx(other_line, rel=1e-4)
-    saved = [sorted(it.name for it in folder.glob("*")) for folder in (tmp_path / "plain", tmp_path / "prepared")]
+    saved = [
+        sorted(it.name for it in folder.glob("*"))
+        for folder in (tmp_path / "plain", tmp_path / "prepared")
+    ]
     assert saved[0] == saved[1]
 
 

@@ -33,7 +33,15 @@ DEADLINE_S = 180.0  # importing a trainer takes seconds, in each of four process
 def start(spawn: Spawner, folder: Path, **settings: Any) -> Spawned:
     """Two groups. Neither trains without the other, so what happens does not depend on how fast a worker starts."""
     program = str(ROOT / "tests/integrations/lightning_job.py")
-    options = ["--replica-groups", "2", "--max-restarts", "3", program, str(folder), json.dumps(settings)]
+    options = [
+        "--replica-groups",
+        "2",
+        "--max-restarts",
+        "3",
+        program,
+        str(folder),
+        json.dumps(settings),
+    ]
     return start_agent(spawn, folder, *options, OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="")
 
 
@@ -59,10 +67,14 @@ def test_a_group_is_killed_and_returns_and_both_reach_the_loss_of_an_undisturbed
     undisturbed = start(spawn, tmp_path / "calm", max_epochs=EPOCHS, weights=0)
     assert undisturbed.wait(DEADLINE_S) == 0, undisturbed.output()
     # The batch that the dead group was at comes a step later.
-    assert one[1]["loss"] == pytest.approx(told(tmp_path / "calm", "evaluated")[0][1]["loss"], rel=0.1)
+    assert one[1]["loss"] == pytest.approx(
+        told(tmp_path / "calm", "evaluated")[0][1]["loss"], rel=0.1
+    )
 
 
-def test_all_groups_stop_early_after_the_same_step_whoever_dies(spawn: Spawner, tmp_path: Path) -> None:
+def test_all_groups_stop_early_after_the_same_step_whoever_dies(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     """No validation is better than the first one by so much."""
     agent = start(spawn, tmp_path, max_epochs=EPOCHS, dies_at=15, val_check_interval=10, patience=3)
     assert agent.wait(DEADLINE_S) == 0, agent.output()
@@ -80,18 +92,27 @@ def test_when_the_group_that_writes_dies_before_a_checkpoint_the_next_one_writes
     saved = {it.name for it in (tmp_path / "saved").iterdir()}
     assert saved == {f"epoch=0-step={STEPS // 2}.ckpt", f"epoch=1-step={STEPS}.ckpt", "last.ckpt"}
     assert stderr_of(agent).count("evaluating the share of group 0") == 1
-    accumulator = importlib.import_module("tensorboard.backend.event_processing.event_accumulator").EventAccumulator
+    accumulator = importlib.import_module(
+        "tensorboard.backend.event_processing.event_accumulator"
+    ).EventAccumulator
     (run,) = (tmp_path / "lightning_logs").iterdir()
     logged = []
     for file in run.glob("events*"):
         events = accumulator(str(file)).Reload()
-        logged += [it.step for it in events.Scalars("loss")] if "loss" in events.Tags()["scalars"] else []
+        logged += (
+            [it.step for it in events.Scalars("loss")] if "loss" in events.Tags()["scalars"] else []
+        )
     assert sorted(logged) == list(range(9, STEPS, 10))
 
 
-def test_a_job_that_is_stopped_saves_and_the_same_command_goes_on(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_job_that_is_stopped_saves_and_the_same_command_goes_on(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     agent = start(spawn, tmp_path, max_epochs=EPOCHS)
-    wait_until(lambda: len(list(tmp_path.glob("*.jsonl"))) == 2 and len(told(tmp_path, "step")[1]) > 5, DEADLINE_S)
+    wait_until(
+        lambda: len(list(tmp_path.glob("*.jsonl"))) == 2 and len(told(tmp_path, "step")[1]) > 5,
+        DEADLINE_S,
+    )
     agent.kill(signal.SIGTERM)
     assert agent.wait(DEADLINE_S) == 92, agent.output()
     again = start(spawn, tmp_path, max_epochs=EPOCHS)
@@ -102,11 +123,18 @@ def test_a_job_that_is_stopped_saves_and_the_same_command_goes_on(spawn: Spawner
     assert_trained_once(tmp_path)
 
 
-def test_the_example_trains_through_a_kill_and_goes_on_from_its_last_checkpoint(spawn: Spawner, tmp_path: Path) -> None:
-    example, options = str(ROOT / "examples/lightning_trainer.py"), ["--replica-groups", "2", "--max-restarts", "3"]
+def test_the_example_trains_through_a_kill_and_goes_on_from_its_last_checkpoint(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    example, options = (
+        str(ROOT / "examples/lightning_trainer.py"),
+        ["--replica-groups", "2", "--max-restarts", "3"],
+    )
     agent = start_agent(spawn, tmp_path, *options, example, str(tmp_path), OMP_NUM_THREADS="1")
     wait_until(lambda: list(tmp_path.glob("epoch=0-step=50.ckpt")), DEADLINE_S)
-    workers = [it for it in proc.descendants(agent.pid) if f"-u {example}" in proc.command_line(it.pid)]
+    workers = [
+        it for it in proc.descendants(agent.pid) if f"-u {example}" in proc.command_line(it.pid)
+    ]
     assert len(workers) == 2
     os.kill(workers[0].pid, signal.SIGKILL)
     assert agent.wait(DEADLINE_S) == 0, agent.output()
@@ -115,13 +143,17 @@ def test_the_example_trains_through_a_kill_and_goes_on_from_its_last_checkpoint(
     again = start_agent(spawn, tmp_path, *options, example, str(tmp_path), OMP_NUM_THREADS="1")
     assert again.wait(DEADLINE_S) == 0, again.output()
     # Lightning saved at a multiple of 50 steps. What came after it is trained again, and no more than that.
-    assert saved <= torch.load(tmp_path / "last.ckpt", weights_only=True)["global_step"] < saved + 50
+    assert (
+        saved <= torch.load(tmp_path / "last.ckpt", weights_only=True)["global_step"] < saved + 50
+    )
 
 
 # ---- alone, in this process
 
 
-def train(folder: Path, strategy: Any, module: Any = None, path: str | None = None, **settings: Any) -> Any:
+def train(
+    folder: Path, strategy: Any, module: Any = None, path: str | None = None, **settings: Any
+) -> Any:
     torch.manual_seed(0)
     trainer = pl.Trainer(
         strategy=strategy,
@@ -145,7 +177,14 @@ def train(folder: Path, strategy: Any, module: Any = None, path: str | None = No
         {"max_epochs": 3, "limit_train_batches": 1, "val_check_interval": 1},
         {"max_steps": 3, "logger": True, "callbacks": [pl.callbacks.LearningRateMonitor()]},
     ],
-    ids=["epochs", "accumulation", "steps", "part of an epoch", "one batch", "logged learning rate"],
+    ids=[
+        "epochs",
+        "accumulation",
+        "steps",
+        "part of an epoch",
+        "one batch",
+        "logged learning rate",
+    ],
 )
 def test_alone_it_trains_as_the_trainer_does(tmp_path: Path, settings: dict[str, Any]) -> None:
     plain = train(tmp_path, "auto", **settings)
@@ -183,15 +222,25 @@ def test_alone_it_trains_a_module_that_steps_several_optimizers_itself(tmp_path:
         train(tmp_path, strategy, module, max_epochs=2)
         for strategy, module in zip(("auto", EverstepStrategy()), modules, strict=True)
     )
-    assert (ours.global_step, ours.current_epoch) == (plain.global_step, plain.current_epoch) == (52, 2)
+    assert (
+        (ours.global_step, ours.current_epoch)
+        == (plain.global_step, plain.current_epoch)
+        == (52, 2)
+    )
     assert digest_of(modules[1]) == digest_of(modules[0])
 
 
 @pytest.mark.parametrize("step", [13, 17], ids=["between epochs", "within one"])
 def test_a_run_goes_on_from_a_checkpoint(tmp_path: Path, step: int) -> None:
-    saves = pl.callbacks.ModelCheckpoint(dirpath=tmp_path, filename="{step}", every_n_train_steps=step, save_top_k=-1)
-    whole = train(tmp_path, EverstepStrategy(), max_epochs=2, enable_checkpointing=True, callbacks=[saves])
-    rest = train(tmp_path, EverstepStrategy(), path=str(tmp_path / f"step={step}.ckpt"), max_epochs=2)
+    saves = pl.callbacks.ModelCheckpoint(
+        dirpath=tmp_path, filename="{step}", every_n_train_steps=step, save_top_k=-1
+    )
+    whole = train(
+        tmp_path, EverstepStrategy(), max_epochs=2, enable_checkpointing=True, callbacks=[saves]
+    )
+    rest = train(
+        tmp_path, EverstepStrategy(), path=str(tmp_path / f"step={step}.ckpt"), max_epochs=2
+    )
     assert (rest.global_step, rest.current_epoch) == (whole.global_step, whole.current_epoch)
     assert digest_of(rest.lightning_module) == digest_of(whole.lightning_module)
 
@@ -203,6 +252,8 @@ def test_what_would_go_wrong_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="has 2 devices"):
         train(tmp_path, EverstepStrategy(), max_steps=1, devices=2)
     module: Any = Net()
-    module.train_dataloader = lambda: DataLoader(dataset(8), batch_size=4, sampler=WeightedRandomSampler([0.5] * 8, 8))
+    module.train_dataloader = lambda: DataLoader(
+        dataset(8), batch_size=4, sampler=WeightedRandomSampler([0.5] * 8, 8)
+    )
     with pytest.raises(ConfigError, match="no sampler of your own"):
         train(tmp_path, EverstepStrategy(), module)

@@ -29,14 +29,22 @@ def test_defaults() -> None:
     assert (found.target.url, found.target.credentials.job_id) == ("http://10.0.0.1:29520", "job")
     assert found.target.credentials.role == "node"
     assert (found.spec.min_nodes, found.spec.max_nodes) == (1, 4)
-    assert (found.spec.join_timeout_s, found.spec.last_call_s, found.conf.close_timeout) == (600.0, 5.0, 30.0)
+    assert (found.spec.join_timeout_s, found.spec.last_call_s, found.conf.close_timeout) == (
+        600.0,
+        5.0,
+        30.0,
+    )
     assert found.spec.ranks is RankPolicy.PREVIOUS
     assert found.use_agent_store
 
 
 def test_durations_are_floats() -> None:
     found = settings({"join_timeout": "1.5", "last_call_timeout": "0.25", "close_timeout": 2})
-    assert (found.spec.join_timeout_s, found.spec.last_call_s, found.conf.close_timeout) == (1.5, 0.25, 2.0)
+    assert (found.spec.join_timeout_s, found.spec.last_call_s, found.conf.close_timeout) == (
+        1.5,
+        0.25,
+        2.0,
+    )
     assert settings({"last_call_timeout": "0"}).spec.last_call_s == 0.0
 
 
@@ -86,7 +94,9 @@ def test_slurm_numbers_are_the_ranks_when_there_are_no_spares() -> None:
 
 
 def test_infrastructure_ranks_refuse_spares_and_say_why() -> None:
-    with pytest.raises(ConfigError, match="refuses spares: Slurm started 5 nodes, at most 4 take part"):
+    with pytest.raises(
+        ConfigError, match="refuses spares: Slurm started 5 nodes, at most 4 take part"
+    ):
         settings({"ranks": "infrastructure"}, environ={"SLURM_PROCID": "3", "SLURM_NTASKS": "5"})
 
 
@@ -99,8 +109,20 @@ def test_group_rank_stands_in_for_slurm_when_it_is_asked_for() -> None:
 
 
 def test_topology_and_names() -> None:
-    found = settings({"ranks": "topology", "topology": "rack7", "topology_size": "8", "node_id": "n7", "group": "g0"})
-    assert (found.spec.ranks, found.spec.domain, found.spec.domain_size) == (RankPolicy.TOPOLOGY, "rack7", 8)
+    found = settings(
+        {
+            "ranks": "topology",
+            "topology": "rack7",
+            "topology_size": "8",
+            "node_id": "n7",
+            "group": "g0",
+        }
+    )
+    assert (found.spec.ranks, found.spec.domain, found.spec.domain_size) == (
+        RankPolicy.TOPOLOGY,
+        "rack7",
+        8,
+    )
     assert (found.spec.node_id, found.conf.group) == ("n7", "g0")
     with pytest.raises(ConfigError, match="previous, infrastructure, topology"):
         settings({"ranks": "random"})

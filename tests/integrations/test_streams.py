@@ -32,8 +32,12 @@ def torchdata(_: Path) -> tuple[Any, Callable[[Any], Iterable[Any]]]:
 def huggingface(_: Path) -> tuple[Any, Callable[[Any], Iterable[Any]]]:
     datasets = pytest.importorskip("datasets")
     stateful = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
-    stream = datasets.Dataset.from_dict({"number": list(range(SAMPLES))}).to_iterable_dataset(num_shards=SHARDS)
-    return range(SHARDS), lambda shard: stateful(stream.shard(SHARDS, shard), batch_size=2, collate_fn=numbers_of)
+    stream = datasets.Dataset.from_dict({"number": list(range(SAMPLES))}).to_iterable_dataset(
+        num_shards=SHARDS
+    )
+    return range(SHARDS), lambda shard: stateful(
+        stream.shard(SHARDS, shard), batch_size=2, collate_fn=numbers_of
+    )
 
 
 def numbers_of(rows: list[dict[str, int]]) -> torch.Tensor:
@@ -50,11 +54,18 @@ def webdataset(folder: Path) -> tuple[Any, Callable[[Any], Iterable[Any]]]:
         names.append(str(folder / f"{shard}.tar"))
         with tarfile.open(names[-1], "w") as tar:
             for number in range(shard, SAMPLES, SHARDS):
-                for kind, content in {"jpg": picture.getvalue(), "cls": str(number).encode()}.items():
+                for kind, content in {
+                    "jpg": picture.getvalue(),
+                    "cls": str(number).encode(),
+                }.items():
                     member = tarfile.TarInfo(f"{number:04}.{kind}")
                     member.size = len(content)
                     tar.addfile(member, io.BytesIO(content))
-    (snippet,) = [fence.text for fence in fences(ROOT / "docs/data.md", "python") if "webdataset" in fence.text]
+    (snippet,) = [
+        fence.text
+        for fence in fences(ROOT / "docs/data.md", "python")
+        if "webdataset" in fence.text
+    ]
     documented: dict[str, Any] = {}
     exec(snippet.partition("loader = ")[0].replace("batched(32,", "batched(2,"), documented)
 

@@ -98,12 +98,20 @@ LOOPS = {
 def test_a_script_for_torchft_reaches_the_same_loss_through_a_kill_with_another_import(
     spawn: Spawner, tmp_path: Path, loop: str
 ) -> None:
-    program = script(tmp_path, BEGIN.replace("from torchft", "from everstep.compat.torchft") + LOOPS[loop] + "main()")
+    program = script(
+        tmp_path,
+        BEGIN.replace("from torchft", "from everstep.compat.torchft") + LOOPS[loop] + "main()",
+    )
     dies = tmp_path / "dies"
 
     def run() -> tuple[float, int]:
-        agent = start_agent(spawn, tmp_path, "--replica-groups", "2", "--max-restarts", "1", program, str(dies))
-        ends = [json.loads(agent.expect_line("ended", DEADLINE_S).partition("ended ")[2]) for _ in range(2)]
+        agent = start_agent(
+            spawn, tmp_path, "--replica-groups", "2", "--max-restarts", "1", program, str(dies)
+        )
+        ends = [
+            json.loads(agent.expect_line("ended", DEADLINE_S).partition("ended ")[2])
+            for _ in range(2)
+        ]
         assert agent.wait(DEADLINE_S) == 0, agent.output()
         assert ends[0][1:] == ends[1][1:]
         return ends[0][0], ends[0][1]
@@ -142,7 +150,9 @@ def test_groups_that_average_rarely_do_so_in_a_with_block(kind: str) -> None:
         rarely: Any = torchft.local_sgd.LocalSGD(manager, net, sgd, sync_every=3)
     else:
         outer = torch.optim.SGD(net.parameters(), lr=0.7, momentum=0.9, nesterov=True)
-        rarely = torchft.local_sgd.DiLoCo(manager, [net], sgd, outer, sync_every=3, should_quantize=False)
+        rarely = torchft.local_sgd.DiLoCo(
+            manager, [net], sgd, outer, sync_every=3, should_quantize=False
+        )
     with rarely:
         for _ in range(7):
             sgd.zero_grad()
@@ -171,12 +181,16 @@ def test_the_address_of_torchfts_lighthouse_is_not_ignored(monkeypatch: pytest.M
 
 
 def test_a_name_that_is_missing_says_where_to_look() -> None:
-    with pytest.raises(ImportError, match="no LighthouseServer like torchft's: docs/migrating-from-torchft"):
+    with pytest.raises(
+        ImportError, match="no LighthouseServer like torchft's: docs/migrating-from-torchft"
+    ):
         from everstep.compat.torchft.coordination import LighthouseServer  # type: ignore[import-not-found]  # noqa: F401
 
 
 @pytest.mark.extra
-def test_the_page_knows_every_public_name_of_torchft_and_every_argument_of_those_that_are_here() -> None:
+def test_the_page_knows_every_public_name_of_torchft_and_every_argument_of_those_that_are_here() -> (
+    None
+):
     """By its source: it may not import beside the packages of others."""
     spec = importlib.util.find_spec("torchft")
     if spec is None or spec.origin is None:

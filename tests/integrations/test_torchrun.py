@@ -38,7 +38,9 @@ class Agents:
         self._threads = ThreadPoolExecutor(8)
 
     def start(self, least: int = 1, most: int = 2, **conf: str) -> EverstepRendezvousHandler:
-        handler = create_handler(parameters(self.address, least, most, {"node_id": f"n{len(self._handlers)}", **conf}))
+        handler = create_handler(
+            parameters(self.address, least, most, {"node_id": f"n{len(self._handlers)}", **conf})
+        )
         self._handlers.append(handler)
         return handler
 
@@ -46,7 +48,9 @@ class Agents:
         return self._threads.submit(handler.next_rendezvous)
 
     def round(self, *handlers: EverstepRendezvousHandler) -> list[RendezvousInfo]:
-        return [future.result(DEADLINE_S) for future in [self.join(handler) for handler in handlers]]
+        return [
+            future.result(DEADLINE_S) for future in [self.join(handler) for handler in handlers]
+        ]
 
     def end(self) -> None:
         for handler in self._handlers:
@@ -55,7 +59,9 @@ class Agents:
 
 
 def parameters(address: str, least: int, most: int, conf: dict[str, str]) -> RendezvousParameters:
-    return RendezvousParameters("everstep", address, "job", least, most, local_addr="127.0.0.1", timeout=900, **conf)
+    return RendezvousParameters(
+        "everstep", address, "job", least, most, local_addr="127.0.0.1", timeout=900, **conf
+    )
 
 
 @pytest.fixture
@@ -69,8 +75,16 @@ def agents() -> Iterator[Agents]:
 def test_torch_knows_the_backend_by_what_the_entry_point_gives_it(agents: Agents) -> None:
     assert get_handler() is create_handler
     handler = create_handler(parameters(agents.address, 1, 1, {}))
-    assert (handler.get_backend(), handler.get_run_id(), handler.use_agent_store) == ("everstep", "job", True)
-    assert (handler.num_nodes_waiting(), handler.is_closed(), handler.shutdown()) == (0, False, True)
+    assert (handler.get_backend(), handler.get_run_id(), handler.use_agent_store) == (
+        "everstep",
+        "job",
+        True,
+    )
+    assert (handler.num_nodes_waiting(), handler.is_closed(), handler.shutdown()) == (
+        0,
+        False,
+        True,
+    )
     assert callable(get_rendezvous_handler)
 
 
@@ -176,7 +190,9 @@ def test_too_few_nodes_time_out(agents: Agents) -> None:
         agents.join(agents.start(least=2, join_timeout="0.1")).result(DEADLINE_S)
 
 
-def test_a_handler_that_has_not_joined_closes_the_rendezvous_and_hears_that_it_is_closed(agents: Agents) -> None:
+def test_a_handler_that_has_not_joined_closes_the_rendezvous_and_hears_that_it_is_closed(
+    agents: Agents,
+) -> None:
     """As torch's own handlers do."""
     first, second, third = (agents.start() for _ in range(3))
     assert not first.is_closed()

@@ -20,7 +20,9 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.extra
 
 if importlib.util.find_spec("torchtitan") is None:
-    pytest.skip("torchtitan is not installed: `make test-extra` sees to it", allow_module_level=True)
+    pytest.skip(
+        "torchtitan is not installed: `make test-extra` sees to it", allow_module_level=True
+    )
 
 DEADLINE_S = 180.0  # importing torchtitan takes seconds, in each of four processes
 
@@ -154,16 +156,42 @@ OURS = ("--module", "everstep.integrations.torchtitan", "--config", "script.tiny
 def start(spawn: Spawner, folder: Path, *settings: str, ranks: int = 1) -> Spawned:
     """Two groups. Neither trains without the other, so what happens does not depend on how fast a worker starts."""
     folder.mkdir(exist_ok=True)
-    options = ["--replica-groups", "2", "--nproc-per-node", str(ranks), "--max-restarts", "3", script(folder, TRAIN)]
-    settings = (*OURS, "--min-replicas", "2", "--dump-folder", str(folder), "--debug.seed", "1", *settings)
+    options = [
+        "--replica-groups",
+        "2",
+        "--nproc-per-node",
+        str(ranks),
+        "--max-restarts",
+        "3",
+        script(folder, TRAIN),
+    ]
+    settings = (
+        *OURS,
+        "--min-replicas",
+        "2",
+        "--dump-folder",
+        str(folder),
+        "--debug.seed",
+        "1",
+        *settings,
+    )
     return start_agent(spawn, folder, *options, *settings, OMP_NUM_THREADS="1")
 
 
 def start_alone(spawn: Spawner, folder: Path, group: str, *settings: str) -> Spawned:
     """In this process, as torchrun would. It trains on the same data whatever its name."""
-    environment = {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
+    environment = {
+        "RANK": "0",
+        "WORLD_SIZE": "1",
+        "LOCAL_RANK": "0",
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": "0",
+    }
     env: Any = QUIET | environment | {"PYTHONPATH": str(ROOT / "src"), "REPLICA_GROUP_ID": group}
-    return spawn([script(folder, TRAIN), *settings, "--dump-folder", str(folder), "--debug.seed", "1"], env=env)
+    return spawn(
+        [script(folder, TRAIN), *settings, "--dump-folder", str(folder), "--debug.seed", "1"],
+        env=env,
+    )
 
 
 def last_loss(agent: Spawned) -> float:
@@ -178,7 +206,10 @@ def test_groups_train_one_model_through_a_kill_and_a_stop_and_each_sample_counts
     spawn: Spawner, tmp_path: Path
 ) -> None:
     agent = start(spawn, tmp_path, "--dies-at", "25", "--metrics.enable-tensorboard")
-    wait_until(lambda: len([*tmp_path.glob("?.jsonl")]) == 2 and len(told(tmp_path, "step")[1]) > 60, DEADLINE_S)
+    wait_until(
+        lambda: len([*tmp_path.glob("?.jsonl")]) == 2 and len(told(tmp_path, "step")[1]) > 60,
+        DEADLINE_S,
+    )
     agent.kill(signal.SIGTERM)
     assert agent.wait(DEADLINE_S) == 92, agent.output()
     again = start(spawn, tmp_path)
@@ -202,9 +233,18 @@ def test_groups_train_one_model_through_a_kill_and_a_stop_and_each_sample_counts
     assert once_more.wait(DEADLINE_S) == 0, once_more.output()
 
 
-def test_groups_of_two_ranks_train_one_sharded_model_through_a_kill(spawn: Spawner, tmp_path: Path) -> None:
+def test_groups_of_two_ranks_train_one_sharded_model_through_a_kill(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     """By what torch 2.13 has of torchtitan's ways to shard."""
-    settings = ["--dies-at", "5", "--training.steps", "12", "--parallelism.spmd-backend", "partial_dtensor"]
+    settings = [
+        "--dies-at",
+        "5",
+        "--training.steps",
+        "12",
+        "--parallelism.spmd-backend",
+        "partial_dtensor",
+    ]
     agent = start(spawn, tmp_path, *settings, ranks=2)
     assert agent.wait(DEADLINE_S) == 0, agent.output()
     assert {line["began"] for line in told(tmp_path, "began")[1]} == {0, 5}
@@ -229,16 +269,26 @@ def test_the_example_learns_through_a_kill(spawn: Spawner, tmp_path: Path) -> No
     settings = ["--min-replicas", "2", "--dump-folder", str(tmp_path), "--training.steps", "20"]
     agent = start_agent(spawn, tmp_path, *options, *settings, OMP_NUM_THREADS="1")
     wait_until(lambda: "step:  5 " in agent.stdout_path.read_text(), DEADLINE_S)
-    workers = [it for it in proc.descendants(agent.pid) if f"-u {source}" in proc.command_line(it.pid)]
+    workers = [
+        it for it in proc.descendants(agent.pid) if f"-u {source}" in proc.command_line(it.pid)
+    ]
     os.kill(workers[0].pid, signal.SIGKILL)
     assert agent.wait(DEADLINE_S) == 0, agent.output()
-    losses = [float(loss) for loss in re.findall(r"loss: +([0-9.]+)", agent.stdout_path.read_text())]
+    losses = [
+        float(loss) for loss in re.findall(r"loss: +([0-9.]+)", agent.stdout_path.read_text())
+    ]
     assert min(losses[-4:]) < losses[0] - 2
     assert (tmp_path / "checkpoint/step-20/.metadata").exists()
 
 
 def test_alone_it_trains_as_torchtitan_does(spawn: Spawner, tmp_path: Path) -> None:
-    settings = ["--training.steps", "10", "--training.global-batch-size", "8", "--checkpoint.no-enable"]
+    settings = [
+        "--training.steps",
+        "10",
+        "--training.global-batch-size",
+        "8",
+        "--checkpoint.no-enable",
+    ]
     for trains in (
         start_alone(spawn, tmp_path, "0", *OURS, *settings),
         start_alone(spawn, tmp_path, "1", "--module", "script", "--config", "tiny", *settings),
@@ -252,27 +302,62 @@ def test_alone_it_trains_as_torchtitan_does(spawn: Spawner, tmp_path: Path) -> N
     assert "--config tiny lacks the module" in stderr_of(refused)
 
 
-def test_with_diloco_groups_agree_after_each_average_and_learn_through_a_kill(spawn: Spawner, tmp_path: Path) -> None:
-    settings = ["--dies-at", "25", "--training.steps", "40", "--checkpoint.no-enable", "--metrics.log-freq", "1"]
+def test_with_diloco_groups_agree_after_each_average_and_learn_through_a_kill(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    settings = [
+        "--dies-at",
+        "25",
+        "--training.steps",
+        "40",
+        "--checkpoint.no-enable",
+        "--metrics.log-freq",
+        "1",
+    ]
     agent = start(spawn, tmp_path, *settings, "--semi-sync-method", "diloco", "--sync-steps", "10")
     assert agent.wait(DEADLINE_S) == 0, agent.output()
-    assert [line["began"] for line in told(tmp_path, "began")[1]] == [0, 20], "it returns to the last average"
+    assert [line["began"] for line in told(tmp_path, "began")[1]] == [0, 20], (
+        "it returns to the last average"
+    )
     one, other = ({line["step"]: line for line in own} for own in told(tmp_path, "step"))
-    assert [step for step in range(1, 41) if one[step]["digest"] == other[step]["digest"]] == [10, 20, 30, 40]
+    assert [step for step in range(1, 41) if one[step]["digest"] == other[step]["digest"]] == [
+        10,
+        20,
+        30,
+        40,
+    ]
     for own in (one, other):
-        assert [own[step]["lr"] for step in range(1, 41)] == pytest.approx([0.01 * (1 - n / 40) for n in range(1, 41)])
-    losses = [float(loss) for loss in re.findall(r"loss: +([0-9.]+)", agent.stdout_path.read_text())]
+        assert [own[step]["lr"] for step in range(1, 41)] == pytest.approx(
+            [0.01 * (1 - n / 40) for n in range(1, 41)]
+        )
+    losses = [
+        float(loss) for loss in re.findall(r"loss: +([0-9.]+)", agent.stdout_path.read_text())
+    ]
     assert max(losses[-4:]) < losses[0] - 2
 
 
-def test_with_diloco_a_job_goes_on_from_a_checkpoint_as_if_nothing_had_been(spawn: Spawner, tmp_path: Path) -> None:
-    settings = [*OURS, "--semi-sync-method", "diloco", "--sync-steps", "5", "--checkpoint.interval", "10"]
+def test_with_diloco_a_job_goes_on_from_a_checkpoint_as_if_nothing_had_been(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    settings = [
+        *OURS,
+        "--semi-sync-method",
+        "diloco",
+        "--sync-steps",
+        "5",
+        "--checkpoint.interval",
+        "10",
+    ]
     first = start_alone(spawn, tmp_path, "0", *settings, "--training.steps", "20")
     assert first.wait(DEADLINE_S) == 0, first.output()
     shutil.rmtree(tmp_path / "checkpoint/step-20")
     again = start_alone(spawn, tmp_path, "0", *settings, "--training.steps", "20")
     assert again.wait(DEADLINE_S) == 0, again.output()
-    steps = [line for line in map(json.loads, (tmp_path / "0.jsonl").read_text().splitlines()) if "step" in line]
+    steps = [
+        line
+        for line in map(json.loads, (tmp_path / "0.jsonl").read_text().splitlines())
+        if "step" in line
+    ]
     assert len(steps) == 30
     assert steps[20:] == steps[10:20]
     refused = start_alone(spawn, tmp_path, "0", *settings, "--training.steps", "22")

@@ -31,7 +31,9 @@ def tests_of_stores(theirs: Any) -> unittest.TestSuite:
             stack = contextlib.ExitStack()
             self.addCleanup(stack.close)
             lighthouse = stack.enter_context(Lighthouse.in_thread(LighthouseSettings(port=0)))
-            handler = create_handler(RendezvousParameters("everstep", lighthouse.address, "job", 1, 1))
+            handler = create_handler(
+                RendezvousParameters("everstep", lighthouse.address, "job", 1, 1)
+            )
             stack.callback(handler.shutdown)
             store = handler.next_rendezvous().store
             self.num_keys_total = store.num_keys() + 5  # that a test adds
@@ -58,7 +60,9 @@ def tests_of_the_agent(theirs: Any) -> unittest.TestSuite:
 
     once: dict[str, str] = {}
     for name in unittest.defaultTestLoader.getTestCaseNames(WithEverstep):
-        stem = next((name.removesuffix(backend) for backend in BACKENDS if name.endswith(backend)), name)
+        stem = next(
+            (name.removesuffix(backend) for backend in BACKENDS if name.endswith(backend)), name
+        )
         once.setdefault(stem, name)
     return unittest.TestSuite(map(WithEverstep, once.values()))
 
@@ -67,7 +71,11 @@ def main() -> int:
     sys.path.insert(0, sys.argv[1])
     stores = tests_of_stores(importlib.import_module("test_store"))
     agent = tests_of_the_agent(importlib.import_module("local_elastic_agent_test"))
-    return int(not unittest.TextTestRunner(verbosity=2).run(unittest.TestSuite([stores, agent])).wasSuccessful())
+    return int(
+        not unittest.TextTestRunner(verbosity=2)
+        .run(unittest.TestSuite([stores, agent]))
+        .wasSuccessful()
+    )
 
 
 if __name__ == "__main__":

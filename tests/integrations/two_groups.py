@@ -13,7 +13,10 @@ STEPS = SAMPLES * EPOCHS // (2 * BATCH)
 
 def told(folder: Path, what: str) -> list[list[dict[str, Any]]]:
     """The lines of this kind, for each group."""
-    lines = [[json.loads(line) for line in (folder / f"{g}.jsonl").read_text().splitlines()] for g in (0, 1)]
+    lines = [
+        [json.loads(line) for line in (folder / f"{g}.jsonl").read_text().splitlines()]
+        for g in (0, 1)
+    ]
     return [[line for line in own if what in line] for own in lines]
 
 
@@ -24,7 +27,9 @@ def assert_trained_alike(folder: Path) -> Counter[int]:
         assert [line["step"] for line in own] == list(range(1, STEPS + 1))
     for one, other in zip(*steps, strict=True):
         assert (one["digest"], one["lr"]) == (other["digest"], other["lr"]), one["step"]
-    assert [line["lr"] for line in steps[0]] == pytest.approx([0.01 * (1 - n / STEPS) for n in range(1, STEPS + 1)])
+    assert [line["lr"] for line in steps[0]] == pytest.approx(
+        [0.01 * (1 - n / STEPS) for n in range(1, STEPS + 1)]
+    )
     return Counter(index for own in steps for line in own for index in line["samples"])
 
 

@@ -63,13 +63,28 @@ print("done", flush=True)
 """
 
 
-def test_whatever_a_worker_dies_of_it_starts_again_and_is_reported(spawn: Spawner, tmp_path: Path) -> None:
-    agent = start_agent(spawn, tmp_path, *PLAIN, "--max-restarts", "9", script(tmp_path, ENDS_IN_EVERY_WAY))
+def test_whatever_a_worker_dies_of_it_starts_again_and_is_reported(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    agent = start_agent(
+        spawn, tmp_path, *PLAIN, "--max-restarts", "9", script(tmp_path, ENDS_IN_EVERY_WAY)
+    )
     agent.expect_line("done")
     assert agent.wait() == 0
     said = [line for line in stderr_of(agent).splitlines() if line.startswith("a worker died")]
-    codes_and_signals = ("signal 11 (SIGSEGV)", "signal 6 (SIGABRT)", "exit code 7", "ValueError: of the user's")
-    others = ("signal 9 (SIGKILL)", "signal 15 (SIGTERM)", "signal 2 (SIGINT)", "exit code 8", "ValueError, script.py")
+    codes_and_signals = (
+        "signal 11 (SIGSEGV)",
+        "signal 6 (SIGABRT)",
+        "exit code 7",
+        "ValueError: of the user's",
+    )
+    others = (
+        "signal 9 (SIGKILL)",
+        "signal 15 (SIGTERM)",
+        "signal 2 (SIGINT)",
+        "exit code 8",
+        "ValueError, script.py",
+    )
     causes = (*codes_and_signals, *others)
     assert len(said) == len(causes)
     assert all(cause in line for cause, line in zip(causes, said, strict=True)), said
@@ -109,15 +124,24 @@ def test_the_table_at_the_end_names_the_root_cause(spawn: Spawner, tmp_path: Pat
 
 
 @pytest.mark.parametrize("code", [93, 90])
-def test_a_worker_that_asks_not_to_be_started_again_is_not(spawn: Spawner, tmp_path: Path, code: int) -> None:
+def test_a_worker_that_asks_not_to_be_started_again_is_not(
+    spawn: Spawner, tmp_path: Path, code: int
+) -> None:
     agent = start_agent(
-        spawn, tmp_path, *PLAIN, "--max-restarts", "5", script(tmp_path, f"import sys; print('x'); sys.exit({code})")
+        spawn,
+        tmp_path,
+        *PLAIN,
+        "--max-restarts",
+        "5",
+        script(tmp_path, f"import sys; print('x'); sys.exit({code})"),
     )
     assert agent.wait() == code
     assert agent.stdout_path.read_text() == "x\n"
 
 
-def test_a_program_that_does_not_exist_is_a_failure_that_says_so(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_program_that_does_not_exist_is_a_failure_that_says_so(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     agent = start_agent(spawn, tmp_path, "--standalone", "--no-python", "/does/not/exist")
     assert agent.wait() == 1
     assert "/does/not/exist" in stderr_of(agent)
@@ -145,7 +169,9 @@ def wait_gone(pidfds: list[int], within_s: float) -> None:
 
 
 def test_the_children_of_a_dead_worker_end_with_it(spawn: Spawner, tmp_path: Path) -> None:
-    agent = start_agent(spawn, tmp_path, *PLAIN, "--max-restarts", "1", script(tmp_path, WITH_CHILD), "1")
+    agent = start_agent(
+        spawn, tmp_path, *PLAIN, "--max-restarts", "1", script(tmp_path, WITH_CHILD), "1"
+    )
     child = int(agent.expect_line("runs 0").split()[3])
     agent.expect_line("runs 1")
     assert not proc.is_alive(child)
@@ -154,8 +180,12 @@ def test_the_children_of_a_dead_worker_end_with_it(spawn: Spawner, tmp_path: Pat
     assert agent.wait() == 92
 
 
-def test_an_agent_that_is_killed_takes_its_workers_and_their_children_with_it(spawn: Spawner, tmp_path: Path) -> None:
-    agent = start_agent(spawn, tmp_path, *PLAIN, "--nproc-per-node", "2", script(tmp_path, WITH_CHILD), "0")
+def test_an_agent_that_is_killed_takes_its_workers_and_their_children_with_it(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    agent = start_agent(
+        spawn, tmp_path, *PLAIN, "--nproc-per-node", "2", script(tmp_path, WITH_CHILD), "0"
+    )
     lines = [agent.expect_line("runs 0") for _ in range(2)]
     pidfds = [os.pidfd_open(int(pid)) for line in lines for pid in line.split()[2:]]
     agent.kill(signal.SIGKILL)
@@ -195,8 +225,12 @@ def test_a_second_signal_kills_workers_that_do_not_obey(spawn: Spawner, tmp_path
     assert agent.wait() == 128 + signal.SIGTERM
 
 
-def test_workers_that_do_not_obey_are_killed_after_the_shutdown_timeout(spawn: Spawner, tmp_path: Path) -> None:
-    agent = start_agent(spawn, tmp_path, *PLAIN, "--shutdown-timeout", "1", script(tmp_path, DRAINS), "ignores")
+def test_workers_that_do_not_obey_are_killed_after_the_shutdown_timeout(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    agent = start_agent(
+        spawn, tmp_path, *PLAIN, "--shutdown-timeout", "1", script(tmp_path, DRAINS), "ignores"
+    )
     agent.expect_line("ready")
     agent.kill(signal.SIGTERM)
     assert agent.wait() == 92
@@ -211,7 +245,9 @@ print("all written", flush=True)
 """
 
 
-def test_a_full_disk_under_the_log_directory_does_not_stop_training(tmp_path: Path, spawn: Spawner) -> None:
+def test_a_full_disk_under_the_log_directory_does_not_stop_training(
+    tmp_path: Path, spawn: Spawner
+) -> None:
     arguments = [*PLAIN, "--log-dir", str(tmp_path / "logs"), "--redirects", "2", "--tee", "1"]
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     # What a write meets on a full disk, for this process's children only.
@@ -233,7 +269,9 @@ sys.stdout.write("no newline")
 """
 
 
-def test_with_tee_a_line_names_its_group_and_worker(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_with_tee_a_line_names_its_group_and_worker(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     logs = AttemptLogs(settings("--replica-groups 2 --tee 1 x.py"), tmp_path, "1", 0, 0)
     stdout = logs.files(0).stdout
     assert stdout is not None
@@ -302,7 +340,15 @@ def test_only_the_replica_group_that_failed_starts_again_and_operators_read_what
     spawn: Spawner, tmp_path: Path
 ) -> None:
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
-        where = ["--no-standby", "--lighthouse", lighthouse.url, "--rdzv-id", "job", "--node-rank", "0"]
+        where = [
+            "--no-standby",
+            "--lighthouse",
+            lighthouse.url,
+            "--rdzv-id",
+            "job",
+            "--node-rank",
+            "0",
+        ]
         groups = ["--replica-groups", "3", "--max-restarts", "1"]
         agent = start_agent(spawn, tmp_path, *where, *groups, script(tmp_path, LEAVES_AND_STAYS))
         started = sorted(agent.expect_line("runs") for _ in range(4))
@@ -334,16 +380,36 @@ while True:
 def test_the_end_of_what_a_worker_wrote_to_a_terminal_is_kept(tmp_path: Path) -> None:
     ours, theirs = os.openpty()
     fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("4H", 24, 101, 0, 0))
-    with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse, open(ours, "rb") as terminal:
-        where = ["--no-standby", "--lighthouse", lighthouse.url, "--rdzv-id", "job", "--max-restarts", "0"]
-        command = [sys.executable, "-m", "everstep.cli", "run", *where, script(tmp_path, ON_A_TERMINAL)]
+    with (
+        Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse,
+        open(ours, "rb") as terminal,
+    ):
+        where = [
+            "--no-standby",
+            "--lighthouse",
+            lighthouse.url,
+            "--rdzv-id",
+            "job",
+            "--max-restarts",
+            "0",
+        ]
+        command = [
+            sys.executable,
+            "-m",
+            "everstep.cli",
+            "run",
+            *where,
+            script(tmp_path, ON_A_TERMINAL),
+        ]
         with subprocess.Popen(command, stdout=theirs, stderr=theirs) as agent:
             os.close(theirs)
             shown = b""
             while not (found := re.search(rb"waits\x1b\[0m (\d+)\r\n", shown)):
                 shown += terminal.read1()
             wanted = f"the console:\nwidth 101 [True, True]\n2 of 2\nwaits {int(found[1])}"
-            wait_until(lambda: get(f"{lighthouse.url}/api/v1/log?job=job&group=&now=1")[1].endswith(wanted))
+            wait_until(
+                lambda: get(f"{lighthouse.url}/api/v1/log?job=job&group=&now=1")[1].endswith(wanted)
+            )
             os.kill(int(found[1]), signal.SIGUSR1)
             with contextlib.suppress(OSError):  # nobody has the other end
                 while terminal.read1():
@@ -389,7 +455,15 @@ def test_two_agents_meet_lose_one_and_end_together(spawn: Spawner, tmp_path: Pat
 def test_a_node_that_gives_up_ends_the_others_with_its_code(spawn: Spawner, tmp_path: Path) -> None:
     source, end, never = script(tmp_path, NODE), tmp_path / "end", tmp_path / "never"
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
-        common = ("--no-standby", "--lighthouse", lighthouse.address, "--rdzv-id", "job", "--nnodes", "2")
+        common = (
+            "--no-standby",
+            "--lighthouse",
+            lighthouse.address,
+            "--rdzv-id",
+            "job",
+            "--nnodes",
+            "2",
+        )
         first = start_agent(spawn, tmp_path, *common, source, str(never))
         second = start_agent(spawn, tmp_path, *common, source, str(end), "fails")
         first.expect_line("node")
@@ -400,11 +474,19 @@ def test_a_node_that_gives_up_ends_the_others_with_its_code(spawn: Spawner, tmp_
         assert "exit code 9" in stderr_of(first)
 
 
-def test_a_spare_node_goes_to_the_replica_group_that_lacks_one(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_spare_node_goes_to_the_replica_group_that_lacks_one(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     """Group 1 needs two nodes and has one. Group 0 has two, and this spare."""
-    source = script(tmp_path, "import os; print('group', os.environ['REPLICA_GROUP_ID'], os.environ['RANK'])")
+    source = script(
+        tmp_path, "import os; print('group', os.environ['REPLICA_GROUP_ID'], os.environ['RANK'])"
+    )
     settings = LighthouseSettings(port=0, node_timeout_s=1.0)
-    with Lighthouse.in_thread(settings) as lighthouse, ThreadPoolExecutor() as threads, ExitStack() as stack:
+    with (
+        Lighthouse.in_thread(settings) as lighthouse,
+        ThreadPoolExecutor() as threads,
+        ExitStack() as stack,
+    ):
         target = LinkTarget(url=lighthouse.url, credentials=Credentials(job_id="job", role="node"))
         clients = {}
         for node, group in (("a", "0"), ("b", "0"), ("c", "1")):
@@ -430,12 +512,16 @@ while not os.path.exists(sys.argv[1]):
 """
 
 
-def test_a_spare_node_takes_the_place_of_one_whose_groups_lie_within_it(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_spare_node_takes_the_place_of_one_whose_groups_lie_within_it(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     source, end = script(tmp_path, NAMES_ITS_GROUP), tmp_path / "end"
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
         common = ("--no-standby", "--lighthouse", lighthouse.address, "--rdzv-id", "job", "--replica-groups", "2",
                   "--num-replica-groups", "4", "--rdzv-conf", "last_call_timeout=0.1", "--node-rank")  # fmt: skip
-        first, second = (start_agent(spawn, tmp_path, *common, rank, source, str(end)) for rank in "01")
+        first, second = (
+            start_agent(spawn, tmp_path, *common, rank, source, str(end)) for rank in "01"
+        )
         assert {first.expect_line("group") for _ in range(2)} == {"group 0", "group 1"}
         assert {second.expect_line("group") for _ in range(2)} == {"group 2", "group 3"}
         spare = start_agent(spawn, tmp_path, *common, "2", source, str(end))
@@ -446,10 +532,20 @@ def test_a_spare_node_takes_the_place_of_one_whose_groups_lie_within_it(spawn: S
         assert (first.wait(), spare.wait()) == (0, 0)
 
 
-def test_a_spare_that_was_never_needed_is_told_nothing_about_a_training(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_spare_that_was_never_needed_is_told_nothing_about_a_training(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     source, end = script(tmp_path, NODE), tmp_path / "end"
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
-        common = ("--no-standby", "--lighthouse", lighthouse.address, "--rdzv-id", "job", "--replica-group-id", "0")
+        common = (
+            "--no-standby",
+            "--lighthouse",
+            lighthouse.address,
+            "--rdzv-id",
+            "job",
+            "--replica-group-id",
+            "0",
+        )
         first = start_agent(spawn, tmp_path, *common, source, str(end))
         first.expect_line("node")
         spare = start_agent(spawn, tmp_path, *common, source, str(end))
@@ -479,8 +575,20 @@ def test_agent_and_workers_go_on_without_the_lighthouse(spawn: Spawner, tmp_path
 def test_a_port_that_is_taken_is_said_at_once(spawn: Spawner, tmp_path: Path) -> None:
     """The script's, and the lighthouse's."""
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
-        scripts = ("--master-addr", "127.0.0.1", "--master-port", lighthouse.address.rpartition(":")[2])
-        lighthouses = ("--rdzv-backend", "c10d", "--rdzv-endpoint", lighthouse.address, "--rdzv-conf", "is_host=1")
+        scripts = (
+            "--master-addr",
+            "127.0.0.1",
+            "--master-port",
+            lighthouse.address.rpartition(":")[2],
+        )
+        lighthouses = (
+            "--rdzv-backend",
+            "c10d",
+            "--rdzv-endpoint",
+            lighthouse.address,
+            "--rdzv-conf",
+            "is_host=1",
+        )
         common = ("--no-standby", "--nnodes", "2", "--node-rank", "0")
         for where in (scripts, lighthouses):
             agent = start_agent(spawn, tmp_path, *common, *where, script(tmp_path, "pass"))
@@ -499,7 +607,9 @@ sys.exit(9 if restart == "0" else 0)
 """
 
 
-def test_when_all_workers_fail_at_once_or_a_node_comes_one_new_round_is_formed(spawn: Spawner, tmp_path: Path) -> None:
+def test_when_all_workers_fail_at_once_or_a_node_comes_one_new_round_is_formed(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     source, go = script(tmp_path, FAILS_TOGETHER), tmp_path / "go"
     with (
         Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse,

@@ -53,7 +53,9 @@ def test_a_script_reads_the_launchers_standard_input(launcher: list[str], tmp_pa
 def test_a_script_has_the_terminal_for_a_debugger(launcher: list[str], tmp_path: Path) -> None:
     ours, theirs = pty.openpty()
     os.write(ours, b"p 6 * 7\nc\n")
-    source = script(tmp_path, "import sys\nprint(sys.stdin.isatty())\nbreakpoint()\nprint('goes on')")
+    source = script(
+        tmp_path, "import sys\nprint(sys.stdin.isatty())\nbreakpoint()\nprint('goes on')"
+    )
     try:
         said = run([*launcher, source], stdin=theirs)
     finally:
@@ -73,13 +75,27 @@ if os.environ["MASTER_PORT"] == sys.argv[1]:
 
 
 @pytest.mark.soak
-def test_workers_meet_at_the_master_port_that_was_given(launcher: list[str], tmp_path: Path, free_port: int) -> None:
+def test_workers_meet_at_the_master_port_that_was_given(
+    launcher: list[str], tmp_path: Path, free_port: int
+) -> None:
     source = script(tmp_path, MEETS)
-    said = run([*launcher, "--nproc-per-node", "2", "--master-port", str(free_port), source, str(free_port)])
+    said = run(
+        [
+            *launcher,
+            "--nproc-per-node",
+            "2",
+            "--master-port",
+            str(free_port),
+            source,
+            str(free_port),
+        ]
+    )
     assert said == "True\nTrue\n"
 
 
-def test_workers_of_two_nodes_meet_at_the_master_port(launcher: list[str], tmp_path: Path, free_port: int) -> None:
+def test_workers_of_two_nodes_meet_at_the_master_port(
+    launcher: list[str], tmp_path: Path, free_port: int
+) -> None:
     source, port = script(tmp_path, MEETS), str(free_port)
     command = [*launcher, "--nnodes", "2", "--master-addr", "127.0.0.1", "--master-port", port]
     with ThreadPoolExecutor() as threads:
@@ -109,7 +125,9 @@ else:
 """
 
 
-def test_a_launcher_that_a_worker_starts_is_a_job_of_its_own(launcher: list[str], tmp_path: Path) -> None:
+def test_a_launcher_that_a_worker_starts_is_a_job_of_its_own(
+    launcher: list[str], tmp_path: Path
+) -> None:
     groups = ["--replica-groups", "1"] if launcher is EVERSTEP else []
     said = run([*launcher, *groups, script(tmp_path, NESTS), *launcher])
     assert sorted(said.splitlines()) == ["inner 0 of 2 None", "inner 1 of 2 None"]
@@ -130,17 +148,22 @@ def test_a_signal_reaches_the_script_and_not_the_processes_of_its_dataloader(
 ) -> None:
     """torchrun's reaches those, too."""
     agent = spawn(
-        [*launcher[1:], "--standalone", script(tmp_path, HAS_A_CHILD)], env={**QUIET, "TMPDIR": str(tmp_path)}
+        [*launcher[1:], "--standalone", script(tmp_path, HAS_A_CHILD)],
+        env={**QUIET, "TMPDIR": str(tmp_path)},
     )
     for _ in range(2):
         agent.expect_line("up")
     agent.kill(signal.SIGTERM)
     assert agent.wait() == (92 if launcher is EVERSTEP else 1)
-    wait_until(lambda: ("ChildProcessError" in stderr_of(agent)) == (launcher is TORCHRUN), DEADLINE_S)
+    wait_until(
+        lambda: ("ChildProcessError" in stderr_of(agent)) == (launcher is TORCHRUN), DEADLINE_S
+    )
     assert launcher is TORCHRUN or "FAILED" not in stderr_of(agent)
 
 
-def test_training_outlives_the_terminal_under_nohup(launcher: list[str], spawn: Spawner, tmp_path: Path) -> None:
+def test_training_outlives_the_terminal_under_nohup(
+    launcher: list[str], spawn: Spawner, tmp_path: Path
+) -> None:
     """Not under torchrun."""
     goes_on = tmp_path / "goes on"
     text = "import os, sys, threading\nprint('up', flush=True)\nwhile not os.path.exists(sys.argv[1]):\n"
@@ -162,11 +185,15 @@ def test_training_outlives_the_terminal_under_nohup(launcher: list[str], spawn: 
 
 def test_lines_of_two_workers_never_run_into_one(tmp_path: Path) -> None:
     """Each is written in one piece, which such a socket shows."""
-    source = script(tmp_path, "import sys\nprint('one', 'line')\nprint('another', 'line', file=sys.stderr)")
+    source = script(
+        tmp_path, "import sys\nprint('one', 'line')\nprint('another', 'line', file=sys.stderr)"
+    )
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         command = [*EVERSTEP, "--no-standby", "--nproc-per-node", "2", source]
-        done = subprocess.run(command, stdout=theirs.fileno(), stderr=theirs.fileno(), timeout=DEADLINE_S, check=False)
+        done = subprocess.run(
+            command, stdout=theirs.fileno(), stderr=theirs.fileno(), timeout=DEADLINE_S, check=False
+        )
         theirs.close()
         written = []
         while piece := ours.recv(4096):
@@ -175,7 +202,9 @@ def test_lines_of_two_workers_never_run_into_one(tmp_path: Path) -> None:
     assert (written.count(b"one line\n"), written.count(b"another line\n")) == (2, 2), written
 
 
-def test_on_a_terminal_a_line_begins_with_its_group_and_each_group_has_one_thread(tmp_path: Path) -> None:
+def test_on_a_terminal_a_line_begins_with_its_group_and_each_group_has_one_thread(
+    tmp_path: Path,
+) -> None:
     """As each worker of a node has under torchrun."""
     says = "import os\nprint(os.environ['OMP_NUM_THREADS'], 'thread')\nprint('more?', end='')"
     ours, theirs = pty.openpty()
@@ -186,7 +215,9 @@ def test_on_a_terminal_a_line_begins_with_its_group_and_each_group_has_one_threa
     with open(ours, "rb") as terminal:
         lines = [terminal.readline().decode().strip() for _ in range(4)]
     assert done.returncode == 0
-    assert sorted(lines) == [f"[group {group}]:{said}" for group in "01" for said in ("1 thread", "more?")]
+    assert sorted(lines) == [
+        f"[group {group}]:{said}" for group in "01" for said in ("1 thread", "more?")
+    ]
 
 
 MEETS_ALL = r"""
@@ -215,14 +246,27 @@ while True:
 """
 
 
-def _said_and_written(launcher: list[str], folder: Path, source: str, how: str) -> tuple[object, ...]:
+def _said_and_written(
+    launcher: list[str], folder: Path, source: str, how: str
+) -> tuple[object, ...]:
     """The exit code, what the console shows of the workers, and their logs. `how`: a signal's name, or "fails…"."""
     folder.mkdir()
     logs = folder / "logs"
     # the exit code is 93 then; torchrun's is always 1
     restarts = "1" if how == "fails twice" else "0"
-    options = ["--nproc-per-node", "2", "--max-restarts", restarts, "--tee", "3", "--log-dir", str(logs)]
-    environ = {name: value for name, value in os.environ.items() if name not in (*QUIET, "OMP_NUM_THREADS")}
+    options = [
+        "--nproc-per-node",
+        "2",
+        "--max-restarts",
+        restarts,
+        "--tee",
+        "3",
+        "--log-dir",
+        str(logs),
+    ]
+    environ = {
+        name: value for name, value in os.environ.items() if name not in (*QUIET, "OMP_NUM_THREADS")
+    }
     process = subprocess.Popen(
         [*launcher, *options, source, str(folder), how],
         env=environ | {"PYTHONPATH": str(ROOT / "src")},
@@ -231,11 +275,17 @@ def _said_and_written(launcher: list[str], folder: Path, source: str, how: str) 
         text=True,
     )
     if not how.startswith("fails"):
-        wait_until(lambda: sum("waits" in file.read_text() for file in logs.rglob("stderr.log")) == 2, TORCH_S)
+        wait_until(
+            lambda: sum("waits" in file.read_text() for file in logs.rglob("stderr.log")) == 2,
+            TORCH_S,
+        )
         process.send_signal(signal.Signals[how])
     out, err = process.communicate(timeout=TORCH_S)
     shown = sorted(line for line in (out + err).splitlines() if line.startswith("[default"))
-    files = {str(Path(*file.relative_to(logs).parts[1:])): file.read_text() for file in logs.rglob("*.log")}
+    files = {
+        str(Path(*file.relative_to(logs).parts[1:])): file.read_text()
+        for file in logs.rglob("*.log")
+    }
     return (process.returncode if how == "fails" else process.returncode != 0), shown, files
 
 
@@ -246,6 +296,7 @@ def test_a_script_sees_and_leaves_the_same_as_under_torchrun(tmp_path: Path, how
     source = script(tmp_path, MEETS_ALL)
     with ThreadPoolExecutor() as threads:
         ours, theirs = threads.map(
-            lambda launcher: _said_and_written(launcher, tmp_path / launcher[-1], source, how), (EVERSTEP, TORCHRUN)
+            lambda launcher: _said_and_written(launcher, tmp_path / launcher[-1], source, how),
+            (EVERSTEP, TORCHRUN),
         )
     assert ours == theirs

@@ -12,7 +12,12 @@ from tests.support.waiting import quickest
 
 HELP_TIME_MAX_S = 2.0
 SCREEN_LINES = 24
-CLEAN = {"EVERSTEP_LIGHTHOUSE": "", "REPLICA_GROUP_ID": "", "EVERSTEP_TOKEN": "", "EVERSTEP_TOKEN_FILE": ""}
+CLEAN = {
+    "EVERSTEP_LIGHTHOUSE": "",
+    "REPLICA_GROUP_ID": "",
+    "EVERSTEP_TOKEN": "",
+    "EVERSTEP_TOKEN_FILE": "",
+}
 
 
 def test_the_help_has_the_usual_options_on_two_screens_and_is_quick(spawn: Spawner) -> None:
@@ -44,8 +49,14 @@ def test_options_without_effect_are_one_warning(spawn: Spawner) -> None:
     process = spawn(["-m", "everstep.cli", "run", *given], env=CLEAN)
     assert process.wait() == 0
     said = process.stderr_path.read_text()
-    assert "without effect here: --monitor-interval (Deaths are noticed as they happen), --logs-specs (" in said
-    assert "--event-log-handler (`everstep events` tells what happens), --ft-log-server-port (Needless here)" in said
+    assert (
+        "without effect here: --monitor-interval (Deaths are noticed as they happen), --logs-specs ("
+        in said
+    )
+    assert (
+        "--event-log-handler (`everstep events` tells what happens), --ft-log-server-port (Needless here)"
+        in said
+    )
 
 
 @pytest.mark.parametrize(
@@ -54,9 +65,17 @@ def test_options_without_effect_are_one_warning(spawn: Spawner) -> None:
         (["--nnodes"], ExitCode.USAGE, "argument --nnodes: expected one argument"),
         (["--nodes", "2", "x.py"], ExitCode.USAGE, "unrecognized arguments"),
         ([], ExitCode.USAGE, "the following arguments are required: SCRIPT"),
-        (["--rdzv-backend", "etcd", "x.py"], ExitCode.CONFIGURATION, "everstep: --rdzv-backend=etcd is not supported"),
+        (
+            ["--rdzv-backend", "etcd", "x.py"],
+            ExitCode.CONFIGURATION,
+            "everstep: --rdzv-backend=etcd is not supported",
+        ),
         (["--ft-control-only"], ExitCode.CONFIGURATION, "run `everstep lighthouse` on that host"),
-        (["--config", "/nonexistent.yaml"], ExitCode.CONFIGURATION, "--config /nonexistent.yaml cannot be read"),
+        (
+            ["--config", "/nonexistent.yaml"],
+            ExitCode.CONFIGURATION,
+            "--config /nonexistent.yaml cannot be read",
+        ),
     ],
 )
 def test_a_wrong_command_line_is_said_and_not_run(

@@ -70,7 +70,9 @@ def test_what_a_worker_started_ends_with_it(starter: Starter, scripts: Scripts) 
             os.kill(worker.pid, signal.SIGKILL)
             wait_until(lambda: not any(map(proc.is_alive, children)), GONE_S)
             worker.wait()
-        wait_until(lambda: not any(proc.stat_of(pid) for pid in children), what="zombies are reaped")
+        wait_until(
+            lambda: not any(proc.stat_of(pid) for pid in children), what="zombies are reaped"
+        )
 
 
 def test_shared_memory_of_a_killed_worker_is_removed(starter: Starter, scripts: Scripts) -> None:
@@ -164,5 +166,7 @@ def test_the_counter_is_found_in_either_hierarchy_and_in_containers(tmp_path: Pa
         (tmp_path / path).write_text("oom_kill 0\n")
     assert find_counter("0::/job\n", v2) == f"{v2}/job/memory.events"
     assert find_counter("0::/../other\n", v2) == f"{v2}/memory.events"
-    assert find_counter("9:cpu:/x\n4:memory:/job\n0::/\n", v1) == f"{v1}/memory/job/memory.oom_control"
+    assert (
+        find_counter("9:cpu:/x\n4:memory:/job\n0::/\n", v1) == f"{v1}/memory/job/memory.oom_control"
+    )
     assert find_counter("4:memory:/elsewhere\n", v1) is None

@@ -67,7 +67,11 @@ CAUSES = [
 
 def incidents(process: Spawned) -> list[str]:
     """The lines that tell of a failure."""
-    return [line for line in stderr_of(process).splitlines() if " died (" in line and not line.startswith("everstep:")]
+    return [
+        line
+        for line in stderr_of(process).splitlines()
+        if " died (" in line and not line.startswith("everstep:")
+    ]
 
 
 def last_line(process: Spawned) -> str:
@@ -75,7 +79,9 @@ def last_line(process: Spawned) -> str:
     return [line for line in stderr_of(process).splitlines() if line.startswith("everstep: ")][-1]
 
 
-def test_a_failure_is_told_as_what_the_script_raised_and_where(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_failure_is_told_as_what_the_script_raised_and_where(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     restarts, logs = str(len(CAUSES)), os.path.relpath(tmp_path / "logs")
     options = *PLAIN, "--log-dir", logs, "--max-restarts", restarts
     agent = start_agent(spawn, tmp_path, *options, script(tmp_path, RAISES_IN_EVERY_WAY))
@@ -83,7 +89,8 @@ def test_a_failure_is_told_as_what_the_script_raised_and_where(spawn: Spawner, t
     assert agent.wait() == 0
     host = os.uname().nodename
     assert incidents(agent) == [
-        f"a worker died ({cause}, {host}); restart {number} of {restarts}" for number, cause in enumerate(CAUSES, 1)
+        f"a worker died ({cause}, {host}); restart {number} of {restarts}"
+        for number, cause in enumerate(CAUSES, 1)
     ]
 
 
@@ -111,9 +118,17 @@ def test_an_exception_in_a_dataloaders_worker_is_told_with_the_line_that_raised_
     ("source", "arguments", "why"),
     [
         ("x = (1,\ny = 2 3\n", (), "SyntaxError: "),
-        ("import no_such_module", (), "ModuleNotFoundError: No module named 'no_such_module', script.py:1"),
+        (
+            "import no_such_module",
+            (),
+            "ModuleNotFoundError: No module named 'no_such_module', script.py:1",
+        ),
         ("print(no_such_name)", (), "NameError: name 'no_such_name' is not defined, script.py:1"),
-        ("from os import no_such_name", (), "ImportError: cannot import name 'no_such_name' from 'os'"),
+        (
+            "from os import no_such_name",
+            (),
+            "ImportError: cannot import name 'no_such_name' from 'os'",
+        ),
         (
             "import argparse\nargparse.ArgumentParser().parse_args()",
             ("--lrr", "3"),
@@ -125,7 +140,9 @@ def test_an_exception_in_a_dataloaders_worker_is_told_with_the_line_that_raised_
 def test_a_mistake_that_would_fail_again_ends_the_job_without_restarts(
     spawn: Spawner, tmp_path: Path, source: str, arguments: tuple[str, ...], why: str
 ) -> None:
-    agent = start_agent(spawn, tmp_path, *PLAIN, "--max-restarts", "5", script(tmp_path, source), *arguments)
+    agent = start_agent(
+        spawn, tmp_path, *PLAIN, "--max-restarts", "5", script(tmp_path, source), *arguments
+    )
     assert agent.wait() == 93
     assert f"everstep: {why}" in last_line(agent)
     assert last_line(agent).endswith("; no restart: it would fail again")
@@ -135,12 +152,16 @@ def test_a_group_whose_script_raises_the_same_before_its_first_step_is_given_up_
     spawn: Spawner, tmp_path: Path
 ) -> None:
     source = script(tmp_path, "open('/no/such/data')")
-    agent = start_agent(spawn, tmp_path, *PLAIN, "--replica-groups", "1", "--max-restarts", "100", source)
+    agent = start_agent(
+        spawn, tmp_path, *PLAIN, "--replica-groups", "1", "--max-restarts", "100", source
+    )
     assert agent.wait(START_S) == 93
     assert "FileNotFoundError: " in last_line(agent)
     assert last_line(agent).endswith("; 3 attempts in a row raised this before the first step")
     report = tmp_path / "job.html"
-    command = spawn(["-m", "everstep.cli", "report", str(report)], env=QUIET | {"TMPDIR": str(tmp_path)})
+    command = spawn(
+        ["-m", "everstep.cli", "report", str(report)], env=QUIET | {"TMPDIR": str(tmp_path)}
+    )
     assert command.wait() == 0, command.output()
     assert "group 0 failed: FileNotFoundError: " in report.read_text()
     assert "Traceback (most recent call last)" in report.read_text()
@@ -152,8 +173,12 @@ resource.prlimit(os.getppid(), resource.RLIMIT_FSIZE, (8192, 8192))  # for its a
 """
 
 
-def test_a_job_that_went_well_has_done_so_though_its_report_finds_no_room(spawn: Spawner, tmp_path: Path) -> None:
-    agent = start_agent(spawn, tmp_path, *PLAIN, "--replica-groups", "1", script(tmp_path, FILLS_THE_DISK))
+def test_a_job_that_went_well_has_done_so_though_its_report_finds_no_room(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    agent = start_agent(
+        spawn, tmp_path, *PLAIN, "--replica-groups", "1", script(tmp_path, FILLS_THE_DISK)
+    )
     assert agent.wait() == 0, agent.output()
     assert "how this job went is not kept" in stderr_of(agent)
     assert not list(tmp_path.glob("everstep-*/new-*"))
@@ -172,7 +197,9 @@ def test_a_job_that_went_well_has_done_so_though_its_report_finds_no_room(spawn:
 )
 def test_what_others_did_is_not_held_against_the_script(cause: str, is_of_the_script: bool) -> None:
     raised = Raised(cause=cause, stack="", at=0.0)
-    failure = Failure(group="0", rank=0, local_rank=0, pid=1, status=ExitStatus(code=1), at=0.0, raised=raised)
+    failure = Failure(
+        group="0", rank=0, local_rank=0, pid=1, status=ExitStatus(code=1), at=0.0, raised=raised
+    )
     assert failure.is_of_the_script == is_of_the_script
 
 
@@ -211,17 +238,30 @@ signal.pause()
 """
 
 
-def test_an_import_error_in_one_group_ends_the_groups_of_other_nodes_too(spawn: Spawner, tmp_path: Path) -> None:
+def test_an_import_error_in_one_group_ends_the_groups_of_other_nodes_too(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     """Before the first step; they would wait for it otherwise, and then train without it."""
     source = script(tmp_path, FAILS_IN_ONE_GROUP)
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
-        common = ("--no-standby", "--lighthouse", lighthouse.address, "--rdzv-id", "job", "--max-restarts", "5")
+        common = (
+            "--no-standby",
+            "--lighthouse",
+            lighthouse.address,
+            "--rdzv-id",
+            "job",
+            "--max-restarts",
+            "5",
+        )
         well = start_agent(spawn, tmp_path, *common, source, REPLICA_GROUP_ID="a")
         well.expect_line("begins")
         ill = start_agent(spawn, tmp_path, *common, source, REPLICA_GROUP_ID="b")
         assert ill.wait() == 93
         assert well.wait() == 93
-    assert "group b died (ModuleNotFoundError: No module named 'no_such_module', script.py:5" in last_line(well)
+    assert (
+        "group b died (ModuleNotFoundError: No module named 'no_such_module', script.py:5"
+        in last_line(well)
+    )
 
 
 TRAINS_ALONE = """
@@ -255,9 +295,18 @@ def test_an_import_error_on_a_node_that_comes_late_ends_that_node_and_not_the_jo
 ) -> None:
     source = script(tmp_path, TRAINS_ALONE)
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
-        common = ("--no-standby", "--lighthouse", lighthouse.address, "--rdzv-id", "job", "--max-restarts", "5")
+        common = (
+            "--no-standby",
+            "--lighthouse",
+            lighthouse.address,
+            "--rdzv-id",
+            "job",
+            "--max-restarts",
+            "5",
+        )
         well, ill = (
-            start_agent(spawn, tmp_path, *common, source, str(tmp_path), REPLICA_GROUP_ID=group) for group in "ab"
+            start_agent(spawn, tmp_path, *common, source, str(tmp_path), REPLICA_GROUP_ID=group)
+            for group in "ab"
         )
         assert ill.wait(START_S) == 93
         (tmp_path / "end").touch()
@@ -309,7 +358,9 @@ def test_a_rank_that_has_raised_cleans_up_in_peace_and_is_the_root_cause_though_
     spawn: Spawner, tmp_path: Path
 ) -> None:
     source = script(tmp_path, SECOND_FAILS_AS_WELL)
-    agent = start_agent(spawn, tmp_path, *PLAIN, "--nproc-per-node", "2", source, str(tmp_path / "raised"))
+    agent = start_agent(
+        spawn, tmp_path, *PLAIN, "--nproc-per-node", "2", source, str(tmp_path / "raised")
+    )
     agent.expect_line("cleaned up")
     assert agent.wait() == 1
     said = stderr_of(agent)
@@ -329,7 +380,9 @@ sys.exit(5)
 """
 
 
-def test_cleaning_up_takes_no_longer_than_the_shutdown_timeout(spawn: Spawner, tmp_path: Path) -> None:
+def test_cleaning_up_takes_no_longer_than_the_shutdown_timeout(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     arguments = (*PLAIN, "--nproc-per-node", "2", "--shutdown-timeout", "1")
     agent = start_agent(spawn, tmp_path, *arguments, script(tmp_path, NEVER_CLEAN))
     assert agent.wait() == 1
@@ -347,11 +400,15 @@ def test_the_final_report_names_the_logs_of_the_root_cause(spawn: Spawner, tmp_p
     assert f"host      : {os.uname().nodename}" in stderr_of(agent)
 
 
-def test_groups_that_train_different_models_are_told_so_in_the_last_line(spawn: Spawner, tmp_path: Path) -> None:
+def test_groups_that_train_different_models_are_told_so_in_the_last_line(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     source = "import everstep as es\nraise es.ReplicasDiffer('group 1 trains another model')"
     agent = start_agent(spawn, tmp_path, *PLAIN, "--max-restarts", "5", script(tmp_path, source))
     assert agent.wait() == 93
-    assert last_line(agent).startswith("everstep: ReplicasDiffer: group 1 trains another model, script.py:2, ")
+    assert last_line(agent).startswith(
+        "everstep: ReplicasDiffer: group 1 trains another model, script.py:2, "
+    )
 
 
 TRAINS = """
@@ -403,7 +460,11 @@ def test_an_exception_in_one_group_is_one_line_and_the_others_go_on_while_it_cle
     for _ in range(2):
         command.expect_line("done", START_S)
     assert command.wait() == 0
-    logged = [line.partition(" INFO ")[2] for line in stderr_of(command).splitlines() if re.match("2.*,.* INFO ", line)]
+    logged = [
+        line.partition(" INFO ")[2]
+        for line in stderr_of(command).splitlines()
+        if re.match("2.*,.* INFO ", line)
+    ]
     assert len(logged) == 3, logged  # the first two say where to see how the job is
     pattern = (
         r"group 1 died \(ValueError: bad record, script\.py:23, [^ ]+\); "
@@ -459,7 +520,9 @@ with es.Manager() as manager:
 
 
 @pytest.mark.soak
-def test_cleaning_up_inside_the_manager_is_not_taken_for_a_hang(spawn: Spawner, tmp_path: Path) -> None:
+def test_cleaning_up_inside_the_manager_is_not_taken_for_a_hang(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     """The others wait for it as long as for one that is stuck, and then go on. It is not killed for that."""
     source = script(tmp_path, CLEANS_UP_INSIDE)
     with Lighthouse.in_thread(LighthouseSettings(port=0, stuck_timeout_s=1.0)) as lighthouse:
@@ -491,12 +554,27 @@ with es.Manager() as manager:
 """
 
 
-def test_a_group_that_hangs_is_told_with_the_line_where_it_does(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_group_that_hangs_is_told_with_the_line_where_it_does(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     with Lighthouse.in_thread(LighthouseSettings(port=0, stuck_timeout_s=1.0)) as lighthouse:
-        common = ("--no-standby", "--lighthouse", lighthouse.address, "--replica-groups", "2", "--node-rank", "0")
-        agent = start_agent(spawn, tmp_path, *common, "--num-replica-groups", "2", script(tmp_path, HANGS))
+        common = (
+            "--no-standby",
+            "--lighthouse",
+            lighthouse.address,
+            "--replica-groups",
+            "2",
+            "--node-rank",
+            "0",
+        )
+        agent = start_agent(
+            spawn, tmp_path, *common, "--num-replica-groups", "2", script(tmp_path, HANGS)
+        )
         wait_until(lambda: incidents(agent), START_S)
-        assert "group 1 died (Hang: it stood still while the others waited, script.py:6, " in incidents(agent)[0]
+        assert (
+            "group 1 died (Hang: it stood still while the others waited, script.py:6, "
+            in incidents(agent)[0]
+        )
         agent.kill(signal.SIGTERM)
         agent.wait(START_S)
 
@@ -511,9 +589,18 @@ def test_the_protocols_lines_are_there_for_who_asks(spawn: Spawner, tmp_path: Pa
 def test_the_death_of_a_node_is_one_line_on_the_others(spawn: Spawner, tmp_path: Path) -> None:
     source = script(tmp_path, TRAINS.replace('("1", "0")', "None"))
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
-        common = ("--no-standby", "--lighthouse", lighthouse.address, "--rdzv-id", "job", "--num-replica-groups", "2")
+        common = (
+            "--no-standby",
+            "--lighthouse",
+            lighthouse.address,
+            "--rdzv-id",
+            "job",
+            "--num-replica-groups",
+            "2",
+        )
         agents = [
-            start_agent(spawn, tmp_path, *common, source, str(tmp_path), REPLICA_GROUP_ID=group) for group in "01"
+            start_agent(spawn, tmp_path, *common, source, str(tmp_path), REPLICA_GROUP_ID=group)
+            for group in "01"
         ]
         wait_until((tmp_path / "went together").exists, START_S)
         agents[1].kill(signal.SIGKILL)
@@ -522,7 +609,10 @@ def test_the_death_of_a_node_is_one_line_on_the_others(spawn: Spawner, tmp_path:
         (tmp_path / "end").touch()
         assert agents[0].wait(START_S) == 0
     (line,) = incidents(agents[0])
-    assert re.fullmatch(r"group 1 died \(its node cannot be reached\); others went on after \d+ ms, 0 steps lost", line)
+    assert re.fullmatch(
+        r"group 1 died \(its node cannot be reached\); others went on after \d+ ms, 0 steps lost",
+        line,
+    )
 
 
 FORGETS_TO_STEP = """
@@ -538,8 +628,12 @@ with es.Manager() as manager:
 """
 
 
-def test_a_step_that_is_forgotten_again_and_again_is_warned_of_once(spawn: Spawner, tmp_path: Path) -> None:
-    agent = start_agent(spawn, tmp_path, *PLAIN, "--replica-groups", "1", script(tmp_path, FORGETS_TO_STEP))
+def test_a_step_that_is_forgotten_again_and_again_is_warned_of_once(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    agent = start_agent(
+        spawn, tmp_path, *PLAIN, "--replica-groups", "1", script(tmp_path, FORGETS_TO_STEP)
+    )
     assert agent.wait(START_S) == 0
     assert stderr_of(agent).count("step() was never called") == 1
     assert "each has a model of its own" not in stderr_of(agent)
@@ -566,19 +660,31 @@ with es.Manager() as manager:
 def test_a_checkpoint_of_another_model_ends_all_groups_and_the_last_line_says_what_to_do(
     spawn: Spawner, tmp_path: Path
 ) -> None:
-    arguments = ("--standalone", "--replica-groups", "2", "--max-restarts", "5", script(tmp_path, RESUMES))
+    arguments = (
+        "--standalone",
+        "--replica-groups",
+        "2",
+        "--max-restarts",
+        "5",
+        script(tmp_path, RESUMES),
+    )
     folder = str(tmp_path / "checkpoints")
     assert start_agent(spawn, tmp_path, *arguments, "1", folder).wait(START_S) == 0
     agent = start_agent(spawn, tmp_path, *arguments, "2", folder)
     assert agent.wait(START_S) == 93
     said = stderr_of(agent)
-    assert "was saved by another script, or before this one was changed: model.weight is" in last_line(agent)
+    assert (
+        "was saved by another script, or before this one was changed: model.weight is"
+        in last_line(agent)
+    )
     assert "or use another folder for checkpoints, script.py:11, " in last_line(agent)
     assert "new-history" not in said
     assert said.count("Traceback") <= 2  # of each group, once
 
 
-def test_groups_without_a_manager_are_told_so_while_they_train(spawn: Spawner, tmp_path: Path) -> None:
+def test_groups_without_a_manager_are_told_so_while_they_train(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     path = script(tmp_path, "import signal; signal.pause()")
     source = """
 import everstep.launcher.agent as agent
@@ -586,7 +692,9 @@ from everstep.cli import main
 agent.MANAGER_S = 0.1
 main()
 """
-    command = spawn(["-c", source, "run", "--no-standby", "--replica-groups", "2", path], env=dict(QUIET))
+    command = spawn(
+        ["-c", source, "run", "--no-standby", "--replica-groups", "2", path], env=dict(QUIET)
+    )
     warning = "no replica group has made an es.Manager: if they train, each has a model of its own"
     wait_until(lambda: warning in stderr_of(command), 30.0)
     command.kill(signal.SIGTERM)

@@ -41,7 +41,13 @@ def test_the_same_can_be_said_on_the_command_line_and_in_a_file(tmp_path: Path) 
     assert from_file.monitor.hang.initial_s == 600.0
     assert from_file.monitor.termination_signal == signal.SIGTERM
     limits = from_file.monitor.hang.limits
-    assert limits.given == {HEARTBEAT: None, OUTSIDE: 120.0, "setup": 600.0, "step": 30.5, "save": None}
+    assert limits.given == {
+        HEARTBEAT: None,
+        OUTSIDE: 120.0,
+        "setup": 600.0,
+        "step": 30.5,
+        "save": None,
+    }
     assert limits.safety_factor == 4.0
     assert limits.learns
 
@@ -49,10 +55,16 @@ def test_the_same_can_be_said_on_the_command_line_and_in_a_file(tmp_path: Path) 
 def test_the_command_line_wins_over_ft_cfg_path_and_that_over_config(tmp_path: Path) -> None:
     ft, config = tmp_path / "ft.yaml", tmp_path / "job.yaml"
     ft.write_text("fault_tolerance: {safety_factor: 2, stopped_timeout: 22}")
-    config.write_text("nnodes: 1\nft_safety_factor: 3\nft_stopped_timeout: 33\nft_max_no_progress_cycles: 4\n")
+    config.write_text(
+        "nnodes: 1\nft_safety_factor: 3\nft_stopped_timeout: 33\nft_max_no_progress_cycles: 4\n"
+    )
     found = settings(f"--config {config} --ft-cfg-path {ft} --ft-safety-factor 1.5 x.py")
     hang = found.monitor.hang
-    assert (hang.limits.safety_factor, hang.stopped_s, found.said.ft_max_no_progress_cycles) == (1.5, 22.0, 4)
+    assert (hang.limits.safety_factor, hang.stopped_s, found.said.ft_max_no_progress_cycles) == (
+        1.5,
+        22.0,
+        4,
+    )
 
 
 def test_nothing_said_limits_nothing_until_it_is_learned() -> None:
@@ -99,12 +111,17 @@ def test_a_wrong_section_is_an_error(tmp_path: Path, text: str, complaint: str) 
 
 
 def test_restart_policy_and_infrastructure_ranks_have_the_names_of_both_launchers() -> None:
-    assert settings("--ft-restart-policy min-healthy --nnodes 1:2 x.py").restart_policy is RestartPolicyName.MIN_HEALTHY
+    assert (
+        settings("--ft-restart-policy min-healthy --nnodes 1:2 x.py").restart_policy
+        is RestartPolicyName.MIN_HEALTHY
+    )
     both = settings("--ft-restart-policy min-healthy --restart-policy any-failed x.py")
     assert both.restart_policy is RestartPolicyName.ANY_FAILED
 
 
-def test_an_unknown_flag_is_an_error_with_the_nearest_one(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unknown_flag_is_an_error_with_the_nearest_one(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     with pytest.raises(SystemExit) as ended:
         values("--ft-rank-hartbeat-timeout=3 x.py")
     assert ended.value.code == 2
@@ -112,7 +129,9 @@ def test_an_unknown_flag_is_an_error_with_the_nearest_one(capsys: pytest.Capture
 
 
 def test_a_scripts_own_arguments_are_not_ours() -> None:
-    assert values("x.py --ft-rank-heartbeat-timeout=3").script_args == ("--ft-rank-heartbeat-timeout=3",)
+    assert values("x.py --ft-rank-heartbeat-timeout=3").script_args == (
+        "--ft-rank-heartbeat-timeout=3",
+    )
 
 
 # As `ft_launcher --help` of nvidia-resiliency-ext 0.4.1 and 0.7.1 lists them, in some of their spellings. The last

@@ -30,21 +30,41 @@ print("done", restart, rank, flush=True)
 """
 
 
-def test_a_rank_that_hangs_shows_its_stacks_and_is_started_again(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_rank_that_hangs_shows_its_stacks_and_is_started_again(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     """And the job's events say so."""
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
-        meet = ("--no-standby", "--lighthouse", lighthouse.address, "--rdzv-id", "job", "--nproc-per-node", "2")
+        meet = (
+            "--no-standby",
+            "--lighthouse",
+            lighthouse.address,
+            "--rdzv-id",
+            "job",
+            "--nproc-per-node",
+            "2",
+        )
         limits = ("--max-restarts", "1", "--ft-rank-section-timeouts", "step:1")
         agent = start_agent(spawn, tmp_path, *meet, *limits, script(tmp_path, HANGS_ONCE))
         agent.expect_line("done 1")
         agent.expect_line("done 1")
         assert agent.wait() == 0
         with es.subscribe_events(
-            lighthouse=lighthouse.address, job_id="job", after="oldest", follow=False, connect_timeout_s=5.0
+            lighthouse=lighthouse.address,
+            job_id="job",
+            after="oldest",
+            follow=False,
+            connect_timeout_s=5.0,
         ) as subscription:
             events = list(subscription)
-    suspected, hung = (e for e in events if e.kind in (EventKind.RANK_SUSPECTED, EventKind.RANK_HUNG))
-    assert (suspected.kind, suspected.rank, suspected.section) == (EventKind.RANK_SUSPECTED, "rank 1", "step")
+    suspected, hung = (
+        e for e in events if e.kind in (EventKind.RANK_SUSPECTED, EventKind.RANK_HUNG)
+    )
+    assert (suspected.kind, suspected.rank, suspected.section) == (
+        EventKind.RANK_SUSPECTED,
+        "rank 1",
+        "step",
+    )
     assert (hung.kind, hung.rank, hung.section) == (EventKind.RANK_HUNG, "rank 1", "step")
     assert 1.0 <= hung.age_s < 20.0
     assert "in stuck_layer" in hung.stacks
@@ -65,7 +85,15 @@ def test_a_hang_in_an_import_is_found_with_its_stacks(spawn: Spawner, tmp_path: 
 
 
 def test_the_report_of_a_hang_is_in_the_ranks_own_log(spawn: Spawner, tmp_path: Path) -> None:
-    arguments = (*PLAIN, "--max-restarts", "1", "--ft-rank-section-timeouts", "step:1", "--log-dir", str(tmp_path))
+    arguments = (
+        *PLAIN,
+        "--max-restarts",
+        "1",
+        "--ft-rank-section-timeouts",
+        "step:1",
+        "--log-dir",
+        str(tmp_path),
+    )
     source = HANGS_ONCE.replace("rank == 1", "rank == 0")
     agent = start_agent(spawn, tmp_path, *arguments, "--redirects", "3", script(tmp_path, source))
     assert agent.wait() == 0
@@ -84,15 +112,21 @@ threading.Event().wait({wait})
 """
 
 
-@pytest.mark.parametrize(("action", "code"), [("ShutdownWorkload", 93), ("ExcludeThisNode", 92), ("Continue", 0)])
-def test_a_script_may_ask_its_launcher(spawn: Spawner, tmp_path: Path, action: str, code: int) -> None:
+@pytest.mark.parametrize(
+    ("action", "code"), [("ShutdownWorkload", 93), ("ExcludeThisNode", 92), ("Continue", 0)]
+)
+def test_a_script_may_ask_its_launcher(
+    spawn: Spawner, tmp_path: Path, action: str, code: int
+) -> None:
     source = ASKS.format(action=action, wait="0.1" if action == "Continue" else "")
     agent = start_agent(spawn, tmp_path, *PLAIN, "--max-restarts", "3", script(tmp_path, source))
     assert agent.wait() == code
     assert f"rank 0 asks for {action}: a broken GPU" in stderr_of(agent)
 
 
-def test_an_excluded_node_is_turned_away_until_the_operator_admits_it(spawn: Spawner, tmp_path: Path) -> None:
+def test_an_excluded_node_is_turned_away_until_the_operator_admits_it(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
         meet = ("--no-standby", "--lighthouse", lighthouse.address, "--rdzv-id", "job")
         asks = script(tmp_path, ASKS.format(action="ExcludeThisNode", wait=""))
@@ -121,7 +155,9 @@ sys.exit(3)
 """
 
 
-def test_workers_that_die_at_one_step_again_and_again_are_given_up(spawn: Spawner, tmp_path: Path) -> None:
+def test_workers_that_die_at_one_step_again_and_again_are_given_up(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     arguments = (*PLAIN, "--max-restarts", "50", "--ft-max-no-progress-cycles", "2")
     agent = start_agent(spawn, tmp_path, *arguments, script(tmp_path, DIES_AT_ONE_STEP))
     assert agent.wait() == 93
@@ -131,7 +167,15 @@ def test_workers_that_die_at_one_step_again_and_again_are_given_up(spawn: Spawne
 
 @pytest.mark.soak
 def test_a_world_that_uses_torch_is_watched_too(spawn: Spawner, tmp_path: Path) -> None:
-    arguments = ("--standalone", "--nproc-per-node", "2", "--max-restarts", "1", "--ft-rank-section-timeouts", "step:1")
+    arguments = (
+        "--standalone",
+        "--nproc-per-node",
+        "2",
+        "--max-restarts",
+        "1",
+        "--ft-rank-section-timeouts",
+        "step:1",
+    )
     agent = start_agent(spawn, tmp_path, *arguments, script(tmp_path, HANGS_ONCE))
     assert agent.wait(60.0) == 0
     assert "in stuck_layer" in stderr_of(agent)
@@ -159,7 +203,16 @@ def test_a_second_failure_during_the_restart_after_a_hang_is_one_more_restart(
     spawn: Spawner, tmp_path: Path, again: str
 ) -> None:
     limits = ("--ft-rank-section-timeouts", "step:1", "--ft-initial-rank-heartbeat-timeout", "2")
-    arguments = (*PLAIN, "--nproc-per-node", "2", "--max-restarts", "2", "--shutdown-timeout", "1", *limits)
+    arguments = (
+        *PLAIN,
+        "--nproc-per-node",
+        "2",
+        "--max-restarts",
+        "2",
+        "--shutdown-timeout",
+        "1",
+        *limits,
+    )
     source = FAILS_AGAIN_WHILE_IT_RESTARTS.format(again=again)
     agent = start_agent(spawn, tmp_path, *arguments, script(tmp_path, source))
     agent.expect_line("done 2")
@@ -167,8 +220,15 @@ def test_a_second_failure_during_the_restart_after_a_hang_is_one_more_restart(
     assert agent.wait() == 0
 
 
-def test_what_a_script_leaves_in_atexit_is_how_its_rank_ended(spawn: Spawner, tmp_path: Path) -> None:
-    agent = start_agent(spawn, tmp_path, *PLAIN, script(tmp_path, "import atexit, os\natexit.register(os._exit, 7)\n"))
+def test_what_a_script_leaves_in_atexit_is_how_its_rank_ended(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    agent = start_agent(
+        spawn,
+        tmp_path,
+        *PLAIN,
+        script(tmp_path, "import atexit, os\natexit.register(os._exit, 7)\n"),
+    )
     assert agent.wait() == 1
     assert "exitcode  : 7" in stderr_of(agent) or "exit code 7" in stderr_of(agent)
 
@@ -199,8 +259,17 @@ if restart == 5: print("done", flush=True)
 
 
 @pytest.mark.soak
-def test_whatever_a_worker_hangs_in_it_is_shown_ended_and_started_again(spawn: Spawner, tmp_path: Path) -> None:
-    limits = ("--ft-rank-section-timeouts", "step:1", "--ft-stopped-timeout", "1", "--ft-rank-heartbeat-timeout", "2")
+def test_whatever_a_worker_hangs_in_it_is_shown_ended_and_started_again(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    limits = (
+        "--ft-rank-section-timeouts",
+        "step:1",
+        "--ft-stopped-timeout",
+        "1",
+        "--ft-rank-heartbeat-timeout",
+        "2",
+    )
     path = script(tmp_path, HANGS_IN_EVERY_WAY)
     agent = start_agent(spawn, tmp_path, *PLAIN, "--max-restarts", "5", *limits, path)
     agent.expect_line("done", 60.0)
@@ -236,7 +305,9 @@ def batches():
 
 def documented(kind: str, number: int, changed: int = 0) -> str:
     """A block of docs/hangs.md, changed."""
-    blocks = re.findall(rf"```{kind}\n(.*?)```", (ROOT / "docs/hangs.md").read_text(), flags=re.DOTALL)
+    blocks = re.findall(
+        rf"```{kind}\n(.*?)```", (ROOT / "docs/hangs.md").read_text(), flags=re.DOTALL
+    )
     lines = blocks[number].splitlines()
     assert sum(line.startswith("+") for line in lines) == changed
     return "\n".join(line[1:] if changed else line for line in lines if not line.startswith("-"))
@@ -251,32 +322,47 @@ def test_the_documented_script_is_changed_in_eight_lines_and_is_one() -> None:
 
 
 @pytest.mark.soak
-def test_the_documented_script_is_hang_proof_without_a_setting(spawn: Spawner, tmp_path: Path) -> None:
+def test_the_documented_script_is_hang_proof_without_a_setting(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     script(tmp_path, DATA, "data.py")
     arguments = ("--standalone", "--nproc-per-node", "2", "--max-restarts", "1")
-    agent = start_agent(spawn, tmp_path, *arguments, script(tmp_path, documented_script(), "train.py"))
+    agent = start_agent(
+        spawn, tmp_path, *arguments, script(tmp_path, documented_script(), "train.py")
+    )
     assert agent.wait(180.0) == 0
     assert agent.stdout_path.read_text().count("is done") == 2
     said = stderr_of(agent)
     assert "(limit 1" in said
-    assert "it waits for rank 1, which is where the trouble is" in said or "the others wait for rank 1" in said
+    assert (
+        "it waits for rank 1, which is where the trouble is" in said
+        or "the others wait for rank 1" in said
+    )
     assert "in stuck_layer" in said
 
 
 @pytest.mark.soak
-def test_an_ft_launcher_script_runs_after_renaming_the_command_and_the_import(spawn: Spawner, tmp_path: Path) -> None:
+def test_an_ft_launcher_script_runs_after_renaming_the_command_and_the_import(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     script(tmp_path, DATA, "data.py")
     script(tmp_path, documented("diff", 2, changed=1), "train.py")
     script(tmp_path, documented("yaml", 0), "cfg.yaml")
     command, *arguments = documented("diff", 1, changed=1).replace("\\\n", " ").split()
     assert (command, arguments.pop(0)) == ("everstep", "run")
-    words = [str(tmp_path / word) if word in ("cfg.yaml", "train.py", "ckpt.pt") else word for word in arguments]
+    words = [
+        str(tmp_path / word) if word in ("cfg.yaml", "train.py", "ckpt.pt") else word
+        for word in arguments
+    ]
     agent = start_agent(spawn, tmp_path, *words)
     assert agent.wait(240.0) == 0
     assert agent.stdout_path.read_text().count("is done") == 2
     said = stderr_of(agent)
     assert "in stuck_layer" in said
-    limits = [float(limit) for limit in re.findall(r"section 'step' open for .* \(limit ([0-9.]+) s\)", said)]
+    limits = [
+        float(limit)
+        for limit in re.findall(r"section 'step' open for .* \(limit ([0-9.]+) s\)", said)
+    ]
     assert limits
     assert limits[0] < 60.0, "it was calculated from the steps, not the one that is given"
 
@@ -327,10 +413,18 @@ print("done", sorted(client.section_timeouts.section), client.section_timeouts.w
 
 
 @pytest.mark.soak
-def test_the_calls_of_nvidias_example_of_sections_find_a_hang_and_go_on(spawn: Spawner, tmp_path: Path) -> None:
+def test_the_calls_of_nvidias_example_of_sections_find_a_hang_and_go_on(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     config = tmp_path / "ft.yaml"
     config.write_text("# nothing yet\n")
-    limits = ("--ft-param-cfg-path", str(config), "--ft-stopped-timeout=3", "--max-restarts=1", "--nproc-per-node=2")
+    limits = (
+        "--ft-param-cfg-path",
+        str(config),
+        "--ft-stopped-timeout=3",
+        "--max-restarts=1",
+        "--nproc-per-node=2",
+    )
     agent = start_agent(spawn, tmp_path, *limits, script(tmp_path, SECTIONS), str(tmp_path))
     for _ in range(2):
         assert agent.expect_line("done", 120.0) == "done ['checkpoint', 'init', 'step'] True"

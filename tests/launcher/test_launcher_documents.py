@@ -18,7 +18,10 @@ ROOT = Path(__file__).parents[2]
 SBATCH = ROOT / "examples/slurm/train.sbatch"
 VARIABLE = re.compile(r"\$\{?(\w+)\}?|\$(\d)")
 ENVIRONMENT = {"folder": "/shared", "groups": "8"}
-TYPED_IN = [ROOT / name for name in ("docs/launcher.md", "docs/exit-codes.md", "docs/deploy.md", "README.md")]
+TYPED_IN = [
+    ROOT / name
+    for name in ("docs/launcher.md", "docs/exit-codes.md", "docs/deploy.md", "README.md")
+]
 
 
 def commands(text: str, name: str) -> list[list[str]]:
@@ -40,7 +43,9 @@ def typed(words: list[str], environ: dict[str, str], devices: int) -> JobSetting
 
 
 def test_the_sbatch_script_is_one() -> None:
-    checked = subprocess.run(["bash", "-n", str(SBATCH)], capture_output=True, text=True, timeout=30, check=False)
+    checked = subprocess.run(
+        ["bash", "-n", str(SBATCH)], capture_output=True, text=True, timeout=30, check=False
+    )
     assert (checked.returncode, checked.stderr) == (0, "")
     directives = re.findall(r"^#SBATCH --([\w-]+)", SBATCH.read_text(), flags=re.MULTILINE)
     assert {"nodes", "gpus-per-node", "no-kill", "signal", "requeue"} <= set(directives)
@@ -49,13 +54,25 @@ def test_the_sbatch_script_is_one() -> None:
 def test_each_gpu_of_the_slurm_job_is_a_group_of_its_own() -> None:
     """The example's model is whole on each rank, and nothing is averaged between the ranks of one group."""
     (words,) = commands(SBATCH.read_text(), "run")
-    exported = {"EVERSTEP_LIGHTHOUSE": "node0:20077", "EVERSTEP_JOB_ID": "77", "NUM_REPLICA_GROUPS": "32"}
+    exported = {
+        "EVERSTEP_LIGHTHOUSE": "node0:20077",
+        "EVERSTEP_JOB_ID": "77",
+        "NUM_REPLICA_GROUPS": "32",
+    }
     nodes = [
-        typed(words, exported | {"SLURM_NODEID": str(n), "SLURM_PROCID": str(n), "SLURM_NTASKS": "4"}, devices=8)
+        typed(
+            words,
+            exported | {"SLURM_NODEID": str(n), "SLURM_PROCID": str(n), "SLURM_NTASKS": "4"},
+            devices=8,
+        )
         for n in range(4)
     ]
-    assert [node.replica_groups for node in nodes] == [tuple(str(8 * n + i) for i in range(8)) for n in range(4)]
-    assert {(node.meeting.lighthouse, node.job_id) for node in nodes} == {("http://node0:20077", "77")}
+    assert [node.replica_groups for node in nodes] == [
+        tuple(str(8 * n + i) for i in range(8)) for n in range(4)
+    ]
+    assert {(node.meeting.lighthouse, node.job_id) for node in nodes} == {
+        ("http://node0:20077", "77")
+    }
     assert {(node.replica_groups_total, node.node.local_world_size) for node in nodes} == {(32, 1)}
 
 
@@ -66,7 +83,9 @@ def test_the_lighthouse_of_the_slurm_job_is_open_to_its_nodes() -> None:
 
 
 def test_a_port_that_is_in_use_ends_the_slurm_job_with_what_to_change() -> None:
-    found = re.search(r"^lighthouse\(\) \{.*?^\}\n", SBATCH.read_text(), flags=re.MULTILINE | re.DOTALL)
+    found = re.search(
+        r"^lighthouse\(\) \{.*?^\}\n", SBATCH.read_text(), flags=re.MULTILINE | re.DOTALL
+    )
     assert found is not None
     stand_ins = "everstep() { return 90; }\nscancel() { exit 7; }\nport=20077\n"
     command = ["bash", "-c", f"{stand_ins}{found[0]}lighthouse"]
@@ -89,7 +108,9 @@ def manifests() -> dict[str, dict[str, Any]]:
     return found
 
 
-def test_the_lighthouses_probes_ask_its_port_for_its_health(manifests: dict[str, dict[str, Any]]) -> None:
+def test_the_lighthouses_probes_ask_its_port_for_its_health(
+    manifests: dict[str, dict[str, Any]],
+) -> None:
     spec = manifests["Deployment"]["spec"]
     assert (spec["replicas"], spec["strategy"]["type"]) == (1, "Recreate")
     assert spec["selector"]["matchLabels"] == spec["template"]["metadata"]["labels"]
@@ -103,10 +124,15 @@ def test_the_lighthouses_probes_ask_its_port_for_its_health(manifests: dict[str,
     assert words[words.index("--port") + 1] == str(port["containerPort"])
     assert words[words.index("--state-dir") + 1] == container["volumeMounts"][0]["mountPath"]
     (volume,) = spec["template"]["spec"]["volumes"]
-    assert volume["persistentVolumeClaim"]["claimName"] == manifests["PersistentVolumeClaim"]["metadata"]["name"]
+    assert (
+        volume["persistentVolumeClaim"]["claimName"]
+        == manifests["PersistentVolumeClaim"]["metadata"]["name"]
+    )
     service = manifests["Service"]
     assert service["spec"]["selector"] == spec["selector"]["matchLabels"]
-    assert service["spec"]["ports"] == [{"name": "link", "port": port["containerPort"], "targetPort": port["name"]}]
+    assert service["spec"]["ports"] == [
+        {"name": "link", "port": port["containerPort"], "targetPort": port["name"]}
+    ]
 
 
 def test_each_job_of_the_set_is_a_replica_group(manifests: dict[str, dict[str, Any]]) -> None:
@@ -119,10 +145,16 @@ def test_each_job_of_the_set_is_a_replica_group(manifests: dict[str, dict[str, A
     service = manifests["Service"]
     address = f"{service['metadata']['name']}:{service['spec']['ports'][0]['port']}"
     assert environ["EVERSTEP_LIGHTHOUSE"] == address
-    by_the_cluster = {"REPLICA_GROUP_ID": "2", "EVERSTEP_TOKEN": "a token of a job", "JOB_COMPLETION_INDEX": "1"}
+    by_the_cluster = {
+        "REPLICA_GROUP_ID": "2",
+        "EVERSTEP_TOKEN": "a token of a job",
+        "JOB_COMPLETION_INDEX": "1",
+    }
     words = [word.replace("$(POD_IP)", "10.1.2.3") for word in container["args"]]
     assert container["command"] == ["everstep", "run"]
-    found = typed(words, environ | by_the_cluster, devices=container["resources"]["limits"]["nvidia.com/gpu"])
+    found = typed(
+        words, environ | by_the_cluster, devices=container["resources"]["limits"]["nvidia.com/gpu"]
+    )
     assert (found.replica_groups, found.replica_groups_total) == (("2",), 4)
     assert found.node.min_nodes == found.node.max_nodes == job["completions"] == job["parallelism"]
     assert (found.node.local_world_size, found.meeting.lighthouse, found.said.local_addr) == (
@@ -136,7 +168,11 @@ def test_each_job_of_the_set_is_a_replica_group(manifests: dict[str, dict[str, A
     assert by_condition == [{"type": "DisruptionTarget", "status": "True"}]  # JobSet requires both
     failing = next(rule for rule in job["podFailurePolicy"]["rules"] if rule["action"] == "FailJob")
     assert failing["onExitCodes"]["containerName"] == container["name"]
-    assert failing["onExitCodes"]["values"] == [ExitCode.USAGE, ExitCode.CONFIGURATION, ExitCode.DO_NOT_RESTART]
+    assert failing["onExitCodes"]["values"] == [
+        ExitCode.USAGE,
+        ExitCode.CONFIGURATION,
+        ExitCode.DO_NOT_RESTART,
+    ]
 
 
 # ---- documents
@@ -144,14 +180,18 @@ def test_each_job_of_the_set_is_a_replica_group(manifests: dict[str, dict[str, A
 
 @pytest.mark.parametrize("path", TYPED_IN, ids=lambda path: path.name)
 def test_the_command_lines_of_a_document_are_understood(path: Path) -> None:
-    blocks = re.findall(r"^```(?:ba)?sh\n(.*?)^```", path.read_text(), flags=re.DOTALL | re.MULTILINE)
+    blocks = re.findall(
+        r"^```(?:ba)?sh\n(.*?)^```", path.read_text(), flags=re.DOTALL | re.MULTILINE
+    )
     for words in [words for block in blocks for words in commands(block, "run")]:
         assert typed(words, {}, devices=8).said.script.endswith(".py")
 
 
 def test_the_configuration_file_of_the_document_is_one(tmp_path: Path) -> None:
     (text,) = re.findall(
-        r"^```yaml\n(.*?)^```", (ROOT / "docs/launcher.md").read_text(), flags=re.DOTALL | re.MULTILINE
+        r"^```yaml\n(.*?)^```",
+        (ROOT / "docs/launcher.md").read_text(),
+        flags=re.DOTALL | re.MULTILINE,
     )
     path = tmp_path / "job.yaml"
     path.write_text(text)
@@ -162,7 +202,9 @@ def test_the_configuration_file_of_the_document_is_one(tmp_path: Path) -> None:
 
 def test_the_exit_codes_to_start_again_after_are_those_of_the_code() -> None:
     text = (ROOT / "docs/exit-codes.md").read_text()
-    (line,) = re.findall(r"does well to do so after\n?\s*(.*?) and signals, and to leave it after (.*?):", text)
+    (line,) = re.findall(
+        r"does well to do so after\n?\s*(.*?) and signals, and to leave it after (.*?):", text
+    )
     again, leave = ({int(number) for number in re.findall(r"\d+", part)} for part in line)
     assert again == {ExitCode.USER_CODE, ExitCode.LIGHTHOUSE_UNREACHABLE, ExitCode.STUCK}
     assert leave == {*ExitCode} - again

@@ -7,7 +7,13 @@ from pathlib import Path
 import pytest
 import torch
 
-from everstep.launcher.machine import cpus_near_gpus, cuda_devices, is_this_host, this_machine, torch_accelerator
+from everstep.launcher.machine import (
+    cpus_near_gpus,
+    cuda_devices,
+    is_this_host,
+    this_machine,
+    torch_accelerator,
+)
 
 
 def machine_with(folder: Path, in_proc: int, in_dev: int) -> Path:
@@ -46,12 +52,16 @@ def test_devices_are_those_that_the_driver_would_show(
 def test_this_machine_is_as_torch_sees_it() -> None:
     found = this_machine(os.environ)
     assert len(found.devices) == torch.cuda.device_count()
-    assert found.accelerator == ("hip" if torch.version.hip else "cuda" if torch.version.cuda else "cpu")
+    assert found.accelerator == (
+        "hip" if torch.version.hip else "cuda" if torch.version.cuda else "cpu"
+    )
     assert found.accelerator == torch_accelerator()
     assert found.cpus == len(os.sched_getaffinity(0))
 
 
-def test_the_cpus_near_each_gpu_are_those_that_torch_names(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_cpus_near_each_gpu_are_those_that_torch_names(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     found = cpus_near_gpus("node", os.environ)
     assert len(found) == torch.cuda.device_count()
     assert all(cpus and cpus <= os.sched_getaffinity(0) for cpus in found)

@@ -50,14 +50,18 @@ def _no_lighthouse() -> Iterator[int]:
             thread.join()
 
 
-def _took_s(spawn: Spawner, folder: Path, arguments: tuple[str, ...], said: str, *, after: str = "") -> float:
+def _took_s(
+    spawn: Spawner, folder: Path, arguments: tuple[str, ...], said: str, *, after: str = ""
+) -> float:
     """Until the last line of the log has it. `after`: since the script has printed this."""
     began_at = time.monotonic()
     agent = run_command(spawn, folder, *arguments)
     if after:
         agent.expect_line(after)
         began_at = time.monotonic()
-    wait_until(lambda: said in (stderr_of(agent).strip().splitlines() or [""])[-1], DEADLINE_S, what=said)
+    wait_until(
+        lambda: said in (stderr_of(agent).strip().splitlines() or [""])[-1], DEADLINE_S, what=said
+    )
     took_s = time.monotonic() - began_at
     agent.kill()
     agent.wait()
@@ -65,7 +69,10 @@ def _took_s(spawn: Spawner, folder: Path, arguments: tuple[str, ...], said: str,
 
 
 def test_a_dataset_that_is_smaller_than_a_batch_is_said(spawn: Spawner, tmp_path: Path) -> None:
-    command, said = ("--replica-groups", "1", script(tmp_path, HAS_NO_BATCH)), "a dataset that is smaller than a batch"
+    command, said = (
+        ("--replica-groups", "1", script(tmp_path, HAS_NO_BATCH)),
+        "a dataset that is smaller than a batch",
+    )
     assert quickest(lambda: _took_s(spawn, tmp_path, command, said, after="up"), LIMIT_S) < LIMIT_S
 
 
@@ -73,15 +80,26 @@ def test_the_last_line_says_what_is_wrong_and_what_to_do(spawn: Spawner, tmp_pat
     up, token = script(tmp_path, UP), _token(tmp_path, "right")
     fails = script(tmp_path, "import no_such_module", "fails.py")
     has_a_typo = script(tmp_path, "def train(:\n    pass", "typo.py")
-    takes_nothing = script(tmp_path, "import argparse\nargparse.ArgumentParser().parse_args()", "strict.py")
+    takes_nothing = script(
+        tmp_path, "import argparse\nargparse.ArgumentParser().parse_args()", "strict.py"
+    )
     ends = script(tmp_path, "print('trained')", "ends.py")
     (tmp_path / "folder").mkdir()
     (tmp_path / "job.yaml").write_text("nproc-per-nod: 2\n")
-    elsewhere = ("--nnodes", "2", "--rdzv-backend", "c10d", "--rdzv-endpoint", "no-such-host.invalid:29400")
+    elsewhere = (
+        "--nnodes",
+        "2",
+        "--rdzv-backend",
+        "c10d",
+        "--rdzv-endpoint",
+        "no-such-host.invalid:29400",
+    )
     with (
         _no_lighthouse() as port_of_another,
         Lighthouse.in_thread(LighthouseSettings(port=0)) as open_to_all,
-        Lighthouse.in_thread(LighthouseSettings(port=0, token=Path(token).read_bytes())) as with_token,
+        Lighthouse.in_thread(
+            LighthouseSettings(port=0, token=Path(token).read_bytes())
+        ) as with_token,
     ):
         here, guarded = ("--lighthouse", open_to_all.address), ("--lighthouse", with_token.address)
         port = open_to_all.address.rpartition(":")[2]
@@ -93,24 +111,45 @@ def test_the_last_line_says_what_is_wrong_and_what_to_do(spawn: Spawner, tmp_pat
             (("--config", str(tmp_path / "job.yaml"), up), "did you mean nproc_per_node?"),
             (("no_such_script.py",), "correct its path"),
             (("--max-restarts", "3", fails), "No module named 'no_such_module', fails.py:1"),
-            (("--no-python", "no-such-program"), "no-such-program: [Errno 2] No such file or directory"),
+            (
+                ("--no-python", "no-such-program"),
+                "no-such-program: [Errno 2] No such file or directory",
+            ),
             (("--nproc-per-node", "gpu", up), "give the number of workers"),
-            (("--nnodes", "2", "--master-addr", "10.0.0.1", "--node-rank", "0", up), "there is no job token: put one"),
-            (("--nproc-per-node", "2", "--master-port", port, up), "Address already in use; give another"),
-            (("--lighthouse", "127.0.0.1:1", up), "start one with `everstep lighthouse`, or correct --lighthouse"),
+            (
+                ("--nnodes", "2", "--master-addr", "10.0.0.1", "--node-rank", "0", up),
+                "there is no job token: put one",
+            ),
+            (
+                ("--nproc-per-node", "2", "--master-port", port, up),
+                "Address already in use; give another",
+            ),
+            (
+                ("--lighthouse", "127.0.0.1:1", up),
+                "start one with `everstep lighthouse`, or correct --lighthouse",
+            ),
             ((*guarded, up), "the client has none: give it the file"),
-            ((*guarded, "--token-file", _token(tmp_path, "wrong"), up), "compare EVERSTEP_TOKEN_FILE with"),
+            (
+                (*guarded, "--token-file", _token(tmp_path, "wrong"), up),
+                "compare EVERSTEP_TOKEN_FILE with",
+            ),
             ((*here, "--nnodes", "2", up), "this job needs 2; start it on each"),
             (group, "a replica group of its own needs another --replica-group-id"),
             ((has_a_typo,), "SyntaxError: invalid syntax, typo.py:1"),
             ((takes_nothing, "--lr", "1"), "error: unrecognized arguments: --lr 1"),
-            ((takes_nothing, "--nproc-per-node", "2"), "options of `everstep run` go before the script: --nproc-per"),
+            (
+                (takes_nothing, "--nproc-per-node", "2"),
+                "options of `everstep run` go before the script: --nproc-per",
+            ),
             (("package.train",), "say `-m package.train` if it is a module"),
             ((str(tmp_path / "folder"),), "give the path of the script in it"),
             (("--no-python", ends), "make it executable: chmod +x"),
             (("--replica-groups", "2", ends), "if they train, each has a model of its own"),
             (("--token-file", token, *elsewhere, up), "Cannot connect to host no-such-host"),
-            (("--lighthouse", f"127.0.0.1:{port_of_another}", up), "what answers there is no lighthouse (HTTP 501)"),
+            (
+                ("--lighthouse", f"127.0.0.1:{port_of_another}", up),
+                "what answers there is no lighthouse (HTTP 501)",
+            ),
         ]
         for arguments, said in mistakes:
             took_s = quickest(functools.partial(_took_s, spawn, tmp_path, arguments, said), LIMIT_S)

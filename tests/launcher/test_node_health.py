@@ -14,7 +14,9 @@ from tests.support.waiting import wait_until
 
 def test_the_command_runs_at_the_start_and_after_each_failure_of_this_node(tmp_path: Path) -> None:
     runs = tmp_path / "runs"
-    health = NodeHealth(f"echo run >> {runs}; test $(wc -l < {runs}) -lt 3 || {{ echo no disk; exit 7; }}", 0)
+    health = NodeHealth(
+        f"echo run >> {runs}; test $(wc -l < {runs}) -lt 3 || {{ echo no disk; exit 7; }}", 0
+    )
     assert [health.verdict(), health.verdict()] == ["", ""]
     assert runs.read_text() == "run\n"
     health.worker_failed("exit code 1")
@@ -27,9 +29,14 @@ def test_the_command_runs_at_the_start_and_after_each_failure_of_this_node(tmp_p
 def test_a_long_output_is_logged_and_its_last_words_are_within_what_the_lighthouse_keeps(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    assert NodeHealth("seq 1000; exit 137", 0).verdict()[:REASON_CHARS_MAX].endswith(" 998 999 1000")
+    assert (
+        NodeHealth("seq 1000; exit 137", 0).verdict()[:REASON_CHARS_MAX].endswith(" 998 999 1000")
+    )
     (said,) = caplog.messages
-    assert said.splitlines() == ["health check: exit code 137; its output:", *map(str, range(1, 1001))]
+    assert said.splitlines() == [
+        "health check: exit code 137; its output:",
+        *map(str, range(1, 1001)),
+    ]
 
 
 def test_too_many_failures_within_an_hour_are_a_reason_too() -> None:
@@ -42,10 +49,20 @@ def test_too_many_failures_within_an_hour_are_a_reason_too() -> None:
 
 def test_quick_checks_leave_a_node_out_for_what_is_new_and_stays() -> None:
     """Not for errors of GPUs from before the agent, nor for a clock, nor for what passes by itself."""
-    errors, more = (Finding("GPU 3", f"{count} memory errors", "", is_fatal=True) for count in (1, 2))
+    errors, more = (
+        Finding("GPU 3", f"{count} memory errors", "", is_fatal=True) for count in (1, 2)
+    )
     clock = Finding("clock", "90 s from the lighthouse's", "", is_fatal=True)
-    small, full = (Finding("shared memory", f"{free} MiB free", "more", is_fatal=not free) for free in (64, 0))
-    looks = [[errors, clock, small], [errors, full], [errors, small], [more, clock, full], [more, full]]
+    small, full = (
+        Finding("shared memory", f"{free} MiB free", "more", is_fatal=not free) for free in (64, 0)
+    )
+    looks = [
+        [errors, clock, small],
+        [errors, full],
+        [errors, small],
+        [more, clock, full],
+        [more, full],
+    ]
     ill: queue.SimpleQueue[str] = queue.SimpleQueue()
     health = NodeHealth("", 0, None, lambda: looks.pop(0), ill.put, pause_s=0.0)
     assert health.verdict() == ""
@@ -53,7 +70,9 @@ def test_quick_checks_leave_a_node_out_for_what_is_new_and_stays() -> None:
         health.worker_failed("exit code 1")
         assert health.verdict() == ""
         wait_until(lambda left=left: len(looks) == left)  # type: ignore[misc]
-    assert ill.get(timeout=20.0) == "health check: GPU 3: 2 memory errors; shared memory: 0 MiB free"
+    assert (
+        ill.get(timeout=20.0) == "health check: GPU 3: 2 memory errors; shared memory: 0 MiB free"
+    )
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
@@ -69,13 +88,24 @@ def test_an_ill_node_does_not_join_where_another_can_take_its_place(is_alone: bo
 
 
 @pytest.mark.soak
-def test_an_ill_node_is_left_out_and_named_until_it_is_admitted(spawn: Spawner, tmp_path: Path) -> None:
+def test_an_ill_node_is_left_out_and_named_until_it_is_admitted(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     lighthouse = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0"], until_teardown=True)
     address = lighthouse.read_line().rpartition(" ")[2].strip()
     where = ("--lighthouse", address)
     mended = tmp_path / "mended"
     check = f"test -e {mended} || {{ echo ECC errors on GPU 3; exit 1; }}"
-    options = (*where, "--rdzv-id", "job", "--no-standby", "--rdzv-conf", "node_id=gpu07", "--health-check", check)
+    options = (
+        *where,
+        "--rdzv-id",
+        "job",
+        "--no-standby",
+        "--rdzv-conf",
+        "node_id=gpu07",
+        "--health-check",
+        check,
+    )
     path = script(tmp_path, "print('trained')")
 
     def run() -> tuple[int, str]:

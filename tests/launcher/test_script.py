@@ -29,7 +29,9 @@ print(os.getcwd(), sorted(os.environ.items()), os.umask(0o22), threading.current
 print(open("/proc/self/cmdline").read().rstrip(chr(0)).split(chr(0)))
 print(sys.getrecursionlimit(), threading.active_count(), sys.gettrace(), sys.excepthook is sys.__excepthook__)
 """
-PACKAGE_FACTS = FACTS + "\nfrom . import other\nprint(__spec__.name, __spec__.origin, other.__name__)"
+PACKAGE_FACTS = (
+    FACTS + "\nfrom . import other\nprint(__spec__.name, __spec__.origin, other.__name__)"
+)
 DEEP = """
 def f(n):
     if n:
@@ -135,7 +137,9 @@ def _without_addresses(text: bytes | bytearray) -> str:
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_script_behaves_as_one_that_python_starts(name: str, starter: Starter, scripts: Scripts) -> None:
+def test_a_script_behaves_as_one_that_python_starts(
+    name: str, starter: Starter, scripts: Scripts
+) -> None:
     launch = scripts.script(SCRIPTS[name], *ARGS)
     with ThreadPoolExecutor(1) as beside:
         expected = beside.submit(truth, launch)
@@ -151,13 +155,21 @@ def test_a_crash_in_c_shows_what_python_shows_with_faulthandler(
     status, out, err = outcome(starter, launch)
     # the interpreter has no such frames
     below = re.compile(r'  File "(<string>|.*/everstep/launcher/script\.py)".*\n')
-    assert (status, out, below.sub("", err)) == _run([PYTHON, "-X", "faulthandler", launch.target], launch)
+    assert (status, out, below.sub("", err)) == _run(
+        [PYTHON, "-X", "faulthandler", launch.target], launch
+    )
 
 
 def _write_package(scripts: Scripts) -> None:
     package = scripts.folder / "package"
     package.mkdir()
-    for file, text in {"__init__": "", "other": "", "facts": PACKAGE_FACTS, "fails": DEEP, "__main__": FACTS}.items():
+    for file, text in {
+        "__init__": "",
+        "other": "",
+        "facts": PACKAGE_FACTS,
+        "fails": DEEP,
+        "__main__": FACTS,
+    }.items():
         (package / f"{file}.py").write_text(text)
     with zipfile.ZipFile(scripts.folder / "archive", "w") as archive:
         archive.writestr("__main__.py", FACTS)
@@ -197,12 +209,16 @@ def test_a_program_is_run_as_it_is(starter: Starter, scripts: Scripts) -> None:
 def test_what_cannot_be_started_is_said(starter: Starter, scripts: Scripts) -> None:
     with pytest.raises(WorkerNotStarted, match=r"no-such-program.*No such file"):
         starter.start(scripts.launch(RunAs.COMMAND, "no-such-program"))
-    launch = Launch(run_as=RunAs.SCRIPT, target="x", environment=environment(), cwd=str(scripts.folder / "gone"))
+    launch = Launch(
+        run_as=RunAs.SCRIPT, target="x", environment=environment(), cwd=str(scripts.folder / "gone")
+    )
     with pytest.raises(WorkerNotStarted, match=r"No such file.*gone"):
         starter.start(launch)
 
 
-def test_a_worker_leads_a_session_and_has_no_descriptor_but_its_three(starter: Starter, scripts: Scripts) -> None:
+def test_a_worker_leads_a_session_and_has_no_descriptor_but_its_three(
+    starter: Starter, scripts: Scripts
+) -> None:
     text = """
 import os
 print(os.getsid(0) == os.getpgrp() == os.getpid(), os.getppid())
@@ -216,15 +232,21 @@ print(os.listdir("/proc/self/fd"))
     assert status.is_clean
 
 
-def test_a_worker_and_its_children_may_be_bound_to_some_cpus(starter: Starter, scripts: Scripts) -> None:
+def test_a_worker_and_its_children_may_be_bound_to_some_cpus(
+    starter: Starter, scripts: Scripts
+) -> None:
     text = "import os, subprocess, sys\nprint(os.sched_getaffinity(0), flush=True)\n"
-    text += "if len(sys.argv) < 2:\n    subprocess.run([sys.executable, __file__, 'child'], check=True)"
+    text += (
+        "if len(sys.argv) < 2:\n    subprocess.run([sys.executable, __file__, 'child'], check=True)"
+    )
     cpu = min(os.sched_getaffinity(0))
     _, out, _ = outcome(starter, dataclasses.replace(scripts.script(text), cpus=frozenset({cpu})))
     assert out == f"{{{cpu}}}\n" * 2
 
 
-def test_an_environment_may_be_large_and_need_not_be_utf8(starter: Starter, scripts: Scripts) -> None:
+def test_an_environment_may_be_large_and_need_not_be_utf8(
+    starter: Starter, scripts: Scripts
+) -> None:
     large = "x" * 100_000
     text = """
 import os

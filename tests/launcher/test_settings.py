@@ -27,8 +27,17 @@ ALONE = (None, True, False, "127.0.0.1", 0)
 
 def test_a_bare_script_runs_alone_on_this_machine_as_under_torchrun() -> None:
     found = settings("train.py --lr 1")
-    assert (found.run_as, found.said.script, found.said.script_args) == (RunAs.SCRIPT, "train.py", ("--lr", "1"))
-    assert (found.node.min_nodes, found.node.max_nodes, found.node.local_world_size, found.node.max_restarts) == (
+    assert (found.run_as, found.said.script, found.said.script_args) == (
+        RunAs.SCRIPT,
+        "train.py",
+        ("--lr", "1"),
+    )
+    assert (
+        found.node.min_nodes,
+        found.node.max_nodes,
+        found.node.local_world_size,
+        found.node.max_restarts,
+    ) == (
         1,
         1,
         1,
@@ -36,8 +45,17 @@ def test_a_bare_script_runs_alone_on_this_machine_as_under_torchrun() -> None:
     )
     assert where(found) == ALONE
     assert (found.replica_groups, found.restart_policy) == ((), RestartPolicyName.ANY_FAILED)
-    assert (found.node.role, found.shutdown_timeout_s, found.node.node_id) == ("default", 30, "here_7")
-    assert found.said.signals_to_handle == (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+    assert (found.node.role, found.shutdown_timeout_s, found.node.node_id) == (
+        "default",
+        30,
+        "here_7",
+    )
+    assert found.said.signals_to_handle == (
+        signal.SIGTERM,
+        signal.SIGINT,
+        signal.SIGHUP,
+        signal.SIGQUIT,
+    )
     assert found.use_standbys
     assert found.job_id != settings("train.py --lr 1").job_id, "nobody else is meant"
 
@@ -113,14 +131,19 @@ def test_a_program_and_another_interpreter_need_no_standby() -> None:
         ),
         ("--master-port 9 x.py", (None, True, False, "127.0.0.1", 0)),
         ("--lighthouse there:8 --nnodes 4 x.py", ("http://there:8", False, False, "127.0.0.1", 0)),
-        ("--lighthouse https://there --standalone x.py", ("https://there", False, False, "127.0.0.1", 0)),
+        (
+            "--lighthouse https://there --standalone x.py",
+            ("https://there", False, False, "127.0.0.1", 0),
+        ),
         (
             "--nnodes 2 --rdzv-backend everstep --rdzv-endpoint https://there:1 x.py",
             ("https://there:1", False, False, "127.0.0.1", 0),
         ),
     ],
 )
-def test_who_has_the_lighthouse_and_who_connects(line: str, expected: tuple[str | None, bool, bool, str, int]) -> None:
+def test_who_has_the_lighthouse_and_who_connects(
+    line: str, expected: tuple[str | None, bool, bool, str, int]
+) -> None:
     assert where(settings(line, TOKEN)) == expected
 
 
@@ -142,7 +165,9 @@ def test_workers_meet_where_the_command_says(line: str, store: tuple[str, int] |
 
 
 def test_a_lighthouse_of_the_environment_is_where_a_standalone_group_meets() -> None:
-    found = settings("--standalone x.py", {"EVERSTEP_LIGHTHOUSE": "there:1", "REPLICA_GROUP_ID": "3"})
+    found = settings(
+        "--standalone x.py", {"EVERSTEP_LIGHTHOUSE": "there:1", "REPLICA_GROUP_ID": "3"}
+    )
     assert (found.meeting.lighthouse, found.meeting.hosts_lighthouse) == ("http://there:1", False)
     assert found.replica_groups == ("3",)
 
@@ -154,7 +179,9 @@ def test_a_world_of_one_node_is_not_open_to_the_network() -> None:
 
 def test_a_lighthouse_that_is_open_to_the_network_needs_a_token() -> None:
     line = "--nnodes 2 --rdzv-backend c10d --rdzv-endpoint here:5 x.py"
-    with pytest.raises(ConfigError, match=r"open to the network, and there is no job token.*EVERSTEP_TOKEN_FILE"):
+    with pytest.raises(
+        ConfigError, match=r"open to the network, and there is no job token.*EVERSTEP_TOKEN_FILE"
+    ):
         settings(line)
     assert settings(line, TOKEN).token == TOKEN["EVERSTEP_TOKEN"].encode()
     assert "a token" not in repr(settings(line, TOKEN))
@@ -164,8 +191,14 @@ def test_workers_inherit_the_environment_and_where_the_token_is(tmp_path: Path) 
     token = tmp_path / "token"
     token.touch(mode=0o600)
     token.write_text("a token of a job")
-    found = settings(f"--lighthouse there --token-file {token} --rdzv-conf tls_ca=/ca.pem x.py", {"A": "b"})
-    assert found.environment == {"A": "b", "EVERSTEP_TOKEN_FILE": str(token), "EVERSTEP_TLS_CA": "/ca.pem"}
+    found = settings(
+        f"--lighthouse there --token-file {token} --rdzv-conf tls_ca=/ca.pem x.py", {"A": "b"}
+    )
+    assert found.environment == {
+        "A": "b",
+        "EVERSTEP_TOKEN_FILE": str(token),
+        "EVERSTEP_TLS_CA": "/ca.pem",
+    }
     assert (found.token, found.rendezvous.tls_ca) == (b"a token of a job", "/ca.pem")
 
 
@@ -178,10 +211,22 @@ def test_the_job_is_the_rdzv_id_else_the_variable_else_default() -> None:
 
 def test_rdzv_conf_has_the_keys_of_the_handler_and_torchs_own_do_no_harm() -> None:
     given = "join_timeout=7,last_call_timeout=0.5,close_timeout=3,connect_timeout=4,node_id=n1,group=g,read_timeout=9"
-    found = settings(f"--nnodes 1:2 --lighthouse there --rdzv-conf {given},topology=rack,topology_size=2 x.py")
+    found = settings(
+        f"--nnodes 1:2 --lighthouse there --rdzv-conf {given},topology=rack,topology_size=2 x.py"
+    )
     conf = found.rendezvous
-    assert (conf.join_timeout, conf.last_call_timeout, conf.close_timeout, conf.connect_timeout) == (7, 0.5, 3, 4)
-    assert (found.node.node_id, conf.group, conf.topology, conf.topology_size) == ("n1", "g", "rack", 2)
+    assert (
+        conf.join_timeout,
+        conf.last_call_timeout,
+        conf.close_timeout,
+        conf.connect_timeout,
+    ) == (7, 0.5, 3, 4)
+    assert (found.node.node_id, conf.group, conf.topology, conf.topology_size) == (
+        "n1",
+        "g",
+        "rack",
+        2,
+    )
     assert settings("--rdzv-conf timeout=60 x.py").rendezvous.join_timeout == 60
     assert settings("--rdzv-conf timeout=900 x.py").rendezvous.join_timeout == 600
 
@@ -205,17 +250,31 @@ def test_rdzv_conf_has_the_keys_of_the_handler_and_torchs_own_do_no_harm() -> No
         ("--replica-groups 2 --lighthouse h x.py", {}, ("here-0", "here-1")),
         ("--replica-groups 1 --nnodes 2 --lighthouse h --node-rank 5 x.py", {}, ("2",)),
         ("--replica-groups 2 --nnodes 2 --lighthouse h --node-rank 2 x.py", {}, ("2", "3")),
-        ("--replica-groups 1 --num-replica-groups 2 --nnodes 2 --lighthouse h --node-rank 4 x.py", {}, ("0",)),
-        ("--replica-groups 2 --num-replica-groups 4 --lighthouse h --node-rank 2 x.py", {}, ("0", "1")),
+        (
+            "--replica-groups 1 --num-replica-groups 2 --nnodes 2 --lighthouse h --node-rank 4 x.py",
+            {},
+            ("0",),
+        ),
+        (
+            "--replica-groups 2 --num-replica-groups 4 --lighthouse h --node-rank 2 x.py",
+            {},
+            ("0", "1"),
+        ),
     ],
 )
-def test_what_replica_groups_are_called(line: str, environ: dict[str, str], expected: tuple[str, ...]) -> None:
+def test_what_replica_groups_are_called(
+    line: str, environ: dict[str, str], expected: tuple[str, ...]
+) -> None:
     found = settings(line, environ)
     assert found.replica_groups == expected
-    assert found.restart_policy is (RestartPolicyName.GROUP if expected else RestartPolicyName.ANY_FAILED)
+    assert found.restart_policy is (
+        RestartPolicyName.GROUP if expected else RestartPolicyName.ANY_FAILED
+    )
 
 
-def test_a_node_may_go_to_another_group_unless_its_own_was_named_or_ranks_are_the_schedulers() -> None:
+def test_a_node_may_go_to_another_group_unless_its_own_was_named_or_ranks_are_the_schedulers() -> (
+    None
+):
     line = "--replica-groups 1 --nnodes 2 --lighthouse h --node-rank 5 x.py"
     assert settings(line).node.any_group
     assert settings(line).node.ranks is RankPolicy.PREVIOUS
@@ -227,7 +286,12 @@ def test_a_node_may_go_to_another_group_unless_its_own_was_named_or_ranks_are_th
 def test_groups_that_are_alone_know_how_many_they_are() -> None:
     assert settings("--replica-groups 3 x.py").replica_groups_total == 3
     assert settings("--replica-groups 3 --lighthouse h x.py").replica_groups_total == 0
-    assert settings("--replica-groups 3 --lighthouse h x.py", {"NUM_REPLICA_GROUPS": "6"}).replica_groups_total == 6
+    assert (
+        settings(
+            "--replica-groups 3 --lighthouse h x.py", {"NUM_REPLICA_GROUPS": "6"}
+        ).replica_groups_total
+        == 6
+    )
 
 
 def test_devices_are_split_between_groups_and_counted_for_each() -> None:
@@ -268,16 +332,24 @@ def test_where_a_nodes_rank_comes_from() -> None:
 
 
 def test_streams_are_said_for_all_or_for_each_local_rank() -> None:
-    found = settings("--nproc-per-node 3 -r 3 -t 0:1,2:2,12:3 --local-ranks-filter 0,2 --log-dir /logs x.py")
+    found = settings(
+        "--nproc-per-node 3 -r 3 -t 0:1,2:2,12:3 --local-ranks-filter 0,2 --log-dir /logs x.py"
+    )
     assert [found.said.redirects[rank] for rank in range(3)] == [3, 3, 3]
     assert [found.said.tee[rank] for rank in range(3)] == [1, 0, 2]
     assert (found.said.local_ranks_filter, found.log_dir) == (frozenset({0, 2}), Path("/logs"))
-    assert settings("--duplicate-stdout-filters a,,b,c x.py").said.duplicate_stdout_filters == ("a,b", "c")
+    assert settings("--duplicate-stdout-filters a,,b,c x.py").said.duplicate_stdout_filters == (
+        "a,b",
+        "c",
+    )
 
 
 def test_how_long_and_by_which_signals_workers_are_ended() -> None:
     found = settings("--signals-to-handle SIGUSR1,SIGTERM --shutdown-timeout 5 x.py")
-    assert (found.said.signals_to_handle, found.shutdown_timeout_s) == ((signal.SIGUSR1, signal.SIGTERM), 5)
+    assert (found.said.signals_to_handle, found.shutdown_timeout_s) == (
+        (signal.SIGUSR1, signal.SIGTERM),
+        5,
+    )
     assert settings("x.py", {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "9"}).shutdown_timeout_s == 9
 
 
@@ -292,7 +364,10 @@ def test_how_long_and_by_which_signals_workers_are_ended() -> None:
         ("--nproc-per-node xpu x.py", "give the number of workers, or cpu"),
         ("--nproc-per-node gpu x.py", "no CUDA device is visible"),
         ("--max-restarts -1 x.py", "--max-restarts='-1' must be a whole number, 0 or more"),
-        ("--rdzv-backend etcd x.py", "etcd is not supported; .* run `everstep lighthouse` and give --lighthouse"),
+        (
+            "--rdzv-backend etcd x.py",
+            "etcd is not supported; .* run `everstep lighthouse` and give --lighthouse",
+        ),
         ("--rdzv-backend zk x.py", "zk is not supported; use one of static, c10d, everstep"),
         ("--nnodes 2 --rdzv-backend c10d x.py", "needs --rdzv-endpoint=HOST:PORT"),
         ("--nnodes 2 --rdzv-backend c10d --rdzv-endpoint h:0 x.py", "port 0 is for a single node"),
@@ -314,7 +389,10 @@ def test_how_long_and_by_which_signals_workers_are_ended() -> None:
         ("--restart-policy group x.py", "needs replica groups"),
         ("--replica-groups -1 x.py", "--replica-groups='-1' must be"),
         ("--replica-groups 0 --replica-group-id a x.py", "contradict each other"),
-        ("--replica-groups 1 --nnodes 1:2 --lighthouse h --node-rank 0 x.py", "must call it by one name"),
+        (
+            "--replica-groups 1 --nnodes 1:2 --lighthouse h --node-rank 0 x.py",
+            "must call it by one name",
+        ),
         ("--replica-groups 2 --rdzv-conf group=a x.py", "leave it out"),
         ("--replica-groups 4 --num-replica-groups 2 x.py", "is less than the 4 replica groups"),
         ("--replica-group-id ' a' x.py", "printable characters"),
@@ -352,8 +430,13 @@ def test_a_wrong_variable_is_named_with_what_to_do(environ: dict[str, str], wron
 
 
 def test_devices_that_cannot_be_split_are_said() -> None:
-    with pytest.raises(ConfigError, match=r"1 devices cannot be split between 3 replica groups.*--share-devices"):
+    with pytest.raises(
+        ConfigError, match=r"1 devices cannot be split between 3 replica groups.*--share-devices"
+    ):
         settings("--replica-groups 3 x.py", devices=1)
-    for accelerator, wrong in (("hip", "no other devices are counted"), ("cpu", "the installed torch has no CUDA")):
+    for accelerator, wrong in (
+        ("hip", "no other devices are counted"),
+        ("cpu", "the installed torch has no CUDA"),
+    ):
         with pytest.raises(ConfigError, match=wrong):
             settings("--nproc-per-node gpu x.py", accelerator=accelerator)

@@ -31,7 +31,9 @@ for process in processes:
 signal.pause()
 """
 # As torch does, it reads a variable while it is imported.
-A_LIGHT_TORCH = "import os\nfrom torch import version\nthreads = os.environ.get('OMP_NUM_THREADS')\n"
+A_LIGHT_TORCH = (
+    "import os\nfrom torch import version\nthreads = os.environ.get('OMP_NUM_THREADS')\n"
+)
 USES_TORCH = """
 import importlib.util, os, sys
 was_loaded = "torch" in sys.modules
@@ -56,7 +58,9 @@ def standbys(folder: Path, count: int = 1) -> Standbys:
     return Standbys(count=count, search_path=str(folder), after_s=0.0)
 
 
-def test_the_second_start_of_a_script_that_imports_torch_finds_it_loaded(with_torch: Scripts) -> None:
+def test_the_second_start_of_a_script_that_imports_torch_finds_it_loaded(
+    with_torch: Scripts,
+) -> None:
     """The first does not: until then nobody knows what the script sets before."""
     text = USES_TORCH.format(changes={"NCCL_DEBUG": "INFO"}, end="import signal\nsignal.pause()")
     with nothing_left():
@@ -81,7 +85,9 @@ def test_variables_that_a_script_sets_before_it_imports_torch_are_heeded_at_ever
             with Worker(starter, with_torch.script(text)) as worker:
                 assert worker.read_line() == f"False {3 if variable == 'OMP_NUM_THREADS' else 1}"
                 assert worker.wait().is_clean
-        wait_until(lambda: "everstep-standby" not in {thread.name for thread in threading.enumerate()})
+        wait_until(
+            lambda: "everstep-standby" not in {thread.name for thread in threading.enumerate()}
+        )
         assert starter.standby_pids == ()
         starter.close()
 
@@ -90,7 +96,9 @@ def test_a_standby_with_other_variables_is_not_taken(scripts: Scripts) -> None:
     starter = Starter(standbys=Standbys(count=1, preload=(), after_s=3600.0))
     starter.prepare_standby(environment(LANG="C", RANK="0"))
     text = "import os, sys\nprint(os.environ['LANG'], os.environ['RANK'], sys.flags.optimize)"
-    with Worker(starter, scripts.script(text, LANG="C.UTF-8", RANK="1", PYTHONOPTIMIZE="1")) as worker:
+    with Worker(
+        starter, scripts.script(text, LANG="C.UTF-8", RANK="1", PYTHONOPTIMIZE="1")
+    ) as worker:
         assert worker.read_line() == "C.UTF-8 1 1"
     (standby,) = starter.standby_pids
     with Worker(starter, scripts.script(text, LANG="C", RANK="1")) as worker:
@@ -100,7 +108,9 @@ def test_a_standby_with_other_variables_is_not_taken(scripts: Scripts) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_standby_that_a_signal_ended_or_stopped_is_no_workers_failure(scripts: Scripts, number: int) -> None:
+def test_a_standby_that_a_signal_ended_or_stopped_is_no_workers_failure(
+    scripts: Scripts, number: int
+) -> None:
     with nothing_left():
         starter = Starter(standbys=Standbys(count=1, preload=(), after_s=3600.0))
         starter.prepare_standby(environment())
@@ -122,7 +132,9 @@ def test_a_module_that_cannot_be_preloaded_is_named(tmp_path: Path) -> None:
     starter.close()
 
 
-def test_the_agents_death_ends_its_workers_their_forked_children_and_standbys(spawn: Spawner, tmp_path: Path) -> None:
+def test_the_agents_death_ends_its_workers_their_forked_children_and_standbys(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     (tmp_path / "script.py").write_text(LOADER)
     agent = spawn(["-m", "tests.launcher.agent", str(tmp_path / "script.py"), "2"])
     numbers: list[int] = []
@@ -135,7 +147,9 @@ def test_the_agents_death_ends_its_workers_their_forked_children_and_standbys(sp
     print(f"all {len(numbers)} gone {time.monotonic() - killed_at:.3f} s after the agent's death")
 
 
-def test_stores_are_hosted_one_after_the_other_and_the_end_of_their_host_is_told(scripts: Scripts) -> None:
+def test_stores_are_hosted_one_after_the_other_and_the_end_of_their_host_is_told(
+    scripts: Scripts,
+) -> None:
     ended = threading.Event()
     client = (
         "import sys\nfrom torch.distributed import TCPStore\nfor port in sys.argv[1:]:\n"
@@ -164,7 +178,9 @@ def test_fifty_starts_leave_nothing_behind(starter: Starter, scripts: Scripts) -
                 assert worker.wait().is_clean
 
 
-def test_a_process_with_thousands_of_connections_starts_workers(starter: Starter, scripts: Scripts) -> None:
+def test_a_process_with_thousands_of_connections_starts_workers(
+    starter: Starter, scripts: Scripts
+) -> None:
     """As an agent does that has the lighthouse of a large job."""
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
@@ -182,7 +198,9 @@ def test_several_threads_may_start_workers_at_once(scripts: Scripts) -> None:
     starter = Starter()
     launch = scripts.script(UP)
     workers: list[Worker] = []
-    threads = [threading.Thread(target=lambda: workers.append(Worker(starter, launch))) for _ in range(8)]
+    threads = [
+        threading.Thread(target=lambda: workers.append(Worker(starter, launch))) for _ in range(8)
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:

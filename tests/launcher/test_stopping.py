@@ -29,11 +29,15 @@ def send(agent: Spawned, number: int) -> None:
         agent.kill(number)
 
 
-SOAKED = [pytest.param(number, marks=pytest.mark.soak) for number in (signal.SIGINT, signal.SIGUSR1)]
+SOAKED = [
+    pytest.param(number, marks=pytest.mark.soak) for number in (signal.SIGINT, signal.SIGUSR1)
+]
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, *SOAKED])
-def test_the_first_signal_lets_all_groups_leave_at_a_step_boundary(spawn: Spawner, tmp_path: Path, number: int) -> None:
+def test_the_first_signal_lets_all_groups_leave_at_a_step_boundary(
+    spawn: Spawner, tmp_path: Path, number: int
+) -> None:
     agent = start_agent(spawn, tmp_path, *TWO_GROUPS, TRAINER, str(tmp_path / "never"))
     agent.expect_line("of 2", START_S)
     send(agent, number)
@@ -42,7 +46,9 @@ def test_the_first_signal_lets_all_groups_leave_at_a_step_boundary(spawn: Spawne
     assert "Traceback" not in stderr_of(agent)
 
 
-def test_ctrl_c_lets_a_script_without_groups_save_its_last_checkpoint(spawn: Spawner, tmp_path: Path) -> None:
+def test_ctrl_c_lets_a_script_without_groups_save_its_last_checkpoint(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     source = """
 import sys
 import torch
@@ -58,7 +64,9 @@ with es.Manager() as manager:
         if optimizer.step().step == 3:
             print("trains", flush=True)
 """
-    agent = start_agent(spawn, tmp_path, "--no-standby", script(tmp_path, source), str(tmp_path / "saved"))
+    agent = start_agent(
+        spawn, tmp_path, "--no-standby", script(tmp_path, source), str(tmp_path / "saved")
+    )
     agent.expect_line("trains", START_S)
     send(agent, signal.SIGINT)
     assert agent.wait(LEAVE_S) == ExitCode.DRAINED
@@ -83,8 +91,12 @@ with es.Manager() as manager:
 """
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.soak)])
-def test_the_second_signal_ends_a_job_in_the_middle_of_a_step(spawn: Spawner, tmp_path: Path, number: int) -> None:
+@pytest.mark.parametrize(
+    "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.soak)]
+)
+def test_the_second_signal_ends_a_job_in_the_middle_of_a_step(
+    spawn: Spawner, tmp_path: Path, number: int
+) -> None:
     agent = start_agent(spawn, tmp_path, *TWO_GROUPS, script(tmp_path, STANDS_STILL))
     agent.expect_line("stands still", START_S)
     send(agent, number)
@@ -108,7 +120,9 @@ signal.signal(signal.SIGHUP, save)
 print("up", flush=True)
 signal.pause()
 """
-    agent = start_agent(spawn, tmp_path, "--no-standby", script(tmp_path, source), str(tmp_path / "slow disk"))
+    agent = start_agent(
+        spawn, tmp_path, "--no-standby", script(tmp_path, source), str(tmp_path / "slow disk")
+    )
     agent.expect_line("up")
     agent.kill(signal.SIGHUP)
     agent.expect_line("saves")
@@ -118,18 +132,32 @@ signal.pause()
     assert agent.wait() == ExitCode.DRAINED
 
 
-def test_groups_that_wait_for_another_one_end_at_the_first_signal(spawn: Spawner, tmp_path: Path) -> None:
-    agent = start_agent(spawn, tmp_path, *TWO_GROUPS, "--num-replica-groups", "3", TRAINER, str(tmp_path / "never"))
+def test_groups_that_wait_for_another_one_end_at_the_first_signal(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    agent = start_agent(
+        spawn, tmp_path, *TWO_GROUPS, "--num-replica-groups", "3", TRAINER, str(tmp_path / "never")
+    )
     wait_until(lambda: "2 of 3 replica groups are here" in stderr_of(agent), START_S)
     send(agent, signal.SIGINT)
     assert agent.wait(LEAVE_S) == ExitCode.DRAINED
     assert "Traceback" not in stderr_of(agent)
 
 
-def test_the_command_stop_ends_all_groups_of_a_job_at_one_step(spawn: Spawner, tmp_path: Path) -> None:
+def test_the_command_stop_ends_all_groups_of_a_job_at_one_step(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
         place = ("--lighthouse", lighthouse.address)
-        options = ("--replica-groups", "2", *place, "--rdzv-id", "job", TRAINER, str(tmp_path / "never"))
+        options = (
+            "--replica-groups",
+            "2",
+            *place,
+            "--rdzv-id",
+            "job",
+            TRAINER,
+            str(tmp_path / "never"),
+        )
         agent = start_agent(spawn, tmp_path, *options)
         agent.expect_line("of 2", START_S)
         stop = spawn(["-m", "everstep.cli", "stop", *place, "--job", "job"])
@@ -141,8 +169,17 @@ def test_the_command_stop_ends_all_groups_of_a_job_at_one_step(spawn: Spawner, t
 @pytest.mark.soak
 def test_the_last_group_that_is_drained_ends_the_job(spawn: Spawner, tmp_path: Path) -> None:
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
-        options = ("--replica-groups", "2", "--replica-group-id", "g", "--lighthouse", lighthouse.address)
-        agent = start_agent(spawn, tmp_path, *options, "--rdzv-id", "job", TRAINER, str(tmp_path / "never"))
+        options = (
+            "--replica-groups",
+            "2",
+            "--replica-group-id",
+            "g",
+            "--lighthouse",
+            lighthouse.address,
+        )
+        agent = start_agent(
+            spawn, tmp_path, *options, "--rdzv-id", "job", TRAINER, str(tmp_path / "never")
+        )
         agent.expect_line("of 2", START_S)
         job = target(lighthouse=lighthouse.address, job_id="job", token_file=None)
         ask(job, "drain", group="g-0")
@@ -178,7 +215,12 @@ open(finished, "w").close()
 def test_a_group_that_dies_just_before_the_end_does_not_train_again_from_the_beginning(
     spawn: Spawner, tmp_path: Path
 ) -> None:
-    arguments = ("--max-restarts", "3", script(tmp_path, DIES_BEFORE_THE_END), str(tmp_path / "finished"))
+    arguments = (
+        "--max-restarts",
+        "3",
+        script(tmp_path, DIES_BEFORE_THE_END),
+        str(tmp_path / "finished"),
+    )
     agent = start_agent(spawn, tmp_path, *TWO_GROUPS, *arguments)
     agent.expect_line("saves the model", START_S)
     assert agent.wait(START_S) == 0
@@ -202,7 +244,9 @@ for phase in ("first", "second"):
 
 
 @pytest.mark.soak
-def test_a_script_may_train_a_second_time_when_the_first_training_is_finished(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_script_may_train_a_second_time_when_the_first_training_is_finished(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     agent = start_agent(spawn, tmp_path, *TWO_GROUPS, script(tmp_path, TRAINS_TWICE))
     for _ in range(2):
         agent.expect_line("second training is done", START_S)
@@ -229,7 +273,11 @@ if os.environ["REPLICA_GROUP_ID"] == "0":
 
 
 @pytest.mark.soak
-def test_a_group_that_fails_to_save_the_finished_model_trains_again(spawn: Spawner, tmp_path: Path) -> None:
-    agent = start_agent(spawn, tmp_path, *TWO_GROUPS, "--max-restarts", "3", script(tmp_path, FAILS_TO_SAVE))
+def test_a_group_that_fails_to_save_the_finished_model_trains_again(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    agent = start_agent(
+        spawn, tmp_path, *TWO_GROUPS, "--max-restarts", "3", script(tmp_path, FAILS_TO_SAVE)
+    )
     agent.expect_line("saved the model", START_S)
     assert agent.wait(START_S) == 0

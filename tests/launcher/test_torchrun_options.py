@@ -14,15 +14,21 @@ TORCHRUN_OPTIONS = tuple(option for option in OPTIONS if option.of == "torchrun"
 @pytest.fixture(scope="module")
 def theirs() -> dict[str, argparse.Action]:
     actions = get_args_parser()._actions
-    return {action.dest: action for action in actions if action.option_strings and action.dest != "help"}
+    return {
+        action.dest: action for action in actions if action.option_strings and action.dest != "help"
+    }
 
 
-def test_each_of_their_options_is_in_the_table_and_nothing_else_is(theirs: dict[str, argparse.Action]) -> None:
+def test_each_of_their_options_is_in_the_table_and_nothing_else_is(
+    theirs: dict[str, argparse.Action],
+) -> None:
     assert {option.name for option in TORCHRUN_OPTIONS} == set(theirs)
 
 
 @pytest.mark.parametrize("option", TORCHRUN_OPTIONS, ids=lambda option: option.name)
-def test_an_option_has_their_names_default_choices_and_type(option: object, theirs: dict[str, argparse.Action]) -> None:
+def test_an_option_has_their_names_default_choices_and_type(
+    option: object, theirs: dict[str, argparse.Action]
+) -> None:
     mine = BY_NAME[option.name]  # type: ignore[attr-defined]
     action = theirs[mine.name]
     assert list(mine.flags) == list(action.option_strings)
@@ -31,13 +37,17 @@ def test_an_option_has_their_names_default_choices_and_type(option: object, thei
     assert (action.nargs == 0) == (mine.kind is KINDS["flag"])
 
 
-def test_they_read_the_same_variables(monkeypatch: pytest.MonkeyPatch, theirs: dict[str, argparse.Action]) -> None:
+def test_they_read_the_same_variables(
+    monkeypatch: pytest.MonkeyPatch, theirs: dict[str, argparse.Action]
+) -> None:
     for name, action in theirs.items():
         monkeypatch.setenv(f"PET_{name.upper()}", "1" if action.nargs == 0 else "7")
     after = {action.dest: action.default for action in get_args_parser()._actions}
     changed = {name for name, action in theirs.items() if after[name] != action.default}
     assert changed == {option.name for option in TORCHRUN_OPTIONS if option.variable}
-    assert all(option.variable in (None, f"PET_{option.name.upper()}") for option in TORCHRUN_OPTIONS)
+    assert all(
+        option.variable in (None, f"PET_{option.name.upper()}") for option in TORCHRUN_OPTIONS
+    )
 
 
 @pytest.mark.parametrize(
@@ -58,7 +68,9 @@ def test_they_read_the_same_variables(monkeypatch: pytest.MonkeyPatch, theirs: d
         "--local-r 0,1 x.py x.py",
     ],
 )
-def test_a_command_line_means_what_it_means_there(line: str, theirs: dict[str, argparse.Action]) -> None:
+def test_a_command_line_means_what_it_means_there(
+    line: str, theirs: dict[str, argparse.Action]
+) -> None:
     expected = vars(get_args_parser().parse_args(line.split()))
     found = values(line)
     assert found.script == expected["training_script"]

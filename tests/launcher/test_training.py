@@ -39,9 +39,20 @@ DIFFERS = {
 }
 
 
-def test_workers_have_the_environment_that_torchrun_gives_them(spawn: Spawner, tmp_path: Path) -> None:
+def test_workers_have_the_environment_that_torchrun_gives_them(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     source = script(tmp_path, PRINTS_ENVIRONMENT)
-    arguments = ["--standalone", "--nproc-per-node", "2", "--role", "trainer", "--max-restarts", "2", source]
+    arguments = [
+        "--standalone",
+        "--nproc-per-node",
+        "2",
+        "--role",
+        "trainer",
+        "--max-restarts",
+        "2",
+        source,
+    ]
     environ = {name: value for name, value in os.environ.items() if name != "OMP_NUM_THREADS"}
     rival = subprocess.Popen(
         [sys.executable, "-m", "torch.distributed.run", *arguments],
@@ -50,7 +61,11 @@ def test_workers_have_the_environment_that_torchrun_gives_them(spawn: Spawner, t
     agent = start_agent(spawn, tmp_path, *arguments, OMP_NUM_THREADS="")
     mine = [agent.expect_line("environment", START_S) for _ in range(2)]
     assert agent.wait() == 0
-    theirs = [line for line in rival.communicate(timeout=START_S)[0].splitlines() if line.startswith("environment")]
+    theirs = [
+        line
+        for line in rival.communicate(timeout=START_S)[0].splitlines()
+        if line.startswith("environment")
+    ]
     for found, wanted in zip(_environments(mine), _environments(theirs), strict=True):
         ours = {name for name in found.keys() - wanted.keys() if not name.startswith("EVERSTEP_")}
         assert ours <= DIFFERS
@@ -99,12 +114,17 @@ class Footprint:
 
 
 @pytest.mark.soak
-def test_restarts_of_a_gloo_world_leave_nothing_behind_in_the_agent(spawn: Spawner, tmp_path: Path) -> None:
+def test_restarts_of_a_gloo_world_leave_nothing_behind_in_the_agent(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     options = ("--standalone", "--nproc-per-node", "2", "--max-restarts", str(RESTARTS))
     agent = start_agent(spawn, tmp_path, *options, script(tmp_path, WORLD), str(RESTARTS + 1))
     footprints = []
     for restart in range(RESTARTS + 1):
-        pids = [int(agent.expect_line(f"reduced 2 restart {restart}", START_S).split()[-1]) for _ in range(2)]
+        pids = [
+            int(agent.expect_line(f"reduced 2 restart {restart}", START_S).split()[-1])
+            for _ in range(2)
+        ]
         footprints.append(Footprint(agent.pid))
         if restart < RESTARTS:
             os.kill(pids[restart % 2], signal.SIGKILL)
@@ -131,18 +151,24 @@ def test_survivors_of_a_killed_replica_group_never_stop(spawn: Spawner, tmp_path
     os.kill(started["1"], signal.SIGKILL)
     line = agent.expect_line("starts", START_S)
     assert line.split()[:3] == ["starts", "1", "1"]
-    back = agent.expect_line(lambda line: line.startswith("group 1 step") and line.endswith("of 3"), START_S)
+    back = agent.expect_line(
+        lambda line: line.startswith("group 1 step") and line.endswith("of 3"), START_S
+    )
     last = int(back.split()[3]) + 60
     (tmp_path / "written").write_text(str(last))
     (tmp_path / "written").rename(end)
     assert agent.wait(START_S) == 0
     lines = agent.stdout_path.read_text().splitlines()
     assert sum(line.startswith("starts") for line in lines) == 4
-    assert {line for line in lines if "done" in line} == {f"group {group} done {last}" for group in "012"}
+    assert {line for line in lines if "done" in line} == {
+        f"group {group} done {last}" for group in "012"
+    }
 
 
 @pytest.mark.soak
-def test_two_agents_train_a_world_of_two_nodes_through_the_loss_of_one(spawn: Spawner, tmp_path: Path) -> None:
+def test_two_agents_train_a_world_of_two_nodes_through_the_loss_of_one(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
         common = ("--lighthouse", lighthouse.address, "--rdzv-id", "job", "--nnodes", "2", "--nproc-per-node", "1",
                   script(tmp_path, WORLD), "1")  # fmt: skip
@@ -163,17 +189,28 @@ def test_two_agents_train_a_world_of_two_nodes_through_the_loss_of_one(spawn: Sp
 
 
 @pytest.mark.soak
-def test_the_one_command_of_the_readme_trains_two_groups_through_a_kill(spawn: Spawner, tmp_path: Path) -> None:
+def test_the_one_command_of_the_readme_trains_two_groups_through_a_kill(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     lines = (ROOT / "README.md").read_text().splitlines()
     (command,) = [line for line in lines if line.startswith("everstep run --replica-groups 2")]
-    arguments = command.removeprefix("everstep run ").replace("examples/", f"{ROOT}/examples/").split()
+    arguments = (
+        command.removeprefix("everstep run ").replace("examples/", f"{ROOT}/examples/").split()
+    )
     agent = start_agent(spawn, tmp_path, *arguments, "--checkpoints", str(tmp_path / "checkpoints"))
     agent.expect_line("epoch 0", START_S)
-    workers = [stat.pid for stat in proc.descendants(agent.pid) if "examples/train.py" in proc.command_line(stat.pid)]
+    workers = [
+        stat.pid
+        for stat in proc.descendants(agent.pid)
+        if "examples/train.py" in proc.command_line(stat.pid)
+    ]
     assert len(workers) == 2
     os.kill(workers[1], signal.SIGKILL)
     # By the lighthouse's word: the script prints once an epoch, which the group may be back before.
-    for event in (r"quorum changed .* member_count=1 ", r"quorum changed .* member_count=2 joined="):
+    for event in (
+        r"quorum changed .* member_count=1 ",
+        r"quorum changed .* member_count=2 joined=",
+    ):
         wait_until(lambda event=event: re.search(event, stderr_of(agent)) is not None, START_S)  # type: ignore[misc]
     agent.expect_line("epoch", START_S)
     agent.kill(signal.SIGTERM)
@@ -195,9 +232,13 @@ def test_the_documented_torchrun_commands_run_unchanged(spawn: Spawner, tmp_path
         for command in commands:
             variable, _, rest = command.partition(" torchrun ")
             name, _, value = variable.partition("=")
-            arguments = rest.replace("examples/", f"{ROOT}/examples/").replace("20000", "200").split()
+            arguments = (
+                rest.replace("examples/", f"{ROOT}/examples/").replace("20000", "200").split()
+            )
             environment: dict[str, Any] = {name: value, "EVERSTEP_LIGHTHOUSE": lighthouse.address}
-            agents.append(start_agent(spawn, tmp_path, *arguments, NUM_REPLICA_GROUPS="2", **environment))
+            agents.append(
+                start_agent(spawn, tmp_path, *arguments, NUM_REPLICA_GROUPS="2", **environment)
+            )
         for agent in agents:
             agent.expect_line("participants 2", START_S)
         for agent in agents:
@@ -245,7 +286,10 @@ def memory_cgroup() -> Iterator[Path]:
 def test_a_worker_that_is_killed_for_its_memory_starts_again_and_the_cause_is_said(
     spawn: Spawner, tmp_path: Path, memory_cgroup: Path
 ) -> None:
-    env = QUIET | {"PYTHONPATH": f"{ROOT / 'src'}:{ROOT}", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+    env = QUIET | {
+        "PYTHONPATH": f"{ROOT / 'src'}:{ROOT}",
+        "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",
+    }
     arguments = ("--standalone", "--no-standby", "--max-restarts", "1", script(tmp_path, EATS))
     agent = spawn(["-c", IN_CGROUP, str(memory_cgroup), *arguments], env=env)
     agent.expect_line("begins 1", START_S)

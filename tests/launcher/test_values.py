@@ -16,8 +16,12 @@ def write(folder: Path, name: str, text: str) -> str:
 
 
 def test_each_layer_wins_over_the_next(tmp_path: Path) -> None:
-    path = write(tmp_path, "job.yaml", "nnodes: 4\nrole: file\nmax-restarts: 9\nnproc_per_node: 2\n")
-    found = values(f"--config {path} --role line x.py", {"PET_NNODES": "3", "PET_ROLE": "environment"})
+    path = write(
+        tmp_path, "job.yaml", "nnodes: 4\nrole: file\nmax-restarts: 9\nnproc_per_node: 2\n"
+    )
+    found = values(
+        f"--config {path} --role line x.py", {"PET_NNODES": "3", "PET_ROLE": "environment"}
+    )
     assert found.said("role") == ("line", "command line")
     assert found.said("nnodes") == ("3", "PET_NNODES")
     assert found.said("max_restarts") == ("9", path)
@@ -43,7 +47,9 @@ def test_a_file_is_read_as_it_is_written(tmp_path: Path) -> None:
     assert (found.script, found.script_args) == ("train.py", ("--lr", "3e-4"))
 
 
-def test_a_script_on_the_command_line_replaces_that_of_the_file_with_its_arguments(tmp_path: Path) -> None:
+def test_a_script_on_the_command_line_replaces_that_of_the_file_with_its_arguments(
+    tmp_path: Path,
+) -> None:
     path = write(tmp_path, "a.yaml", "training_script: a.py\ntraining_script_args: [1]\n")
     found = values(f"--config {path} b.py 2 3")
     assert (found.script, found.script_args) == ("b.py", ("2", "3"))
@@ -85,8 +91,12 @@ def test_an_empty_file_says_nothing(tmp_path: Path) -> None:
     assert not values(f"--config {write(tmp_path, 'a.yaml', '')} x.py").is_given("nnodes")
 
 
-@pytest.mark.parametrize(("text", "value"), [("1", True), ("0", False), ("2", True), ("true", True), ("off", False)])
-def test_torchruns_flags_are_numbers_in_the_environment_and_words_will_do(text: str, value: bool) -> None:
+@pytest.mark.parametrize(
+    ("text", "value"), [("1", True), ("0", False), ("2", True), ("true", True), ("off", False)]
+)
+def test_torchruns_flags_are_numbers_in_the_environment_and_words_will_do(
+    text: str, value: bool
+) -> None:
     assert values("x.py", {"PET_STANDALONE": text}).standalone is value
 
 
@@ -97,7 +107,11 @@ def test_a_flag_on_the_command_line_wins_over_a_variable_that_denies_it() -> Non
 @pytest.mark.parametrize(
     ("variable", "text", "wrong"),
     [
-        ("PET_MAX_RESTARTS", "x", r"--max-restarts \(PET_MAX_RESTARTS\)='x' must be a whole number"),
+        (
+            "PET_MAX_RESTARTS",
+            "x",
+            r"--max-restarts \(PET_MAX_RESTARTS\)='x' must be a whole number",
+        ),
         ("PET_MONITOR_INTERVAL", "nan", "must be a number"),
         ("PET_STANDALONE", "perhaps", "must be 1 or 0"),
         ("PET_START_METHOD", "thread", r"\(PET_START_METHOD\)='thread' must be one of spawn"),

@@ -44,10 +44,29 @@ class Story:
         if dies_steps_before_end:
             position = self._epochs * SAMPLES - dies_steps_before_end * 2 * BATCH
             (records / "dies-at").write_text(str(position))
-        command = ["-m", "tests.launcher.recorded", str(records), str(EXAMPLE), "--epochs", str(self._epochs)]
-        command += ["--checkpoints", str(self.checkpoints), "--save-every", "40", "--batch-size", str(BATCH)]
+        command = [
+            "-m",
+            "tests.launcher.recorded",
+            str(records),
+            str(EXAMPLE),
+            "--epochs",
+            str(self._epochs),
+        ]
+        command += [
+            "--checkpoints",
+            str(self.checkpoints),
+            "--save-every",
+            "40",
+            "--batch-size",
+            str(BATCH),
+        ]
         return start_agent(
-            self._spawn, self._folder, "--standalone", "--replica-groups=2", "--max-restarts=3", *command
+            self._spawn,
+            self._folder,
+            "--standalone",
+            "--replica-groups=2",
+            "--max-restarts=3",
+            *command,
         )
 
     def workers(self) -> dict[str, int]:
@@ -69,14 +88,19 @@ class Story:
 
         def are_made() -> bool:
             files = [self._runs[-1] / f"{group}-{pid}" for group, pid in self.workers().items()]
-            return len(files) == 2 and all(path.read_bytes().count(b"\n") >= count for path in files)
+            return len(files) == 2 and all(
+                path.read_bytes().count(b"\n") >= count for path in files
+            )
 
         wait_until(are_made, START_S)
 
     def kill_all_in_a_save(self, agent: Spawned) -> None:
         def is_saving() -> bool:
             """The second at least: the job is to go on from the one before."""
-            return len({(path / ".metadata").exists() for path in self.checkpoints.glob("step-*")}) == 2
+            return (
+                len({(path / ".metadata").exists() for path in self.checkpoints.glob("step-*")})
+                == 2
+            )
 
         wait_until(is_saving, START_S)
         agent.kill()

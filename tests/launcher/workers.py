@@ -58,7 +58,12 @@ class Worker:
     def __enter__(self) -> "Worker":
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        at: TracebackType | None,
+    ) -> None:
         self.process.signal_group(9)
         assert self.has_ended.wait(DEADLINE_S)
         for reader in self._readers:
@@ -76,7 +81,9 @@ class Worker:
         try:
             return self._lines.get(timeout=DEADLINE_S)
         except queue.Empty:
-            raise AssertionError(f"no line within {DEADLINE_S:g} s; stderr: {self.err.decode()}") from None
+            raise AssertionError(
+                f"no line within {DEADLINE_S:g} s; stderr: {self.err.decode()}"
+            ) from None
 
     def wait(self) -> ExitStatus:
         """Its exit status, once its output is read to the end, too."""
@@ -112,12 +119,22 @@ class Scripts:
         return self.launch(RunAs.SCRIPT, name, *args, **more)
 
     def launch(self, run_as: RunAs, target: str, *args: str, **more: str) -> Launch:
-        return Launch(run_as=run_as, target=target, args=args, environment=environment(**more), cwd=str(self.folder))
+        return Launch(
+            run_as=run_as,
+            target=target,
+            args=args,
+            environment=environment(**more),
+            cwd=str(self.folder),
+        )
 
 
 def without_python(command: list[str]) -> Launch:
     return Launch(
-        run_as=RunAs.COMMAND, target=command[0], args=tuple(command[1:]), environment=environment(), cwd=os.getcwd()
+        run_as=RunAs.COMMAND,
+        target=command[0],
+        args=tuple(command[1:]),
+        environment=environment(),
+        cwd=os.getcwd(),
     )
 
 

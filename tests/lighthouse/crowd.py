@@ -30,7 +30,11 @@ class OneOfMany:
     def __init__(self, crowd: "Crowd", number: int) -> None:
         self._crowd = crowd
         self._number = number
-        target = LinkTarget(url=crowd.url, credentials=auth.Credentials(job_id="crowd"), connect_timeout_s=DEADLINE_S)
+        target = LinkTarget(
+            url=crowd.url,
+            credentials=auth.Credentials(job_id="crowd"),
+            connect_timeout_s=DEADLINE_S,
+        )
         self.client = LinkClient(target, self)
 
     def on_start(self, loop: asyncio.AbstractEventLoop) -> None: ...
@@ -39,7 +43,9 @@ class OneOfMany:
         self._crowd.opened_at.append(time.monotonic())
         # The job waits for more members than there are: nothing is founded, and each is a joiner.
         name = f"member{self._number}"
-        self.client.send(msgspec.structs.replace(hello(name), expected_replicas=2 * self._crowd.size))
+        self.client.send(
+            msgspec.structs.replace(hello(name), expected_replicas=2 * self._crowd.size)
+        )
 
     def on_message(self, message: ToMember) -> None:
         if isinstance(message, Welcome):
@@ -102,7 +108,10 @@ def linked(url: str, job_id: str = "job", receive_bytes: int = 0) -> socket.sock
     sock = connection_to(url, receive_bytes)
     sock.sendall(UPGRADE)
     heard = b""
-    while b"challenge" not in heard or len(heard.partition(b"\r\n\r\n")[2]) < 2 + heard.partition(b"\r\n\r\n")[2][1]:
+    while (
+        b"challenge" not in heard
+        or len(heard.partition(b"\r\n\r\n")[2]) < 2 + heard.partition(b"\r\n\r\n")[2][1]
+    ):
         heard += sock.recv(1 << 12)
     asked = auth.decode_from_server(heard.partition(b"\r\n\r\n")[2][2:])
     assert isinstance(asked, auth.Challenge)
@@ -115,7 +124,11 @@ def linked(url: str, job_id: str = "job", receive_bytes: int = 0) -> socket.sock
 def framed(payload: bytes) -> bytes:
     """A binary WebSocket frame as a client sends it."""
     size = len(payload)
-    head = struct.pack("!BB", 0x82, 0x80 | size) if size < 126 else struct.pack("!BBH", 0x82, 0xFE, size)
+    head = (
+        struct.pack("!BB", 0x82, 0x80 | size)
+        if size < 126
+        else struct.pack("!BBH", 0x82, 0xFE, size)
+    )
     return head + b"\0\0\0\0" + payload
 
 

@@ -36,7 +36,9 @@ def lighthouse(**settings: object) -> Iterator[Lighthouse]:
 
 def get(url: str, headers: dict[str, str] | None = None) -> tuple[int, str]:
     try:
-        with urllib.request.urlopen(urllib.request.Request(url, headers=headers or {}), timeout=10.0) as response:
+        with urllib.request.urlopen(
+            urllib.request.Request(url, headers=headers or {}), timeout=10.0
+        ) as response:
             return response.status, response.read().decode()
     except urllib.error.HTTPError as error:
         with error:
@@ -63,18 +65,27 @@ def test_a_member_is_welcomed_and_shown_in_the_status_of_its_job() -> None:
 
 def test_two_jobs_with_the_same_replica_ids_do_not_meet() -> None:
     with lighthouse() as running:
-        with Member(running.url, "a", job_id="one") as one, Member(running.url, "a", job_id="two") as two:
+        with (
+            Member(running.url, "a", job_id="one") as one,
+            Member(running.url, "a", job_id="two") as two,
+        ):
             switches = [expect(party, Switch).value for party in (one, two)]
             assert [str(member.replica.member) for member in (one, two)] == ["a#1", "a#1"]
             assert switches[0].founding.history != switches[1].founding.history
             assert one.replica.lighthouse != two.replica.lighthouse
             one.client.close(Goodbye("done"))
             status = json.loads(get(running.url + "/api/v1/status")[1])["jobs"]
-            assert (status["two"]["links"], status["two"]["round"], status["two"]["failures"]) == (1, None, 0)
+            assert (status["two"]["links"], status["two"]["round"], status["two"]["failures"]) == (
+                1,
+                None,
+                0,
+            )
             assert two.client.is_open
 
 
-def test_a_lighthouse_that_comes_back_on_its_port_and_directory_is_the_same_one(tmp_path: Path) -> None:
+def test_a_lighthouse_that_comes_back_on_its_port_and_directory_is_the_same_one(
+    tmp_path: Path,
+) -> None:
     with reserved_port() as port:
         url = f"http://127.0.0.1:{port}"
         with lighthouse(state_dir=tmp_path, port=port), Party(url) as party:
@@ -130,7 +141,11 @@ def test_two_jobs_without_a_name_do_not_become_one() -> None:
     with lighthouse() as running, contextlib.ExitStack() as stack:
 
         def start(name: str, groups: int, script: str) -> Member:
-            place: dict[str, Any] = {"expected_replicas": groups, "script": script, "job_id": "default"}
+            place: dict[str, Any] = {
+                "expected_replicas": groups,
+                "script": script,
+                "job_id": "default",
+            }
             return stack.enter_context(Member(running.url, name, **place))
 
         for member in [start("a-0", 2, "a.py"), start("a-1", 2, "a.py")]:
@@ -180,10 +195,16 @@ def test_with_a_token_the_status_wants_it_and_health_does_not() -> None:
 def test_a_taken_port_and_a_taken_directory_are_said_with_what_to_do(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        with pytest.raises(ConfigError, match=f"port {port} of 127\\.0\\.0\\.1 is in use: choose another with --port"):
+        with pytest.raises(
+            ConfigError,
+            match=f"port {port} of 127\\.0\\.0\\.1 is in use: choose another with --port",
+        ):
             with lighthouse(port=port, state_dir=tmp_path):
                 pass
-    with lighthouse(state_dir=tmp_path), pytest.raises(ConfigError, match="in use by another lighthouse"):
+    with (
+        lighthouse(state_dir=tmp_path),
+        pytest.raises(ConfigError, match="in use by another lighthouse"),
+    ):
         with lighthouse(state_dir=tmp_path):
             pass
     with pytest.raises(ConfigError, match=r"cannot listen on 203\.0\.113\.1"):
@@ -218,7 +239,16 @@ def test_it_serves_as_an_async_context_manager_in_a_loop_of_the_users() -> None:
 def certificate(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     folder = tmp_path_factory.mktemp("tls")
     cert, key = folder / "cert.pem", folder / "key.pem"
-    command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
+    command = [
+        "openssl",
+        "req",
+        "-x509",
+        "-newkey",
+        "ec",
+        "-pkeyopt",
+        "ec_paramgen_curve:P-256",
+        "-nodes",
+    ]
     command += ["-keyout", str(key), "-out", str(cert), "-days", "2", "-subj", "/CN=localhost"]
     command += ["-addext", "subjectAltName=IP:127.0.0.1,DNS:localhost"]
     subprocess.run(command, check=True, capture_output=True, timeout=30.0)
@@ -236,14 +266,19 @@ def test_a_link_over_tls_wants_a_trusted_certificate(certificate: tuple[Path, Pa
         with Party(running.url, connect_timeout_s=0.2) as party:
             assert "certificate" in str(party.events.expect("failed").value)
         with urllib.request.urlopen(
-            running.url + "/healthz", timeout=10.0, context=ssl.create_default_context(cafile=str(cert))
+            running.url + "/healthz",
+            timeout=10.0,
+            context=ssl.create_default_context(cafile=str(cert)),
         ) as response:
             assert response.read() == b"ok\n"
 
 
 def test_a_jobs_status_and_events_come_over_tls_too(certificate: tuple[Path, Path]) -> None:
     cert, key = certificate
-    with lighthouse(tls_cert=cert, tls_key=key) as running, Party(running.url, tls_ca=cert) as party:
+    with (
+        lighthouse(tls_cert=cert, tls_key=key) as running,
+        Party(running.url, tls_ca=cert) as party,
+    ):
         party.events.expect("open")
         target = LinkTarget(url=running.url, credentials=Credentials(job_id="job"), tls_ca=cert)
         assert job_status(target)["links"] == 1

@@ -44,7 +44,9 @@ CLEAN = dict.fromkeys(("EVERSTEP_TOKEN", "EVERSTEP_TOKEN_FILE", "EVERSTEP_LIGHTH
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_it_says_where_it_listens_serves_and_ends_cleanly(spawn: Spawner, tmp_path: Path, number: int) -> None:
+def test_it_says_where_it_listens_serves_and_ends_cleanly(
+    spawn: Spawner, tmp_path: Path, number: int
+) -> None:
     token_file = tmp_path / "token"
     token_file.write_bytes(TOKEN + b"\n")
     token_file.chmod(0o600)
@@ -92,7 +94,9 @@ def test_a_taken_port_is_one_line_and_exit_90(spawn: Spawner) -> None:
         (["--token-file", "/nonexistent"], "token file /nonexistent cannot be read"),
     ],
 )
-def test_a_wrong_setting_is_one_line_and_exit_90(spawn: Spawner, arguments: list[str], wrong: str) -> None:
+def test_a_wrong_setting_is_one_line_and_exit_90(
+    spawn: Spawner, arguments: list[str], wrong: str
+) -> None:
     process = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0", *arguments], env=CLEAN)
     assert process.wait() == ExitCode.CONFIGURATION
     lines = process.stderr_path.read_text().splitlines()
@@ -121,14 +125,19 @@ def test_a_forked_child_does_not_keep_a_dead_lighthouses_port_and_links(spawn: S
         process.kill()
         party.events.expect("close")
         process.wait()
-        with pytest.raises(ConnectionRefusedError), socket.create_connection((host, int(port)), timeout=10.0):
+        with (
+            pytest.raises(ConnectionRefusedError),
+            socket.create_connection((host, int(port)), timeout=10.0),
+        ):
             pass
     os.kill(int(child), signal.SIGKILL)
     wait_until(lambda: not proc.of_session(process.pid), what="the child has ended")
 
 
 def test_events_and_drain_show_and_ask_what_a_job_does(spawn: Spawner) -> None:
-    server = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0", "--log-format", "json"], env=CLEAN)
+    server = spawn(
+        ["-m", "everstep.cli", "lighthouse", "--port", "0", "--log-format", "json"], env=CLEAN
+    )
     address = server.expect_line("listening on").rpartition(" ")[2]
     where = ["--lighthouse", address, "--job", "job"]
     with Member(f"http://{address}", "a", expected_replicas=2) as a:
@@ -139,12 +148,20 @@ def test_events_and_drain_show_and_ask_what_a_job_does(spawn: Spawner) -> None:
             assert "members a#1, b#2" in reader.expect_line("job-founded")
             b.events.expect("message", lambda seen: isinstance(seen.value, Switch))
             with b.lock:
-                report = RecoveryReport(quorum_id=QuorumId(1, 1), step=0, donors=("a#1",), total_bytes=2_000_000_000)
-                report = msgspec.structs.replace(report, done_bytes=512_000_000, bytes_per_s=430_000_000, retries=1)
+                report = RecoveryReport(
+                    quorum_id=QuorumId(1, 1), step=0, donors=("a#1",), total_bytes=2_000_000_000
+                )
+                report = msgspec.structs.replace(
+                    report, done_bytes=512_000_000, bytes_per_s=430_000_000, retries=1
+                )
                 b.driver.run(lambda now: b.replica.show_recovery(report, now))
-            assert "step 0  donors a#1  done bytes 512000000" in reader.expect_line("recovery-started")
+            assert "step 0  donors a#1  done bytes 512000000" in reader.expect_line(
+                "recovery-started"
+            )
             assert reader.expect_line("recovery-retried").find("retries 1") > 0
-            showing = spawn(["-m", "everstep.cli", "status", *where], env=CLEAN | {"COLUMNS": "160"})
+            showing = spawn(
+                ["-m", "everstep.cli", "status", *where], env=CLEAN | {"COLUMNS": "160"}
+            )
             assert "1 of 2 groups" in showing.expect_line("TRAINING")
             assert "recovering" in showing.expect_line("b ")
             assert "512 of 2000 MB, 430 MB/s, from a#1, retries 1" in showing.expect_line("next:")
@@ -164,22 +181,33 @@ def test_events_and_drain_show_and_ask_what_a_job_does(spawn: Spawner) -> None:
             assert "node 'gpu07' of job 'job' is not excluded" in node.stderr_path.read_text()
             unknown = spawn(["-m", "everstep.cli", "drain", "c", *where], env=CLEAN)
             assert unknown.wait() == ExitCode.CONFIGURATION
-            assert "no group 'c' in the quorum of job 'job'; its groups: a, b" in unknown.stderr_path.read_text()
+            assert (
+                "no group 'c' in the quorum of job 'job'; its groups: a, b"
+                in unknown.stderr_path.read_text()
+            )
     server.kill(signal.SIGTERM)
     assert server.wait() == 0
     lines = [json.loads(line) for line in server.stderr_path.read_text().splitlines()]
-    assert {"event": "drain asked", "job_id": "job", "member": "b#2"}.items() <= lines_of(lines, "drain asked").items()
+    assert {"event": "drain asked", "job_id": "job", "member": "b#2"}.items() <= lines_of(
+        lines, "drain asked"
+    ).items()
 
 
-def test_new_history_ends_the_groups_that_hold_state_and_those_started_next_begin_anew(spawn: Spawner) -> None:
-    server = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0"], env=CLEAN, until_teardown=True)
+def test_new_history_ends_the_groups_that_hold_state_and_those_started_next_begin_anew(
+    spawn: Spawner,
+) -> None:
+    server = spawn(
+        ["-m", "everstep.cli", "lighthouse", "--port", "0"], env=CLEAN, until_teardown=True
+    )
     address = server.expect_line("listening on").rpartition(" ")[2]
     where = ["--lighthouse", address, "--job", "job"]
     unknown = spawn(["-m", "everstep.cli", "new-history", *where], env=CLEAN)
     assert unknown.wait() == ExitCode.CONFIGURATION
     assert "no job 'job' here" in unknown.stderr_path.read_text()
     with Member(f"http://{address}", "a") as a:
-        first = a.events.expect("message", lambda seen: isinstance(seen.value, Switch)).value.founding
+        first = a.events.expect(
+            "message", lambda seen: isinstance(seen.value, Switch)
+        ).value.founding
         asking = spawn(["-m", "everstep.cli", "new-history", *where], env=CLEAN)
         assert "the state is given up" in asking.read_line()
         refused = a.events.expect("message", lambda seen: isinstance(seen.value, Refused)).value
@@ -187,7 +215,9 @@ def test_new_history_ends_the_groups_that_hold_state_and_those_started_next_begi
         assert "start it again, from its checkpoint" in refused.detail
         assert asking.wait() == 0
     with Member(f"http://{address}", "a") as again:
-        second = again.events.expect("message", lambda seen: isinstance(seen.value, Switch)).value.founding
+        second = again.events.expect(
+            "message", lambda seen: isinstance(seen.value, Switch)
+        ).value.founding
     assert second.history != first.history
 
 
@@ -195,14 +225,18 @@ def lines_of(lines: list[dict[str, object]], event: str) -> dict[str, object]:
     return next(line for line in lines if line.get("event") == event)
 
 
-def test_the_pages_address_has_a_key_to_read_and_one_to_operate_only_when_asked(spawn: Spawner, tmp_path: Path) -> None:
+def test_the_pages_address_has_a_key_to_read_and_one_to_operate_only_when_asked(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     token = tmp_path / "token"
     token.touch(0o600)
     token.write_text("a token that is long enough")
     where = ["--lighthouse", "gpu01:29520", "--job", "night run"]
     plain = spawn(["-m", "everstep.cli", "page", *where], env=CLEAN)
     reading = spawn(["-m", "everstep.cli", "page", *where, "--token-file", str(token)], env=CLEAN)
-    operating = spawn(["-m", "everstep.cli", "page", *where, "--token-file", str(token), "--operate"], env=CLEAN)
+    operating = spawn(
+        ["-m", "everstep.cli", "page", *where, "--token-file", str(token), "--operate"], env=CLEAN
+    )
     page = "http://gpu01:29520/jobs/night%20run"
     assert plain.expect_line("http") == page
     assert reading.expect_line("http") == f"{page}#key={http_key(token.read_bytes(), 'read')}"

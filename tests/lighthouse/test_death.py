@@ -46,7 +46,10 @@ def half_at_each(*addresses: str) -> Iterator[list[Member]]:
 
 def test_with_min_replicas_above_half_two_lighthouses_found_nothing(tmp_path: Path) -> None:
     settings = {"min_replicas": 3, "join_timeout_s": 0.2}
-    with lighthouse(tmp_path / "1", **settings) as one, lighthouse(tmp_path / "2", **settings) as two:
+    with (
+        lighthouse(tmp_path / "1", **settings) as one,
+        lighthouse(tmp_path / "2", **settings) as two,
+    ):
         with half_at_each(one.address, two.address) as members:
             for member in members:
                 member.events.expect("log", lambda seen: seen.value == "waiting")
@@ -54,15 +57,22 @@ def test_with_min_replicas_above_half_two_lighthouses_found_nothing(tmp_path: Pa
             wait_until(lambda: time.monotonic() > after, what="both join timeouts pass")
             assert all(member.replica.quorum is None for member in members)
             with Member(f"http://{one.address}", "g4", expected_replicas=4) as third:
-                assert len(switch(third).members.added) == 3, "and with one more it is founded where three are"
+                assert len(switch(third).members.added) == 3, (
+                    "and with one more it is founded where three are"
+                )
                 assert len(switch(members[0]).members.added) == 3
             assert all(member.replica.quorum is None for member in members[2:])
 
 
-def test_two_lighthouses_of_one_job_found_two_histories_and_neither_takes_the_others_members(tmp_path: Path) -> None:
+def test_two_lighthouses_of_one_job_found_two_histories_and_neither_takes_the_others_members(
+    tmp_path: Path,
+) -> None:
     """Two jobs, then, of one name. Nobody moves from one to the other with its state, so no step has two lineages."""
     settings = {"join_timeout_s": 1.0}  # long enough for two to come
-    with lighthouse(tmp_path / "1", **settings) as one, lighthouse(tmp_path / "2", **settings) as two:
+    with (
+        lighthouse(tmp_path / "1", **settings) as one,
+        lighthouse(tmp_path / "2", **settings) as two,
+    ):
         with Relay(one.address) as near, Relay(two.address) as far:
             with half_at_each(near.address, far.address) as members:
                 histories = {history(member) for member in members}
@@ -73,7 +83,9 @@ def test_two_lighthouses_of_one_job_found_two_histories_and_neither_takes_the_ot
                 near.point_at(two.address)
                 far.point_at(one.address)
                 for holder in holders:
-                    refused = holder.events.expect("message", lambda seen: isinstance(seen.value, Refused)).value
+                    refused = holder.events.expect(
+                        "message", lambda seen: isinstance(seen.value, Refused)
+                    ).value
                     assert refused.code is RefusalCode.STRANGER
                     assert "everstep new-history --job job" in refused.detail
                 assert [holder.replica.lineage for holder in holders] == held

@@ -67,7 +67,11 @@ def test_subscribe_failures_delivers_notifications() -> None:
             cut_at = time.time()
             cut(b)
             failed = failures.next(DEADLINE_S)
-        assert (failed.kind, failed.member, failed.cause) == (EventKind.MEMBER_FAILED, "b#2", Cause.LINK_CLOSED)
+        assert (failed.kind, failed.member, failed.cause) == (
+            EventKind.MEMBER_FAILED,
+            "b#2",
+            Cause.LINK_CLOSED,
+        )
         assert failed.quorum_id == "1.1"
         assert failed.evidence
         assert cut_at - 1 < failed.at < cut_at + DEADLINE_S
@@ -76,7 +80,9 @@ def test_subscribe_failures_delivers_notifications() -> None:
 def test_lighthouse_subscribe_failures() -> None:
     """As `curl` sees it: server-sent events with an id to resume from."""
     with lighthouse() as running, quorum_of_two(running) as (_, b):
-        with urllib.request.urlopen(f"{running.url}/api/v1/events?job=job&after=oldest", timeout=DEADLINE_S) as stream:
+        with urllib.request.urlopen(
+            f"{running.url}/api/v1/events?job=job&after=oldest", timeout=DEADLINE_S
+        ) as stream:
             assert stream.headers["Content-Type"] == "text/event-stream"
             cut(b)
             lines: list[str] = []
@@ -180,7 +186,10 @@ def test_without_the_token_nobody_reads_and_a_reader_never_shows_the_token_itsel
 ) -> None:
     with lighthouse(token=TOKEN) as running:
         monkeypatch.setenv("EVERSTEP_TOKEN", "another token")
-        with subscribed(running) as events, pytest.raises(LighthouseRefused, match="compare EVERSTEP_TOKEN_FILE"):
+        with (
+            subscribed(running) as events,
+            pytest.raises(LighthouseRefused, match="compare EVERSTEP_TOKEN_FILE"),
+        ):
             events.next(DEADLINE_S)
         monkeypatch.setenv("EVERSTEP_TOKEN", TOKEN.decode())
         with subscribed(running) as events, pytest.raises(TimeoutError):
@@ -189,7 +198,9 @@ def test_without_the_token_nobody_reads_and_a_reader_never_shows_the_token_itsel
         for scope, code in (("read", 401), ("operate", 404)):
             bearer = {"Authorization": f"Bearer {http_key(TOKEN, scope)}"}
             with pytest.raises(urllib.error.HTTPError) as refused:
-                urllib.request.urlopen(urllib.request.Request(url, method="POST", headers=bearer), timeout=DEADLINE_S)
+                urllib.request.urlopen(
+                    urllib.request.Request(url, method="POST", headers=bearer), timeout=DEADLINE_S
+                )
             with refused.value:
                 assert refused.value.code == code
 
@@ -203,7 +214,10 @@ def test_a_quiet_job_is_waited_for_beyond_the_connect_timeout() -> None:
 
 
 def test_no_lighthouse_is_said_within_the_connect_timeout() -> None:
-    with reserved_port() as port, es.subscribe_events(lighthouse=f"127.0.0.1:{port}", connect_timeout_s=0.3) as events:
+    with (
+        reserved_port() as port,
+        es.subscribe_events(lighthouse=f"127.0.0.1:{port}", connect_timeout_s=0.3) as events,
+    ):
         with pytest.raises(LighthouseUnreachable, match="no events from"):
             events.next(DEADLINE_S)
 
@@ -224,7 +238,9 @@ def test_a_reader_that_reads_nothing_costs_the_others_nothing() -> None:
         host, _, port = running.address.rpartition(":")
         with socket.create_connection((host, int(port))) as idle:
             idle.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-            idle.sendall(b"GET /api/v1/events?job=job&after=oldest HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            idle.sendall(
+                b"GET /api/v1/events?job=job&after=oldest HTTP/1.1\r\nHost: localhost\r\n\r\n"
+            )
             with subscribed(running) as events:
                 assert events.next(DEADLINE_S).kind is EventKind.RESYNC
                 cut(b)

@@ -10,7 +10,18 @@ from pathlib import Path
 import pytest
 
 from everstep.core.lighthouse.lighthouse import Event, LinkMessage
-from everstep.core.messages import Close, Drain, Effect, Goodbye, JournalRecord, Log, Persist, Send, ToMember, Waiting
+from everstep.core.messages import (
+    Close,
+    Drain,
+    Effect,
+    Goodbye,
+    JournalRecord,
+    Log,
+    Persist,
+    Send,
+    ToMember,
+    Waiting,
+)
 from everstep.core.rendezvous.node_messages import ToNode
 from everstep.lighthouse.job import Job
 from everstep.lighthouse.journal import Journal
@@ -97,7 +108,9 @@ def with_job(
 
     async def main() -> None:
         with concurrent.futures.ThreadPoolExecutor(1) as executor:
-            job = Job("job", machine, outbox, lambda _, e: crashes.append(e), print, journal, executor)  # type: ignore[arg-type]
+            job = Job(
+                "job", machine, outbox, lambda _, e: crashes.append(e), print, journal, executor
+            )  # type: ignore[arg-type]
             job.start()
             try:
                 await test(job, crashes)
@@ -109,7 +122,9 @@ def with_job(
     asyncio.run(main())
 
 
-def test_what_stands_after_a_persist_waits_for_the_disk_and_what_stands_before_does_not(tmp_path: Path) -> None:
+def test_what_stands_after_a_persist_waits_for_the_disk_and_what_stands_before_does_not(
+    tmp_path: Path,
+) -> None:
     journal = SlowJournal(tmp_path / "j")
     outbox = Outbox(journal)
 
@@ -122,10 +137,17 @@ def test_what_stands_after_a_persist_waits_for_the_disk_and_what_stands_before_d
         assert outbox.sent == ["before", "after", "later batch"]
         assert outbox.sent_over == [0, 1, 1]
 
-    with_job(Script([say("before"), persist(1), say("after")], [say("later batch")]), outbox, journal, test)
+    with_job(
+        Script([say("before"), persist(1), say("after")], [say("later batch")]),
+        outbox,
+        journal,
+        test,
+    )
 
 
-def test_records_that_pile_up_share_one_write_and_no_send_overtakes_its_record(tmp_path: Path) -> None:
+def test_records_that_pile_up_share_one_write_and_no_send_overtakes_its_record(
+    tmp_path: Path,
+) -> None:
     journal = SlowJournal(tmp_path / "j")
     outbox = Outbox(journal)
     batches: list[list[Effect]] = [[persist(n), say(str(n))] for n in range(1, 6)]
@@ -157,7 +179,10 @@ def test_a_full_disk_holds_the_job_back_until_there_is_room_and_is_said(
         journal.gate.release()
         await wait_until_async(lambda: "No space left" in caplog.text)
         (told,) = outbox.sent
-        assert told == "the lighthouse cannot write its journal (No space left on device): free the disk"
+        assert (
+            told
+            == "the lighthouse cannot write its journal (No space left on device): free the disk"
+        )
         journal.gate.release()
         await wait_until_async(lambda: outbox.sent == [told, "after"])
         assert await job.wait_durable(10.0)
@@ -187,7 +212,9 @@ def test_without_a_journal_nothing_waits() -> None:
         assert outbox.sent == ["1", "2", "close 7"]
         assert job.record == persist(2).record
 
-    with_job(Script([persist(1), say("1"), persist(2), say("2"), Close(7, "bye")]), outbox, None, test)
+    with_job(
+        Script([persist(1), say("1"), persist(2), say("2"), Close(7, "bye")]), outbox, None, test
+    )
 
 
 def test_a_bug_is_told_once_and_ends_the_job_only() -> None:
@@ -199,7 +226,9 @@ def test_a_bug_is_told_once_and_ends_the_job_only() -> None:
     with_job(Script(), Outbox(), None, test)
 
 
-def test_a_log_effect_is_one_line_and_a_repeated_one_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_log_effect_is_one_line_and_a_repeated_one_is_said_once(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level(logging.INFO)
     waiting = Log("waiting", {"why": "1 of 2 groups\njoined"})
     other = Log("waiting", {"why": "nobody"})

@@ -34,7 +34,9 @@ class Fragile:
         return self._inner.receive(event, now)
 
 
-def fragile(job_id: str, settings: LighthouseSettings, record: JournalRecord | None, is_doubtful: bool) -> Fragile:
+def fragile(
+    job_id: str, settings: LighthouseSettings, record: JournalRecord | None, is_doubtful: bool
+) -> Fragile:
     return Fragile(make_machine(job_id, settings, record, is_doubtful))
 
 
@@ -61,7 +63,9 @@ def epoch_of(jobs: Jobs, job_id: str) -> int:
     return epoch
 
 
-def test_a_job_that_meets_a_bug_starts_anew_from_its_last_record_and_the_others_go_on(tmp_path: Path) -> None:
+def test_a_job_that_meets_a_bug_starts_anew_from_its_last_record_and_the_others_go_on(
+    tmp_path: Path,
+) -> None:
     async def test(path: Path | None) -> None:
         async with running(LighthouseSettings(), path) as jobs:
             for link, job_id in enumerate(["broken", "sound"], 1):
@@ -86,7 +90,9 @@ def test_a_job_that_meets_a_bug_starts_anew_from_its_last_record_and_the_others_
     asyncio.run(test(tmp_path))
 
 
-def test_a_job_that_is_over_makes_room_for_a_new_one_and_a_connected_one_does_not(tmp_path: Path) -> None:
+def test_a_job_that_is_over_makes_room_for_a_new_one_and_a_connected_one_does_not(
+    tmp_path: Path,
+) -> None:
     async def test() -> None:
         async with running(LighthouseSettings(jobs_max=2)) as jobs:
             for link, job_id in enumerate(["stays", "goes"], 1):

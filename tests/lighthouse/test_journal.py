@@ -38,8 +38,12 @@ except ConfigError as error:
 
 
 def record(epoch: int, job_id: str = "job", members: int = 2) -> JournalRecord:
-    quorum = Quorum(QuorumId(epoch, 1), tuple(Member(MemberId(str(n), n + 1)) for n in range(members)))
-    return JournalRecord(job_id=job_id, lighthouse="lh", epoch=epoch, incarnation_limit=1000, current=quorum)
+    quorum = Quorum(
+        QuorumId(epoch, 1), tuple(Member(MemberId(str(n), n + 1)) for n in range(members))
+    )
+    return JournalRecord(
+        job_id=job_id, lighthouse="lh", epoch=epoch, incarnation_limit=1000, current=quorum
+    )
 
 
 def written(path: Path, *records: JournalRecord) -> bytes:
@@ -61,7 +65,10 @@ def test_the_last_record_is_what_is_remembered(tmp_path: Path) -> None:
 def test_damage_at_any_byte_is_in_doubt_and_the_file_is_kept(tmp_path: Path) -> None:
     path = tmp_path / "j"
     whole = written(path, record(1))
-    flipped = [whole[:at] + bytes([whole[at] ^ 0x10]) + whole[at + 1 :] for at in range(len(FORMAT), len(whole))]
+    flipped = [
+        whole[:at] + bytes([whole[at] ^ 0x10]) + whole[at + 1 :]
+        for at in range(len(FORMAT), len(whole))
+    ]
     for damaged in [*flipped, *(whole[:length] for length in range(len(whole))), b"\0" * 100]:
         path.write_bytes(damaged)
         journal = Journal(path, "job")
@@ -133,7 +140,20 @@ def test_a_write_that_fails_leaves_the_record_before_it(tmp_path: Path) -> None:
 
 
 def test_any_job_id_has_a_file_of_its_own_inside_the_directory(tmp_path: Path) -> None:
-    names = ["job", "Job", "JOB", "a/b", "..", ".", "a%2Fb", "größe", "x" * 128, "x" * 127 + "y", "語" * 128, "a b"]
+    names = [
+        "job",
+        "Job",
+        "JOB",
+        "a/b",
+        "..",
+        ".",
+        "a%2Fb",
+        "größe",
+        "x" * 128,
+        "x" * 127 + "y",
+        "語" * 128,
+        "a b",
+    ]
     directory = StateDir(tmp_path / "state")
     directory.open()
     for name in names:

@@ -71,21 +71,36 @@ async def show_report(page: Page, running: Lighthouse) -> None:
 
 def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: Spawner) -> None:
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as running:
-        where = ["--lighthouse", running.url, "--rdzv-id", "night run", "--replica-groups", "2", "--max-restarts", "3"]
+        where = [
+            "--lighthouse",
+            running.url,
+            "--rdzv-id",
+            "night run",
+            "--replica-groups",
+            "2",
+            "--max-restarts",
+            "3",
+        ]
         where += ["--replica-group-id", "g"]
-        agent = start_agent(spawn, tmp_path, *where, script(tmp_path, TRAIN, "train.py"), str(tmp_path))
+        agent = start_agent(
+            spawn, tmp_path, *where, script(tmp_path, TRAIN, "train.py"), str(tmp_path)
+        )
 
         async def look(page: Page) -> None:
             await page.go(f"{running.url}/")
             await page.read_until("night run")
             await page.go(f"{running.url}/jobs/night%20run")
-            await page.read_until("TRAINING", "2 of 2", "No group has failed since", "loss 0.125", "goodput")
+            await page.read_until(
+                "TRAINING", "2 of 2", "No group has failed since", "loss 0.125", "goodput"
+            )
             await page.press("log")
             await page.read_until("Group g-0 has written last", "rank 0 of group g-0 on")
             await page.press("close")
             os.kill(int((tmp_path / "pid g-1").read_text()), signal.SIGKILL)
             text = await page.read_until("group g-1 failed", "back after", "2 of 2", "1/3")
-            (incident,) = [incident["text"] for incident in job_status(of_job(running))["summary"]["incidents"]]
+            (incident,) = [
+                incident["text"] for incident in job_status(of_job(running))["summary"]["incidents"]
+            ]
             assert incident in text
             assert "signal 9" in incident
             shown = await page.evaluate(
@@ -93,14 +108,21 @@ def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: S
             )
             assert shown == [False, True]  # the timeline's
             (tmp_path / "break g-1").touch()
-            text = await page.read_until("1 of 2", "Group g-1: failed", "does not start it again", "3/3")
+            text = await page.read_until(
+                "1 of 2", "Group g-1: failed", "does not start it again", "3/3"
+            )
             # read as text, not as HTML
             assert "ValueError: <b>corrupt</b> record 1234, train.py:14" in text
             assert "others went on after" in text
             for number, width in enumerate((360, 800, 1200)):
-                (tmp_path / f"{width}.png").write_bytes(await page.look(width=width, dark=number == 1))
+                (tmp_path / f"{width}.png").write_bytes(
+                    await page.look(width=width, dark=number == 1)
+                )
             await page.press("details")
-            await page.read_until("Traceback (most recent call last)", 'raise ValueError("<b>corrupt</b> record 1234")')
+            await page.read_until(
+                "Traceback (most recent call last)",
+                'raise ValueError("<b>corrupt</b> record 1234")',
+            )
             await page.press("close")
             await show_report(page, running)
             await page.go(f"{running.url}/jobs/night%20run")
@@ -134,7 +156,9 @@ def test_the_page_asks_for_a_key_and_shows_buttons_to_operators_alone(tmp_path: 
             await page.go("about:blank")
             await page.go(f"{running.url}/jobs/job#key={http_key(TOKEN, 'operate')}")
             await page.read_until("1 of 1", "drain", "stop the job")
-            target = LinkTarget(url=running.url, credentials=Credentials(job_id="job", role="node", token=TOKEN))
+            target = LinkTarget(
+                url=running.url, credentials=Credentials(job_id="job", role="node", token=TOKEN)
+            )
             with NodeClient(target, "b", NodeSpec(node_id="gpu07", nonce="n")) as node:
                 node.report(ExcludeNode("a broken GPU"))
                 await page.read_until("Node gpu07: excluded", "a broken GPU")

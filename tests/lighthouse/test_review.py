@@ -12,7 +12,9 @@ def test_the_log_of_a_dropped_job_goes_when_its_last_reader_goes() -> None:
     served = {"job": {"epoch": 1}}
 
     async def scenario() -> bool:
-        streams = EventStreams(lambda job_id: dict(served[job_id]) if job_id in served else None, 16)
+        streams = EventStreams(
+            lambda job_id: dict(served[job_id]) if job_id in served else None, 16
+        )
         append = streams.begin("job")
         append(JobEvent(kind=EventKind.JOB_ENDED))
         app = web.Application()

@@ -79,8 +79,12 @@ def test_a_key_to_read_shows_the_page_and_operates_nothing() -> None:
         assert post(drain, Authorization=f"Bearer {operate}", Origin=running.url) == 200
 
 
-@pytest.mark.parametrize("headers", [{"Origin": "http://example.org"}, {"Host": "example.org"}, {"Origin": "null"}])
-def test_other_sites_can_neither_read_nor_operate_a_lighthouse_without_a_token(headers: dict[str, str]) -> None:
+@pytest.mark.parametrize(
+    "headers", [{"Origin": "http://example.org"}, {"Host": "example.org"}, {"Origin": "null"}]
+)
+def test_other_sites_can_neither_read_nor_operate_a_lighthouse_without_a_token(
+    headers: dict[str, str],
+) -> None:
     with lighthouse() as running, Member(running.url, "a") as member:
         expect(member, Switch)
         assert get(running.url + "/api/v1/status", headers)[0] == 403
@@ -92,7 +96,10 @@ def test_a_stopped_job_has_every_group_asked_to_leave() -> None:
     with lighthouse() as running, Member(running.url, "a") as member:
         expect(member, Switch)
         assert post(running.url + "/api/v1/stop?job=job") == 200
-        assert json.loads(get(running.url + "/api/v1/status")[1])["jobs"]["job"]["proposal"] is not None
+        assert (
+            json.loads(get(running.url + "/api/v1/status")[1])["jobs"]["job"]["proposal"]
+            is not None
+        )
 
 
 def test_prometheus_reads_each_groups_figures_whatever_it_is_called() -> None:

@@ -98,7 +98,9 @@ def test_without_descriptors_members_are_served_newcomers_turned_away_and_the_lo
 
 
 @pytest.mark.parametrize("size", [200, pytest.param(1000, marks=pytest.mark.soak)])
-def test_when_a_lighthouse_comes_back_all_its_members_are_welcome_again_in_time(spawn: Spawner, size: int) -> None:
+def test_when_a_lighthouse_comes_back_all_its_members_are_welcome_again_in_time(
+    spawn: Spawner, size: int
+) -> None:
     with reserved_port() as port:
         process, url = started(spawn, 4000, port)
         with Crowd(url, size) as crowd:
@@ -135,7 +137,9 @@ def test_members_that_lost_their_links_together_do_not_come_back_in_lockstep() -
 # ---- connections that come to nothing
 
 
-def test_a_connection_without_a_request_half_a_one_or_an_answer_not_taken_is_cut_after_a_deadline() -> None:
+def test_a_connection_without_a_request_half_a_one_or_an_answer_not_taken_is_cut_after_a_deadline() -> (
+    None
+):
     async def page(_: web.Request) -> web.Response:
         return web.Response(body=b"x" * (8 << 20))
 
@@ -194,10 +198,16 @@ def test_half_a_handshake_and_a_link_without_hello_are_cut_after_a_deadline() ->
 def test_silent_handshakes_are_bounded_and_keep_no_member_out() -> None:
     with serving(handshake_s=10 * DEADLINE_S) as server, member_beside(server.url):
         with contextlib.ExitStack() as stack:
-            silent = [stack.enter_context(connection_to(server.url)) for _ in range(HANDSHAKES_MAX + 50)]
+            silent = [
+                stack.enter_context(connection_to(server.url)) for _ in range(HANDSHAKES_MAX + 50)
+            ]
             for sock in silent:
                 sock.sendall(UPGRADE)
-            wait_until(lambda: all(is_cut(sock) for sock in silent[:50]), DEADLINE_S, what="the oldest were cut")
+            wait_until(
+                lambda: all(is_cut(sock) for sock in silent[:50]),
+                DEADLINE_S,
+                what="the oldest were cut",
+            )
             began_at = time.monotonic()
             with linked(server.url) as late:
                 round_trips(late, 1)
@@ -207,7 +217,9 @@ def test_silent_handshakes_are_bounded_and_keep_no_member_out() -> None:
 # ---- slow readers
 
 
-def test_a_member_that_never_reads_is_cut_at_a_bounded_queue_and_the_others_notice_nothing(spawn: Spawner) -> None:
+def test_a_member_that_never_reads_is_cut_at_a_bounded_queue_and_the_others_notice_nothing(
+    spawn: Spawner,
+) -> None:
     process, url = started(spawn, 1000, 0)
     with member_beside(url) as member, linked(url, receive_bytes=4096) as slow:
         slow.sendall(framed(codec.encode(hello("a"))))

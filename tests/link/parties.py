@@ -14,8 +14,23 @@ import aiohttp
 from aiohttp import web
 
 from everstep.core.member.replica import Replica
-from everstep.core.member.replica_events import LinkDown, LinkUp, ReadyToJoin, ReplicaConfig, ReplicaEvent
-from everstep.core.messages import Effect, Heartbeat, Hello, Log, Refused, Send, ToLighthouse, ToMember
+from everstep.core.member.replica_events import (
+    LinkDown,
+    LinkUp,
+    ReadyToJoin,
+    ReplicaConfig,
+    ReplicaEvent,
+)
+from everstep.core.messages import (
+    Effect,
+    Heartbeat,
+    Hello,
+    Log,
+    Refused,
+    Send,
+    ToLighthouse,
+    ToMember,
+)
 from everstep.core.types import MemberId, Phase, Report
 from everstep.link import auth
 from everstep.link.client import LinkClient
@@ -54,7 +69,9 @@ class Events:
             try:
                 seen = self._queue.get(timeout=max(0.0, deadline - time.monotonic()))
             except queue.Empty:
-                raise AssertionError(f"no {what!r} within {DEADLINE_S:g} s, only {passed}") from None
+                raise AssertionError(
+                    f"no {what!r} within {DEADLINE_S:g} s, only {passed}"
+                ) from None
             if seen.what == what and fits(seen):
                 return seen
             passed.append(seen)
@@ -132,7 +149,9 @@ class Server:
 
     async def _start(self) -> web.AppRunner:
         limit_s = self._handshake_s
-        self._server = LinkServer(self.recorder, self._token, handshake_s=limit_s, first_word_s=limit_s)
+        self._server = LinkServer(
+            self.recorder, self._token, handshake_s=limit_s, first_word_s=limit_s
+        )
         app = web.Application()
         app.router.add_get("/link", self._server.handle)
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
@@ -147,7 +166,9 @@ class Server:
         await runner.cleanup()
 
 
-def serving(token: bytes | None = None, handshake_s: float = 5.0) -> contextlib.AbstractContextManager[Server]:
+def serving(
+    token: bytes | None = None, handshake_s: float = 5.0
+) -> contextlib.AbstractContextManager[Server]:
     return Server(token, handshake_s).running()
 
 
@@ -169,7 +190,10 @@ class Party:
             credentials = auth.Credentials(job_id=job_id, token=token, version=version)
         self.events = Events()
         self.client = LinkClient(
-            LinkTarget(url=url, credentials=credentials, connect_timeout_s=connect_timeout_s, **target), self
+            LinkTarget(
+                url=url, credentials=credentials, connect_timeout_s=connect_timeout_s, **target
+            ),
+            self,
         )
 
     def __enter__(self) -> "Party":
@@ -214,7 +238,13 @@ class Member(Party):
     """A party with the real machine of a member behind it."""
 
     def __init__(
-        self, url: str, replica_id: str, *, expected_replicas: int = 1, script: str = "", **target: Any
+        self,
+        url: str,
+        replica_id: str,
+        *,
+        expected_replicas: int = 1,
+        script: str = "",
+        **target: Any,
     ) -> None:
         super().__init__(url, **target)
         config = ReplicaConfig(
@@ -226,7 +256,9 @@ class Member(Party):
         )
         self.lock = threading.RLock()
         self.replica = Replica(config)
-        self.driver: Driver[ToMember | ReplicaEvent] = Driver(self.replica, self._perform, lock=self.lock)
+        self.driver: Driver[ToMember | ReplicaEvent] = Driver(
+            self.replica, self._perform, lock=self.lock
+        )
 
     def __enter__(self) -> "Member":
         super().__enter__()
@@ -257,14 +289,20 @@ class Member(Party):
 
 
 @contextlib.asynccontextmanager
-async def bare_link(url: str, job_id: str = "job") -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
+async def bare_link(
+    url: str, job_id: str = "job"
+) -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
     """An authenticated WebSocket to a server without token, for sending what no client of ours would."""
     async with aiohttp.ClientSession() as session:
         async with session.ws_connect(url + "/link") as websocket:
             asked = auth.decode_from_server(await websocket.receive_bytes())
             assert isinstance(asked, auth.Challenge)
-            await websocket.send_bytes(auth.encode(auth.answer(asked, auth.Credentials(job_id=job_id))))
-            assert isinstance(auth.decode_from_server(await websocket.receive_bytes()), auth.Accepted)
+            await websocket.send_bytes(
+                auth.encode(auth.answer(asked, auth.Credentials(job_id=job_id)))
+            )
+            assert isinstance(
+                auth.decode_from_server(await websocket.receive_bytes()), auth.Accepted
+            )
             yield websocket
 
 

@@ -23,7 +23,9 @@ OTHER = b"some other token"
         (None, TOKEN, RefusalCode.BAD_TOKEN),
     ],
 )
-def test_only_equal_tokens_meet(server: bytes | None, client: bytes | None, code: RefusalCode | None) -> None:
+def test_only_equal_tokens_meet(
+    server: bytes | None, client: bytes | None, code: RefusalCode | None
+) -> None:
     with serving(server) as running, Party(running.url, token=client) as party:
         if code is None:
             party.events.expect("open")
@@ -33,7 +35,9 @@ def test_only_equal_tokens_meet(server: bytes | None, client: bytes | None, code
             assert isinstance(error, LighthouseRefused)
             assert error.code is code
             assert "token" in str(error)
-            assert "check" in str(error) or "TOKEN_FILE" in str(error) or "--token-file" in str(error)
+            assert (
+                "check" in str(error) or "TOKEN_FILE" in str(error) or "--token-file" in str(error)
+            )
             assert not any(seen.what == "opened" for seen in running.events.so_far())
 
 

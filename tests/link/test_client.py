@@ -121,7 +121,9 @@ def test_a_goodbye_is_delivered_before_the_link_closes() -> None:
             for step in range(50):
                 party.client.send(beat(step))
             assert party.client.close(Goodbye("done"))
-        assert [server.events.expect("message").value for _ in range(50)] == list(map(beat, range(50)))
+        assert [server.events.expect("message").value for _ in range(50)] == list(
+            map(beat, range(50))
+        )
         assert server.events.expect("message").value == Goodbye("done")
         server.events.expect("closed")
 
@@ -193,4 +195,6 @@ def test_nothing_is_left_of_a_closed_client() -> None:
             party.events.expect("open")
         server.events.expect("closed")
         assert not any(thread.name == "everstep-link" for thread in threading.enumerate())
-        wait_until(lambda: len(os.listdir("/proc/self/fd")) <= before, what="its descriptors are closed")
+        wait_until(
+            lambda: len(os.listdir("/proc/self/fd")) <= before, what="its descriptors are closed"
+        )

@@ -36,7 +36,9 @@ from everstep.link import codec
 from tests.link.parties import hello
 
 A = MemberId("a", 3)
-FETCHING = Heartbeat(recovery=RecoveryReport(quorum_id=QuorumId(1, 2), step=3, donors=("b#2",), done_bytes=1 << 40))
+FETCHING = Heartbeat(
+    recovery=RecoveryReport(quorum_id=QuorumId(1, 2), step=3, donors=("b#2",), done_bytes=1 << 40)
+)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +61,14 @@ def test_a_members_message_survives_the_trip(message: ToLighthouse) -> None:
     [
         Welcome(A, "lh", 0.5),
         Notice(FailureRound(1, 2), (A,), Cause.SILENT, "nothing heard"),
-        Grant(FailureRound(1, 2), QuorumId(1, 3), MembersChange(None, (), (Member(A),)), 7, 0, Action.COMMIT),
+        Grant(
+            FailureRound(1, 2),
+            QuorumId(1, 3),
+            MembersChange(None, (), (Member(A),)),
+            7,
+            0,
+            Action.COMMIT,
+        ),
         Refused(RefusalCode.EVICTED, "left out", A, 4),
     ],
 )
@@ -70,7 +79,9 @@ def test_a_lighthouses_message_survives_the_trip(message: ToMember) -> None:
 def test_text_that_is_no_utf_8_travels_with_a_mark_for_it() -> None:
     # as os.listdir() returns the name of such a file
     said = Failed(QuorumId(1, 2), A, "no donn\udce9es.bin")
-    assert codec.decode_to_lighthouse(codec.encode(said)) == Failed(QuorumId(1, 2), A, "no donn?es.bin")
+    assert codec.decode_to_lighthouse(codec.encode(said)) == Failed(
+        QuorumId(1, 2), A, "no donn?es.bin"
+    )
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf, -1.0])
@@ -121,4 +132,6 @@ def test_a_frame_above_the_limit_is_refused_in_both_directions() -> None:
 
 
 def test_a_key_that_this_release_does_not_know_is_ignored() -> None:
-    assert codec.decode_to_lighthouse(msgspec.msgpack.encode({"type": "drain", "haste": 1})) == Drain()
+    assert (
+        codec.decode_to_lighthouse(msgspec.msgpack.encode({"type": "drain", "haste": 1})) == Drain()
+    )

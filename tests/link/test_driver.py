@@ -70,19 +70,25 @@ def test_a_tick_comes_at_the_earliest_deadline_and_effects_come_in_order() -> No
         driver.receive(start + 0.04)
         driver.receive(start + 0.02)
         await performed.wait_for(4)
-        assert [(e.event, round(float(str(e.fields["at"])) - start, 3)) for e in performed.effects] == [
+        assert [
+            (e.event, round(float(str(e.fields["at"])) - start, 3)) for e in performed.effects
+        ] == [
             ("set", 0.04),
             ("set", 0.02),
             ("rang", 0.02),
             ("rang", 0.04),
         ]
-        assert len(machine.ticks) <= 2, "one where the loop woke up late for the first, and never one too early"
+        assert len(machine.ticks) <= 2, (
+            "one where the loop woke up late for the first, and never one too early"
+        )
         driver.close()
 
     run(test)
 
 
-def test_a_tick_never_sees_a_time_before_its_deadline_although_the_clock_is_behind_the_timer() -> None:
+def test_a_tick_never_sees_a_time_before_its_deadline_although_the_clock_is_behind_the_timer() -> (
+    None
+):
     async def test() -> None:
         machine, performed = Alarm(), Performed()
         # a clock that never gets there

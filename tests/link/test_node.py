@@ -30,7 +30,9 @@ T = TypeVar("T")
 
 def here(url: str) -> int:
     """How many have joined the round after this one, as the lighthouse knows."""
-    (group,) = job_status(LinkTarget(url=url, credentials=Credentials(job_id="job")))["rendezvous"].values()
+    (group,) = job_status(LinkTarget(url=url, credentials=Credentials(job_id="job")))[
+        "rendezvous"
+    ].values()
     return int(group["here"])
 
 
@@ -208,7 +210,10 @@ def test_nodes_that_want_different_things_are_told_what_differs(nodes: Nodes) ->
 def test_the_workers_of_all_nodes_are_numbered(nodes: Nodes) -> None:
     infos = nodes.round(nodes.start("a", most=2, workers=2), nodes.start("b", most=2, workers=3))
     found = [info.workers for info in infos]
-    assert [(ranks.base_rank, ranks.world_size) for ranks in found if ranks is not None] == [(0, 5), (2, 5)]
+    assert [(ranks.base_rank, ranks.world_size) for ranks in found if ranks is not None] == [
+        (0, 5),
+        (2, 5),
+    ]
 
 
 def test_the_host_of_the_store_may_die_before_it_has_said_where(nodes: Nodes) -> None:
@@ -263,7 +268,9 @@ def test_the_time_to_join_begins_when_the_lighthouse_answers_for_the_first_time(
 
 def test_without_a_lighthouse_a_join_says_so() -> None:
     target = LinkTarget(
-        url="http://127.0.0.1:1", credentials=Credentials(job_id="job", role="node"), connect_timeout_s=0.2
+        url="http://127.0.0.1:1",
+        credentials=Credentials(job_id="job", role="node"),
+        connect_timeout_s=0.2,
     )
     with NodeClient(target, "", NodeSpec(node_id="a", nonce="a")) as client:
         with pytest.raises(LighthouseUnreachable, match=r"no lighthouse at http://127\.0\.0\.1:1"):

@@ -39,7 +39,9 @@ def closed() -> Iterator[tuple[str, int]]:
         yield unused.getsockname()
 
 
-def watched(addresses: list[tuple[str, int]], waited_s: float, until_s: float) -> list[Mapping[int, str]]:
+def watched(
+    addresses: list[tuple[str, int]], waited_s: float, until_s: float
+) -> list[Mapping[int, str]]:
     """What is reported of these within `until_s`, by rank 0, whose own address is the first."""
     began_at = time.monotonic()
     reports: list[Mapping[int, str]] = []

@@ -44,11 +44,15 @@ def test_messages_arrive_in_order_in_both_directions() -> None:
         for message in messages:
             assert party.client.send(message) == ""
         assert server.events.expect("message").value == hello()
-        assert [server.events.expect("message").value for _ in range(300)] == list(map(beat, range(300)))
+        assert [server.events.expect("message").value for _ in range(300)] == list(
+            map(beat, range(300))
+        )
         assert server.events.expect("message").value == Drain()
         for n in range(100):
             server.send(Waiting(str(n)), link)
-        assert [party.events.expect("message").value for _ in range(100)] == [Waiting(str(n)) for n in range(100)]
+        assert [party.events.expect("message").value for _ in range(100)] == [
+            Waiting(str(n)) for n in range(100)
+        ]
 
 
 def test_a_message_to_many_links_reaches_each_of_them_once() -> None:
@@ -65,7 +69,10 @@ def test_a_message_to_many_links_reaches_each_of_them_once() -> None:
     [
         (lambda ws: ws.send_bytes(b"\xc1 no message"), "undecodable frame of 12 bytes"),
         (lambda ws: ws.send_str("text"), "text frame"),
-        (lambda ws: ws.send_bytes(msgspec.msgpack.encode(Heartbeat(activity_s=float("nan")))), "$.activity_s"),
+        (
+            lambda ws: ws.send_bytes(msgspec.msgpack.encode(Heartbeat(activity_s=float("nan")))),
+            "$.activity_s",
+        ),
         (lambda ws: ws.send_bytes(b"\0" * (codec.FRAME_BYTES_MAX + 1)), "4194305"),
     ],
 )
@@ -80,7 +87,10 @@ def test_an_illegal_frame_costs_its_sender_the_link_and_nobody_else(
                 # A sender in the midst of a frame too large sees a reset; its own codec makes none such.
                 with contextlib.suppress(ConnectionError):
                     await misbehave(websocket)
-                    assert (await websocket.receive()).type in (aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSED)
+                    assert (await websocket.receive()).type in (
+                        aiohttp.WSMsgType.CLOSE,
+                        aiohttp.WSMsgType.CLOSED,
+                    )
 
         asyncio.run(offend())
         closed = server.events.expect("closed")
@@ -150,7 +160,10 @@ def test_each_opened_link_is_closed_exactly_once_and_nothing_comes_after_it() ->
 
 def test_a_client_that_does_not_authenticate_is_sent_away() -> None:
     async def stay_silent(server: Server) -> float:
-        async with aiohttp.ClientSession() as session, session.ws_connect(server.url + "/link") as websocket:
+        async with (
+            aiohttp.ClientSession() as session,
+            session.ws_connect(server.url + "/link") as websocket,
+        ):
             began_at = time.monotonic()
             while (await websocket.receive()).type is aiohttp.WSMsgType.BINARY:
                 pass
@@ -163,11 +176,17 @@ def test_a_client_that_does_not_authenticate_is_sent_away() -> None:
 
 @pytest.mark.parametrize(
     ("headers", "status"),
-    [({}, 426), ({"Origin": "http://example.org", "Upgrade": "websocket", "Connection": "Upgrade"}, 403)],
+    [
+        ({}, 426),
+        ({"Origin": "http://example.org", "Upgrade": "websocket", "Connection": "Upgrade"}, 403),
+    ],
 )
 def test_browsers_and_plain_http_get_no_link(headers: dict[str, str], status: int) -> None:
     async def get(url: str) -> int:
-        async with aiohttp.ClientSession() as session, session.get(url, headers=headers) as response:
+        async with (
+            aiohttp.ClientSession() as session,
+            session.get(url, headers=headers) as response,
+        ):
             return response.status
 
     with serving() as server:

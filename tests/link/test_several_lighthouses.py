@@ -32,7 +32,15 @@ def test_two_that_do_not_know_of_each_other_are_a_mistake_that_is_told() -> None
 
 
 @pytest.mark.parametrize(
-    "url", ["etcd://", "http://h:1/x", "etcd://h:port/x", "etcd://a,,b/x", "etcd://u:p@h/x", "etcd://h/x?user=me"]
+    "url",
+    [
+        "etcd://",
+        "http://h:1/x",
+        "etcd://h:port/x",
+        "etcd://a,,b/x",
+        "etcd://u:p@h/x",
+        "etcd://h/x?user=me",
+    ],
 )
 def test_a_state_that_is_no_address_of_etcd_is_refused_with_what_to_give(url: str) -> None:
     with pytest.raises(ConfigError, match="give etcd://HOST:PORT/PREFIX"):

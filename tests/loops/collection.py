@@ -31,14 +31,18 @@ def within(tolerance: float) -> Callable[[Loop], Loop]:
 
 
 def net(width: int = 8) -> torch.nn.Sequential:
-    return torch.nn.Sequential(torch.nn.Linear(4, width), torch.nn.Tanh(), torch.nn.Linear(width, 3))
+    return torch.nn.Sequential(
+        torch.nn.Linear(4, width), torch.nn.Tanh(), torch.nn.Linear(width, 3)
+    )
 
 
 def sgd(module: torch.nn.Module, lr: float = 0.1) -> torch.optim.Optimizer:
     return torch.optim.SGD(module.parameters(), lr=lr, momentum=0.9)
 
 
-def train(kit: Kit, module: torch.nn.Module, optimizer: torch.optim.Optimizer | None = None, **ddp: Any) -> None:
+def train(
+    kit: Kit, module: torch.nn.Module, optimizer: torch.optim.Optimizer | None = None, **ddp: Any
+) -> None:
     """The loop of most tutorials."""
     model, wrapped = kit.wrap(module, **ddp), kit.optimize(optimizer or sgd(module))
     for x in kit.batches(6, 4):
@@ -93,7 +97,9 @@ def the_step_takes_a_closure(kit: Kit) -> None:
 
 @loop
 def evaluation_after_each_step(kit: Kit) -> None:
-    module = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 3))
+    module = torch.nn.Sequential(
+        torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 3)
+    )
     model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
     for x in kit.batches(6, 4):
         optimizer.zero_grad()
@@ -141,7 +147,9 @@ def accumulation_with_no_sync(kit: Kit) -> None:
 
 @loop
 def batch_norm_with_several_passes(kit: Kit) -> None:
-    module = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 3))
+    module = torch.nn.Sequential(
+        torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 3)
+    )
     model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
     for x in kit.batches(8, 4):
         optimizer.zero_grad()
@@ -194,7 +202,9 @@ def a_layer_in_several_reentrant_checkpoints(kit: Kit) -> None:
 
 @loop
 def a_gan(kit: Kit) -> None:
-    maker = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 2))
+    maker = torch.nn.Sequential(
+        torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 2)
+    )
     critic = torch.nn.Sequential(torch.nn.Linear(2, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1))
     make, judge = kit.wrap(maker), kit.wrap(critic)
     of_maker = kit.optimize(torch.optim.Adam(maker.parameters(), lr=0.01))
@@ -240,7 +250,10 @@ def two_optimizers_after_one_backward_pass(kit: Kit) -> None:
     model = kit.wrap(module)
     weights = [p for p in module.parameters() if p.ndim == 2]
     biases = [p for p in module.parameters() if p.ndim < 2]
-    optimizers = [kit.optimize(torch.optim.SGD(weights, lr=0.1)), kit.optimize(torch.optim.AdamW(biases, lr=0.01))]
+    optimizers = [
+        kit.optimize(torch.optim.SGD(weights, lr=0.1)),
+        kit.optimize(torch.optim.AdamW(biases, lr=0.01)),
+    ]
     for x in kit.batches(6, 4):
         for optimizer in optimizers:
             optimizer.zero_grad()
@@ -376,7 +389,10 @@ def sparse_embeddings(kit: Kit) -> None:
 @loop
 def sparse_embeddings_with_sparse_adam(kit: Kit) -> None:
     module = torch.nn.Embedding(10, 4, sparse=True)
-    model, optimizer = kit.wrap(module), kit.optimize(torch.optim.SparseAdam(list(module.parameters()), lr=0.1))
+    model, optimizer = (
+        kit.wrap(module),
+        kit.optimize(torch.optim.SparseAdam(list(module.parameters()), lr=0.1)),
+    )
     for x in kit.batches(6):
         optimizer.zero_grad()
         model(x.abs().mul(3).long().clamp(max=9)).square().sum().backward()
@@ -386,7 +402,10 @@ def sparse_embeddings_with_sparse_adam(kit: Kit) -> None:
 @loop
 def a_parameter_group_added_later(kit: Kit) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(torch.optim.SGD(module[2].parameters(), lr=0.1))
+    model, optimizer = (
+        kit.wrap(module),
+        kit.optimize(torch.optim.SGD(module[2].parameters(), lr=0.1)),
+    )
     for x in kit.batches(6, 4):
         if kit.step >= 2 and len(optimizer.param_groups) == 1:
             optimizer.add_param_group({"params": list(module[0].parameters()), "lr": 0.01})
@@ -459,7 +478,10 @@ def a_buffer_that_grows(kit: Kit) -> None:
 def channels_last_with_a_fused_optimizer(kit: Kit) -> None:
     module = torch.nn.Sequential(torch.nn.Conv2d(2, 6, 3), torch.nn.Conv2d(6, 3, 3))
     module = module.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
-    model, optimizer = kit.wrap(module), kit.optimize(torch.optim.AdamW(module.parameters(), lr=0.01, fused=True))
+    model, optimizer = (
+        kit.wrap(module),
+        kit.optimize(torch.optim.AdamW(module.parameters(), lr=0.01, fused=True)),
+    )
     for x in kit.batches(3, 2, 8, 8):
         optimizer.zero_grad()
         model(x.to(memory_format=torch.channels_last)).square().mean().backward()
@@ -526,7 +548,9 @@ def autocast(kit: Kit) -> None:
 
 def _with_a_scaler(kit: Kit, optimizer: torch.optim.Optimizer, module: torch.nn.Module) -> None:
     model, wrapped = kit.wrap(module), kit.optimize(optimizer)
-    scaler = kit.register("scaler", torch.amp.GradScaler("cpu", init_scale=1024.0, growth_interval=2))
+    scaler = kit.register(
+        "scaler", torch.amp.GradScaler("cpu", init_scale=1024.0, growth_interval=2)
+    )
     for number, x in enumerate(kit.batches(6, 4)):
         wrapped.zero_grad()
         scaler.scale(model(x * (float("inf") if number == 2 else 1.0)).square().mean()).backward()
@@ -634,7 +658,10 @@ def torchs_checkpoint_functions(kit: Kit) -> None:
 def a_compiled_model_and_a_compiled_step(kit: Kit) -> None:
     module = net()
     model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    compiled, step = torch.compile(model, backend="eager"), torch.compile(optimizer.step, backend="eager")
+    compiled, step = (
+        torch.compile(model, backend="eager"),
+        torch.compile(optimizer.step, backend="eager"),
+    )
     for x in kit.batches(6, 4):
         optimizer.zero_grad()
         compiled(x).square().mean().backward()  # type: ignore[no-untyped-call]

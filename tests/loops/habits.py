@@ -160,7 +160,10 @@ def objects_for_the_log(kit: Kit) -> None:
 def a_layer_begins_anew(kit: Kit) -> None:
     """As in reinforcement learning, every third step; with its own seed, so that all draw the same."""
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(torch.optim.Adam(module.parameters(), lr=0.01))
+    model, optimizer = (
+        kit.wrap(module),
+        kit.optimize(torch.optim.Adam(module.parameters(), lr=0.01)),
+    )
     for x in kit.batches(6, 4):
         if kit.step % 3 == 2:
             nn.init.kaiming_uniform_(

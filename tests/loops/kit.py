@@ -59,7 +59,10 @@ class Kit:
         return self._number
 
     def results(self) -> list[torch.Tensor]:
-        states = [thing.state_dict() if isinstance(thing, torch.nn.Module) else {"": thing} for thing in self._kept]
+        states = [
+            thing.state_dict() if isinstance(thing, torch.nn.Module) else {"": thing}
+            for thing in self._kept
+        ]
         return [value.detach().clone() for state in states for value in state.values()]
 
 

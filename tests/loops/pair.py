@@ -46,7 +46,9 @@ def _run(loop: str, rank: int, place: dict[str, Any] | None) -> list[torch.Tenso
         kit = Kit(rank)
         LOOPS[loop](kit)
         return kit.results()
-    with es.Manager(replica_group_id=rank, replica_groups=2, group_rank=0, group_size=1, **place) as manager:
+    with es.Manager(
+        replica_group_id=rank, replica_groups=2, group_rank=0, group_size=1, **place
+    ) as manager:
         kit = EverstepKit(rank, manager)
         LOOPS[loop](kit)
         return kit.results()
@@ -61,7 +63,9 @@ def _packed(tensors: list[torch.Tensor]) -> bytes:
 class Worker:
     def __init__(self, rank: int, meeting: str) -> None:
         self.pipe, theirs = _context.Pipe()
-        self._process: ForkServerProcess = _context.Process(target=serve, args=(rank, meeting, theirs), daemon=True)
+        self._process: ForkServerProcess = _context.Process(
+            target=serve, args=(rank, meeting, theirs), daemon=True
+        )
         self._process.start()
         theirs.close()
 

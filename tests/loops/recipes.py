@@ -25,12 +25,17 @@ class TinyGpt(nn.Module):
     def __init__(self, tokens: int = 11, width: int = 8, length: int = 6) -> None:
         super().__init__()
         self.token, self.position = nn.Embedding(tokens, width), nn.Embedding(length, width)
-        self.qkv, self.out = nn.Linear(width, 3 * width, bias=False), nn.Linear(width, width, bias=False)
+        self.qkv, self.out = (
+            nn.Linear(width, 3 * width, bias=False),
+            nn.Linear(width, width, bias=False),
+        )
         self.norm, self.head = nn.LayerNorm(width), nn.Linear(width, tokens, bias=False)
         self.token.weight = self.head.weight
         self.register_buffer("mask", torch.full((length, length), float("-inf")).triu(1))
 
-    def forward(self, tokens: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    def forward(
+        self, tokens: torch.Tensor, targets: torch.Tensor
+    ) -> tuple[torch.Tensor, torch.Tensor]:
         x = self.token(tokens) + self.position(torch.arange(tokens.shape[1]))
         q, k, v = self.qkv(self.norm(x)).chunk(3, dim=-1)
         x = x + self.out((q @ k.mT / math.sqrt(q.shape[-1]) + self.mask).softmax(-1) @ v)
@@ -50,7 +55,10 @@ def nano_gpt(kit: Kit) -> None:
     decayed = [p for p in module.parameters() if p.dim() >= 2]
     others = [p for p in module.parameters() if p.dim() < 2]
     groups = [{"params": decayed, "weight_decay": 0.1}, {"params": others, "weight_decay": 0.0}]
-    model, optimizer = kit.wrap(module), kit.optimize(torch.optim.AdamW(groups, lr=1e-3, betas=(0.9, 0.95), fused=True))
+    model, optimizer = (
+        kit.wrap(module),
+        kit.optimize(torch.optim.AdamW(groups, lr=1e-3, betas=(0.9, 0.95), fused=True)),
+    )
     scaler = torch.amp.GradScaler("cpu", enabled=False)
     for x in kit.batches(8, 7):
         for group in optimizer.param_groups:
@@ -71,9 +79,16 @@ def nano_gpt(kit: Kit) -> None:
 @within(1e-5)
 def dcgan(kit: Kit) -> None:
     """The maker's backward pass leaves gradients in the critic, which `zero_grad()` of the module removes."""
-    maker = nn.Sequential(nn.ConvTranspose2d(4, 4, 2), nn.BatchNorm2d(4), nn.ReLU(), nn.ConvTranspose2d(4, 1, 3))
-    critic = nn.Sequential(nn.Conv2d(1, 4, 2), nn.BatchNorm2d(4), nn.LeakyReLU(0.2), nn.Conv2d(4, 1, 3), nn.Sigmoid())
-    net_g, net_d = kit.wrap(maker, broadcast_buffers=False), kit.wrap(critic, broadcast_buffers=False)
+    maker = nn.Sequential(
+        nn.ConvTranspose2d(4, 4, 2), nn.BatchNorm2d(4), nn.ReLU(), nn.ConvTranspose2d(4, 1, 3)
+    )
+    critic = nn.Sequential(
+        nn.Conv2d(1, 4, 2), nn.BatchNorm2d(4), nn.LeakyReLU(0.2), nn.Conv2d(4, 1, 3), nn.Sigmoid()
+    )
+    net_g, net_d = (
+        kit.wrap(maker, broadcast_buffers=False),
+        kit.wrap(critic, broadcast_buffers=False),
+    )
     optimizer_d = kit.optimize(torch.optim.Adam(critic.parameters(), lr=0.002, betas=(0.5, 0.999)))
     optimizer_g = kit.optimize(torch.optim.Adam(maker.parameters(), lr=0.002, betas=(0.5, 0.999)))
     criterion = nn.BCELoss()
@@ -105,7 +120,10 @@ class ActorCritic(nn.Module):
 def ppo(kit: Kit) -> None:
     """Several epochs a rollout, which the policy makes in training mode, without gradients."""
     module = ActorCritic()
-    model, optimizer = kit.wrap(module), kit.optimize(torch.optim.Adam(module.parameters(), lr=0.01, eps=1e-5))
+    model, optimizer = (
+        kit.wrap(module),
+        kit.optimize(torch.optim.Adam(module.parameters(), lr=0.01, eps=1e-5)),
+    )
     for states in kit.batches(8, 4):
         with torch.no_grad():
             policy, values = model(states)
@@ -117,7 +135,9 @@ def ppo(kit: Kit) -> None:
             for part in torch.arange(8).chunk(2):
                 policy, value = model(states[part])
                 ratio = (policy.log_prob(actions[part]) - before[part]).exp()
-                gain = torch.min(ratio * advantages[part], ratio.clamp(0.8, 1.2) * advantages[part]).mean()
+                gain = torch.min(
+                    ratio * advantages[part], ratio.clamp(0.8, 1.2) * advantages[part]
+                ).mean()
                 loss = F.mse_loss(value, returns[part]) - gain - 0.01 * policy.entropy().mean()
                 optimizer.zero_grad()
                 loss.backward()
@@ -145,7 +165,9 @@ class MoCo(nn.Module):
             for theirs, own in zip(self.queries.parameters(), self.keys.parameters(), strict=True):
                 own.data = own.data * 0.9 + theirs.data * 0.1
             k = F.normalize(self.keys(x + 0.1), dim=1)
-        logits = torch.cat([(q * k).sum(1, keepdim=True), q @ self.queue.clone().detach()], dim=1) / 0.07
+        logits = (
+            torch.cat([(q * k).sum(1, keepdim=True), q @ self.queue.clone().detach()], dim=1) / 0.07
+        )
         at = int(self.pointer)
         self.queue[:, at : at + len(x)] = k.T
         self.pointer[0] = (at + len(x)) % 12
@@ -166,12 +188,18 @@ def moco(kit: Kit) -> None:
 @loop
 def distillation(kit: Kit) -> None:
     teacher, student = net(16).eval(), net()
-    model, optimizer = kit.wrap(student), kit.optimize(torch.optim.AdamW(student.parameters(), lr=0.01))
+    model, optimizer = (
+        kit.wrap(student),
+        kit.optimize(torch.optim.AdamW(student.parameters(), lr=0.01)),
+    )
     for x in kit.batches(6, 4):
         with torch.no_grad():
             wanted = teacher(x)
         found = model(x)
-        loss: torch.Tensor = F.kl_div((found / 2).log_softmax(-1), (wanted / 2).softmax(-1), reduction="batchmean") * 4
+        loss: torch.Tensor = (
+            F.kl_div((found / 2).log_softmax(-1), (wanted / 2).softmax(-1), reduction="batchmean")
+            * 4
+        )
         optimizer.zero_grad()
         loss.backward()  # type: ignore[no-untyped-call]
         optimizer.step()
@@ -213,7 +241,11 @@ def wgan_gp(kit: Kit) -> None:
             fake, real = make(part).detach(), part[:, :2]
             mixed = (0.3 * real + 0.7 * fake).requires_grad_()
             (slope,) = torch.autograd.grad(critic(mixed).sum(), mixed, create_graph=True)
-            (judge(fake).mean() - judge(real).mean() + 10 * (slope.norm(2, dim=1) - 1).square().mean()).backward()
+            (
+                judge(fake).mean()
+                - judge(real).mean()
+                + 10 * (slope.norm(2, dim=1) - 1).square().mean()
+            ).backward()
             of_critic.step()
         critic.requires_grad_(False)
         of_maker.zero_grad()
@@ -291,8 +323,13 @@ def an_optimizer_built_anew(kit: Kit) -> None:
     """For a second phase, in which all layers train; torch's DDP wants the model wrapped again, too."""
     module = net()
     module[0].requires_grad_(False)
-    model, optimizer = kit.wrap(module), kit.optimize(torch.optim.AdamW(module[2].parameters(), lr=0.01))
-    scheduler: torch.optim.lr_scheduler.LRScheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    model, optimizer = (
+        kit.wrap(module),
+        kit.optimize(torch.optim.AdamW(module[2].parameters(), lr=0.01)),
+    )
+    scheduler: torch.optim.lr_scheduler.LRScheduler = torch.optim.lr_scheduler.ExponentialLR(
+        optimizer, 0.9
+    )
     is_head_alone = True
     for x in kit.batches(6, 4):
         if kit.step >= 2 and is_head_alone:
@@ -378,7 +415,10 @@ class Sam(torch.optim.Optimizer):
     """As most people copy it: it steps to where the loss is worse, and from there back and down."""
 
     def __init__(
-        self, parameters: Iterable[nn.Parameter], base: Callable[..., torch.optim.Optimizer], lr: float
+        self,
+        parameters: Iterable[nn.Parameter],
+        base: Callable[..., torch.optim.Optimizer],
+        lr: float,
     ) -> None:
         super().__init__(parameters, {"rho": 0.05, "lr": lr})
         self.base_optimizer = base(self.param_groups, lr=lr)
@@ -405,7 +445,11 @@ class Sam(torch.optim.Optimizer):
 def an_optimizer_around_an_optimizer(kit: Kit) -> None:
     module = net()
     model = kit.wrap(module)
-    optimizer = Sam(module.parameters(), lambda *a, **options: kit.optimize(torch.optim.SGD(*a, **options)), lr=0.1)
+    optimizer = Sam(
+        module.parameters(),
+        lambda *a, **options: kit.optimize(torch.optim.SGD(*a, **options)),
+        lr=0.1,
+    )
     for x in kit.batches(6, 4):
         model(x).square().mean().backward()
         optimizer.first_step()
@@ -427,7 +471,9 @@ class Lookahead(torch.optim.Optimizer):
         self.inner.step(closure)
         self.steps += 1
         if self.steps % 2 == 0:
-            for slow, parameter in zip(self.slow, (p for g in self.param_groups for p in g["params"]), strict=True):
+            for slow, parameter in zip(
+                self.slow, (p for g in self.param_groups for p in g["params"]), strict=True
+            ):
                 slow.lerp_(parameter, 0.5)
                 parameter.copy_(slow)
 
@@ -442,7 +488,10 @@ class Lookahead(torch.optim.Optimizer):
 @loop
 def lookahead(kit: Kit) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(Lookahead(torch.optim.Adam(module.parameters(), lr=0.01)))
+    model, optimizer = (
+        kit.wrap(module),
+        kit.optimize(Lookahead(torch.optim.Adam(module.parameters(), lr=0.01))),
+    )
     for x in kit.batches(6, 4):
         optimizer.zero_grad()
         model(x).square().mean().backward()
@@ -456,7 +505,10 @@ def soft_actor_critic(kit: Kit) -> None:
     temperature = nn.Linear(1, 1, bias=False)
     target = kit.register("target", copy.deepcopy(critic).requires_grad_(False))
     act, judge, warm = kit.wrap(actor), kit.wrap(critic), kit.wrap(temperature)
-    optimizers = [kit.optimize(torch.optim.Adam(it.parameters(), lr=0.01)) for it in (actor, critic, temperature)]
+    optimizers = [
+        kit.optimize(torch.optim.Adam(it.parameters(), lr=0.01))
+        for it in (actor, critic, temperature)
+    ]
     of_actor, of_critic, of_temperature = optimizers
     for states in kit.batches(8, 4):
         with torch.no_grad():
@@ -494,10 +546,14 @@ def clip_with_the_features_of_all(kit: Kit) -> None:
         for features in own:
             gathered = [torch.zeros_like(features) for _ in range(dist.get_world_size(kit.group))]
             dist.all_gather(gathered, features.detach(), group=kit.group)
-            all_.append(torch.cat([features if torch.equal(it, features) else it for it in gathered]))
+            all_.append(
+                torch.cat([features if torch.equal(it, features) else it for it in gathered])
+            )
         logits = all_[0] @ all_[1].T
         labels = torch.arange(len(logits))
-        loss: torch.Tensor = (F.cross_entropy(logits, labels) + F.cross_entropy(logits.T, labels)) / 2
+        loss: torch.Tensor = (
+            F.cross_entropy(logits, labels) + F.cross_entropy(logits.T, labels)
+        ) / 2
         loss.backward()  # type: ignore[no-untyped-call]
         optimizer.step()
 
@@ -569,4 +625,6 @@ def back_to_the_best_weights(kit: Kit) -> None:
         optimizer.step()
         mean = loss.detach().clone()
         dist.all_reduce(mean, group=kit.group)
-        (best if mean < 0.5 else module).load_state_dict((module if mean < 0.5 else best).state_dict())
+        (best if mean < 0.5 else module).load_state_dict(
+            (module if mean < 0.5 else best).state_dict()
+        )

@@ -63,7 +63,9 @@ def returned(loop: str, dies_at: int) -> None:
 
     def script(manager: es.Manager, group: int) -> list[torch.Tensor]:
         lives[group] += 1
-        kit = EverstepKit(group, manager, until=14, dies_at=dies_at if group == 1 and lives[1] == 1 else 0)
+        kit = EverstepKit(
+            group, manager, until=14, dies_at=dies_at if group == 1 and lives[1] == 1 else 0
+        )
         LOOPS[loop](kit)
         return kit.results()
 

@@ -55,7 +55,12 @@ class Agent:
         self.monitor.add_rank(rank, self.ranks[rank], self._note, log_fd)
         return spawned
 
-    def expect(self, kind: type[E], fits: Callable[[E], object] = lambda _: True, deadline_s: float = DEADLINE_S) -> E:
+    def expect(
+        self,
+        kind: type[E],
+        fits: Callable[[E], object] = lambda _: True,
+        deadline_s: float = DEADLINE_S,
+    ) -> E:
         """The first event like this; it stays."""
         deadline = time.monotonic() + deadline_s
         with self._changed:
@@ -64,7 +69,9 @@ class Agent:
                     if isinstance(event, kind) and fits(event):
                         return event
                 if not self._changed.wait(deadline - time.monotonic()):
-                    raise AssertionError(f"no {kind.__name__} within {deadline_s:g} s, but {self.events}")
+                    raise AssertionError(
+                        f"no {kind.__name__} within {deadline_s:g} s, but {self.events}"
+                    )
 
     @property
     def events(self) -> list[Finding]:
@@ -85,7 +92,10 @@ class Agent:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
     ) -> None:
         self.monitor.__exit__()
 
@@ -95,6 +105,8 @@ def limits(**given: float | None) -> MonitorSettings:
     keys = {"heartbeat": "<heartbeat>", "outside": "<outside>"}
     initial, stopped = given.pop("initial", None), given.pop("stopped", 30.0)
     policy = LimitPolicy(
-        given={keys.get(name, name): limit for name, limit in given.items()}, learns=False, floor_s=0.5
+        given={keys.get(name, name): limit for name, limit in given.items()},
+        learns=False,
+        floor_s=0.5,
     )
     return MonitorSettings(hang=HangPolicy(initial_s=initial, stopped_s=stopped, limits=policy))

@@ -42,7 +42,9 @@ def test_one_interval_is_enough_to_calculate_from_and_none_is_an_error_or_skippe
     assert not client.section_timeouts.are_valid
     assert not client.calculate_and_set_hb_timeouts(skip_if_not_ready=True)
     assert client.hb_timeouts.subsequent is None
-    with pytest.raises(RankMonitorClientError, match="no interval to calculate timeouts from: other"):
+    with pytest.raises(
+        RankMonitorClientError, match="no interval to calculate timeouts from: other"
+    ):
         client.calculate_and_set_section_timeouts(["other"], calc_out_of_section=False)
 
 
@@ -76,7 +78,9 @@ def test_a_section_that_is_open_cannot_be_opened_and_one_that_is_not_cannot_be_c
         client.end_section("step")
 
 
-def test_a_state_that_another_client_saved_is_said_and_passed_over(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_state_that_another_client_saved_is_said_and_passed_over(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     client = RankMonitorClient(beats=Beats())
     client.load_state_dict({"current_timeouts": {"heartbeat": {"subsequent": 30.0}}})
     assert client.hb_timeouts.subsequent is None

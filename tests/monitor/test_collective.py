@@ -27,7 +27,9 @@ for step in range(4):
 
 
 @pytest.mark.soak
-def test_of_four_ranks_in_a_collective_the_one_that_is_not_is_named(spawn: Spawner, tmp_path: Path) -> None:
+def test_of_four_ranks_in_a_collective_the_one_that_is_not_is_named(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     with Agent(spawn, limits(heartbeat=3.0)) as agent:
         for rank in range(4):
             agent.start(rank, SOURCE.format(rank=rank, store=tmp_path / "store"))

@@ -25,7 +25,11 @@ BEGIN = "import threading\nimport everstep as es\nforever = threading.Event().wa
 
 def pages() -> dict[str, int]:
     """Of this process: pages that are open, and mapped."""
-    links = [os.readlink(entry.path) for entry in os.scandir("/proc/self/fd") if os.path.lexists(entry.path)]
+    links = [
+        os.readlink(entry.path)
+        for entry in os.scandir("/proc/self/fd")
+        if os.path.lexists(entry.path)
+    ]
     maps = Path("/proc/self/maps").read_text().splitlines()
     return {"fd": str(links).count("everstep-monitor"), "maps": str(maps).count("everstep-monitor")}
 
@@ -50,7 +54,11 @@ train()
     with Agent(spawn, limits(outer=0.6, inner=600.0)) as agent:
         agent.start(0, source, tmp_path / "log")
         event = hung(agent)
-    assert (event.clock.section, event.clock.mechanism.value, event.clock.limit_s) == ("outer", "section", 0.6)
+    assert (event.clock.section, event.clock.mechanism.value, event.clock.limit_s) == (
+        "outer",
+        "section",
+        0.6,
+    )
     assert 0.6 <= agent.age_s(event) < LATE_S
     assert "in train" in event.stacks[0]
     log = (tmp_path / "log").read_text()
@@ -58,7 +66,9 @@ train()
     assert "in train" in log
 
 
-def test_sections_closed_in_another_order_are_well_and_the_one_left_open_is_found(spawn: Spawner) -> None:
+def test_sections_closed_in_another_order_are_well_and_the_one_left_open_is_found(
+    spawn: Spawner,
+) -> None:
     source = f"""{BEGIN}
 from everstep.monitor import RankMonitorClient
 client = RankMonitorClient()
@@ -131,7 +141,9 @@ def test_a_stopped_rank_is_found_and_ended(spawn: Spawner) -> None:
         assert hung(agent).clock.mechanism.value == "stopped"
 
 
-def test_a_hang_in_a_forked_child_that_its_parent_waits_for_shows_the_child_too(spawn: Spawner) -> None:
+def test_a_hang_in_a_forked_child_that_its_parent_waits_for_shows_the_child_too(
+    spawn: Spawner,
+) -> None:
     """As a DataLoader's worker."""
     source = f"""{BEGIN}
 import os
@@ -152,7 +164,9 @@ load_batch() if pid == 0 else wait_for_child(pid)
     assert "a child of it" in event.stacks[0]
 
 
-def test_the_rank_that_the_others_wait_for_is_named_and_ended_though_they_expired_first(spawn: Spawner) -> None:
+def test_the_rank_that_the_others_wait_for_is_named_and_ended_though_they_expired_first(
+    spawn: Spawner,
+) -> None:
     waits = f"""{BEGIN}
 from everstep.monitor.beats import here
 here.describe("reduction", waits=True)
@@ -184,12 +198,18 @@ def test_a_slow_rank_is_suspect_and_cleared_when_it_moves_on(spawn: Spawner) -> 
 
 
 def test_a_termination_signal_that_is_ignored_is_followed_by_sigkill(spawn: Spawner) -> None:
-    settings = dataclasses.replace(limits(heartbeat=0.3), termination_signal=signal.SIGTERM, kill_after_s=0.3)
+    settings = dataclasses.replace(
+        limits(heartbeat=0.3), termination_signal=signal.SIGTERM, kill_after_s=0.3
+    )
     source = f"import signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\n{BEGIN}es.heartbeat()\nforever()"
     with Agent(spawn, settings) as agent:
         agent.start(0, source)
         hung(agent)
-        assert [number for number, _ in agent.ranks[0].signalled] == [signal.SIGTERM, signal.SIGCONT, signal.SIGKILL]
+        assert [number for number, _ in agent.ranks[0].signalled] == [
+            signal.SIGTERM,
+            signal.SIGCONT,
+            signal.SIGKILL,
+        ]
 
 
 def test_a_request_reaches_the_agent_at_once_with_its_reason(spawn: Spawner) -> None:
@@ -316,7 +336,9 @@ def _read(fd: int) -> bytes:
         return b""
 
 
-def test_a_stopped_agent_costs_the_worker_nothing_and_accuses_nobody_when_it_goes_on(spawn: Spawner) -> None:
+def test_a_stopped_agent_costs_the_worker_nothing_and_accuses_nobody_when_it_goes_on(
+    spawn: Spawner,
+) -> None:
     agent = """
 import subprocess, sys, threading, time
 from tests.monitor.agent import limits

@@ -18,7 +18,9 @@ def interrupt(thread):
 """
 
 
-def test_a_sleep_in_a_signal_handler_is_found_with_the_handler_and_what_it_interrupted(spawn: Spawner) -> None:
+def test_a_sleep_in_a_signal_handler_is_found_with_the_handler_and_what_it_interrupted(
+    spawn: Spawner,
+) -> None:
     source = f"""{BEGIN}
 import signal
 def sleeps_in_handler(number, frame): forever()
@@ -61,7 +63,9 @@ with es.section("step"): pass
         assert not [e for e in agent.events if isinstance(e, RankHung)]
 
 
-def test_an_exception_from_another_thread_closes_the_sections_that_it_leaves(spawn: Spawner) -> None:
+def test_an_exception_from_another_thread_closes_the_sections_that_it_leaves(
+    spawn: Spawner,
+) -> None:
     source = f"""{BEGIN}{ASYNC}
 main = threading.get_ident()
 try:
@@ -79,7 +83,9 @@ forever()
         assert hung(agent).clock.mechanism.value == "out-of-section"
 
 
-def test_wherever_exceptions_from_another_thread_strike_the_page_says_what_the_script_is_told(spawn: Spawner) -> None:
+def test_wherever_exceptions_from_another_thread_strike_the_page_says_what_the_script_is_told(
+    spawn: Spawner,
+) -> None:
     """One that strikes where `__exit__` begins leaves a section open: for the script, and for the monitor."""
     source = f"""{BEGIN}{ASYNC}
 from everstep.monitor.beats import here

@@ -24,7 +24,9 @@ def test_the_first_intervals_of_a_process_do_not_count() -> None:
     assert track.observed == Observed(1, 0.5)
 
 
-def test_a_long_interval_counts_for_half_after_a_hundred_times_its_length_however_often_windows_end() -> None:
+def test_a_long_interval_counts_for_half_after_a_hundred_times_its_length_however_often_windows_end() -> (
+    None
+):
     """A validation of five minutes every eleven hours is half a percent of the time: it is never forgotten."""
     track = Track(lambda *_: None)
     now = beats(track, 1, SOON, 1.0, S)

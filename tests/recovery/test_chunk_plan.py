@@ -59,9 +59,14 @@ class _Transfer:
     def __init__(self, seed: int) -> None:
         self.rng = rng = random.Random(seed)
         self.count, donors = rng.randrange(1, 60), rng.randrange(1, 5)
-        self.truth = [[TRUE if rng.random() < 0.9 else b"%d" % n for _ in range(self.count)] for n in range(donors)]
+        self.truth = [
+            [TRUE if rng.random() < 0.9 else b"%d" % n for _ in range(self.count)]
+            for n in range(donors)
+        ]
         self.have = [TRUE if rng.random() < 0.8 else OTHER for _ in range(self.count)]
-        self.plan = ChunkPlan(self.count, donors, held=[n for n in range(self.count) if rng.random() < 0.3])
+        self.plan = ChunkPlan(
+            self.count, donors, held=[n for n in range(self.count) if rng.random() < 0.3]
+        )
         self.live = list(range(donors))
         self.owed = {number: Work(range(0), is_check=False) for number in self.live}
         self.plan.appoint(0)
@@ -80,7 +85,12 @@ class _Transfer:
         elif work.chunks:
             self._move(number, work, now)
         elif (new := plan.claim(number, now)) is not None:
-            writing = [chunk for other in self.owed.values() if not other.is_check for chunk in other.chunks]
+            writing = [
+                chunk
+                for other in self.owed.values()
+                if not other.is_check
+                for chunk in other.chunks
+            ]
             assert not set(new.chunks) & set(writing), "no two write at once"
             assert len(new.chunks) <= RUN_CHUNKS_MAX
             self.owed[number] = new
@@ -105,7 +115,9 @@ class _Transfer:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_whatever_happens_every_chunk_ends_as_the_primary_has_it_and_no_two_write_at_once(seed: int) -> None:
+def test_whatever_happens_every_chunk_ends_as_the_primary_has_it_and_no_two_write_at_once(
+    seed: int,
+) -> None:
     transfer, now = _Transfer(seed), 0.0
     for _ in range(6_000):
         if transfer.plan.is_complete:
@@ -126,7 +138,16 @@ def test_chunks_cover_the_payload_once_and_a_large_region_shares_none(seed: int)
         map(chunks.size, range(chunks.count))
     )
     assert all(0 < chunks.size(index) <= chunk_bytes for index in range(chunks.count))
-    assert all(len(chunk) == 1 for chunk in pieces if any(sizes[region] >= chunk_bytes // 16 for region, _, _ in chunk))
+    assert all(
+        len(chunk) == 1
+        for chunk in pieces
+        if any(sizes[region] >= chunk_bytes // 16 for region, _, _ in chunk)
+    )
     flat = [piece for chunk in pieces for piece in chunk]
-    assert all(low == 0 if region != before else low == end for (before, _, end), (region, low, _) in pairwise(flat))
-    assert [sum(high - low for at, low, high in flat if at == region) for region in range(len(sizes))] == sizes
+    assert all(
+        low == 0 if region != before else low == end
+        for (before, _, end), (region, low, _) in pairwise(flat)
+    )
+    assert [
+        sum(high - low for at, low, high in flat if at == region) for region in range(len(sizes))
+    ] == sizes

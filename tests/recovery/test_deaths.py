@@ -20,14 +20,18 @@ from tests.support.waiting import wait_until
 MIB = 16.0
 
 
-def fetch_from(donors: list[tuple[Far, str]], on_progress: Callable[[int, int], None], **fields: Any) -> Fetch:
+def fetch_from(
+    donors: list[tuple[Far, str]], on_progress: Callable[[int, int], None], **fields: Any
+) -> Fetch:
     return fetching(*(url for _, url in donors), token=TOKEN, on_progress=on_progress, **fields)
 
 
 class Striking:
     """Sends each donor its signal, once so much of the state has arrived."""
 
-    def __init__(self, donors: list[tuple[Far, str]], shares: dict[int, float], number: signal.Signals) -> None:
+    def __init__(
+        self, donors: list[tuple[Far, str]], shares: dict[int, float], number: signal.Signals
+    ) -> None:
         self.struck: list[int] = []
         self._donors = donors
         self._shares = shares
@@ -60,7 +64,11 @@ def test_with_all_donors_but_one_killed_the_last_one_sends_the_rest() -> None:
 
 
 def test_with_all_donors_killed_nothing_is_handed_over() -> None:
-    own: dict[str, Any] = {"model": {"w": torch.zeros_like(state_of(MIB)["model"]["w"])}, "step": 0, "lr": 0.5}
+    own: dict[str, Any] = {
+        "model": {"w": torch.zeros_like(state_of(MIB)["model"]["w"])},
+        "step": 0,
+        "lr": 0.5,
+    }
     with far_donors(2, MIB, TOKEN) as donors:
         strike = Striking(donors, {0: 0.5, 1: 0.5}, signal.SIGKILL)
         fetch = fetch_from(donors, strike, expected=own, in_place=True)
@@ -112,7 +120,11 @@ def test_a_joiner_killed_in_the_middle_costs_the_donor_nothing_and_may_come_back
 
 
 def test_a_bit_flipped_on_the_wire_is_counted_and_never_lands_for_good() -> None:
-    own: dict[str, Any] = {"model": {"w": torch.zeros_like(state_of(MIB)["model"]["w"])}, "step": 0, "lr": 0.5}
+    own: dict[str, Any] = {
+        "model": {"w": torch.zeros_like(state_of(MIB)["model"]["w"])},
+        "step": 0,
+        "lr": 0.5,
+    }
     with far_donors(1, MIB, TOKEN) as ((_, url),), Proxy(url, flipping(int(MIB) << 19)) as proxy:
         fetch = fetching(proxy.url, token=TOKEN, expected=own, in_place=True)
         assert_same(fetch.run(), state_of(MIB))
@@ -121,7 +133,11 @@ def test_a_bit_flipped_on_the_wire_is_counted_and_never_lands_for_good() -> None
 
 
 def test_with_another_token_nothing_is_learned_and_nothing_lands() -> None:
-    own: dict[str, Any] = {"model": {"w": torch.zeros_like(state_of(1)["model"]["w"])}, "step": 0, "lr": 0.5}
+    own: dict[str, Any] = {
+        "model": {"w": torch.zeros_like(state_of(1)["model"]["w"])},
+        "step": 0,
+        "lr": 0.5,
+    }
     with far_donors(1, 1.0, TOKEN) as ((_, url),):
         for token in (b"", b"the token of another job"):
             fetch = fetching(url, token=token, expected=own, in_place=True)

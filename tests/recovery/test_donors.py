@@ -38,7 +38,10 @@ MIB = 8.0
 @contextlib.contextmanager
 def donors(*states: dict[str, Any], token: bytes = b"") -> Iterator[list[tuple[Donor, str]]]:
     with contextlib.ExitStack() as stack:
-        yield [stack.enter_context(serving(Snapshot.lend(state, CHUNK_BYTES), token)) for state in states]
+        yield [
+            stack.enter_context(serving(Snapshot.lend(state, CHUNK_BYTES), token))
+            for state in states
+        ]
 
 
 def fetch_from(urls: list[str], **fields: Any) -> Fetch:
@@ -64,7 +67,10 @@ def together(urls: list[str], **fields: Any) -> Iterator[list[str]]:
 @pytest.mark.parametrize("token", [b"", TOKEN], ids=["open", "token"])
 def test_all_donors_serve_stripes_of_one_state(token: bytes) -> None:
     state = state_of(MIB)
-    with donors(state, state, state, token=token) as offered, together([url for _, url in offered]) as urls:
+    with (
+        donors(state, state, state, token=token) as offered,
+        together([url for _, url in offered]) as urls,
+    ):
         fetch = fetch_from(urls, token=token)
         assert_same(fetch.run(), state)
     assert len(fetch.report.bytes_from) == 3
@@ -75,7 +81,8 @@ def test_a_connection_for_digests_that_breaks_is_made_again() -> None:
     state = state_of(MIB)
     with donors(state, state) as offered, contextlib.ExitStack() as stack:
         proxies = [
-            stack.enter_context(Proxy(url, lambda _offset, data: data, cut_at=b"/digests/")) for _, url in offered
+            stack.enter_context(Proxy(url, lambda _offset, data: data, cut_at=b"/digests/"))
+            for _, url in offered
         ]
         fetch = fetch_from([proxy.url for proxy in proxies])
         assert_same(fetch.run(), state)
@@ -189,7 +196,10 @@ def test_a_flipped_bit_is_fetched_again_and_never_loaded() -> None:
 
 def test_a_state_that_does_not_fit_is_refused_whoever_offers_it() -> None:
     with donors(state_of(1), state_of(1)) as offered, pytest.raises(StateMismatch):
-        fetch_from([url for _, url in offered], expected={"model": {"w": torch.ones(5)}, "step": 1, "lr": 1.0}).run()
+        fetch_from(
+            [url for _, url in offered],
+            expected={"model": {"w": torch.ones(5)}, "step": 1, "lr": 1.0},
+        ).run()
 
 
 def test_what_nobody_expects_on_a_thread_of_the_fetch_is_raised_where_it_is_waited_for() -> None:
@@ -281,8 +291,14 @@ def test_a_view_into_a_larger_storage_is_landed_in_at_its_place() -> None:
 
 
 def test_every_dtype_lands_in_the_members_own_tensors() -> None:
-    own: dict[str, Any] = {name: raw_tensor(dtype, (5, 7), 1) for name, dtype in sorted(DTYPES.items())}
-    own |= {"empty": torch.ones(0, 3), "column": torch.zeros(4, 4)[:, 1], "transposed": torch.zeros(3, 5).T}
+    own: dict[str, Any] = {
+        name: raw_tensor(dtype, (5, 7), 1) for name, dtype in sorted(DTYPES.items())
+    }
+    own |= {
+        "empty": torch.ones(0, 3),
+        "column": torch.zeros(4, 4)[:, 1],
+        "transposed": torch.zeros(3, 5).T,
+    }
     state = {name: raw_tensor(tensor.dtype, tuple(tensor.shape), 2) for name, tensor in own.items()}
     state["transposed"] = raw_tensor(torch.float32, (3, 5), 2).T
     with serving(Snapshot.lend(state, CHUNK_BYTES)) as (_, url):

@@ -37,7 +37,9 @@ CHUNK_BYTES = 1 << 12
 # ---- damage
 
 
-@pytest.mark.parametrize("token", [b"", pytest.param(TOKEN, marks=pytest.mark.soak)], ids=["open", "token"])
+@pytest.mark.parametrize(
+    "token", [b"", pytest.param(TOKEN, marks=pytest.mark.soak)], ids=["open", "token"]
+)
 def test_no_flipped_bit_gets_through(token: bytes) -> None:
     """Bytes of heads, manifest, chunks and digests; where the damage changes nothing, the state is equal."""
     state = {"model": {"w": torch.arange(1500.0)}, "lr": 0.1, "big": 1 << 70}
@@ -53,7 +55,9 @@ def test_no_flipped_bit_gets_through(token: bytes) -> None:
             for position in [*range(0, dense, 4), *range(dense, ends, sparse)]:
                 flips.append(flipping(position, position % 8))
                 try:
-                    assert_same(fetched(proxy.url, 2.0, token=token, stall_s=0.05, retries=1), state)
+                    assert_same(
+                        fetched(proxy.url, 2.0, token=token, stall_s=0.05, retries=1), state
+                    )
                     result = "harmless"
                 except (*FAILURES, ConfigError) as error:
                     result = type(error).__name__
@@ -125,7 +129,10 @@ LIES = {
     "a status without end": [b"HTTP/1.1 " + b"9" * 5000 + b" OK\r\nContent-Length: 0\r\n\r\n"],
     "an unknown status": [answer(b"what?", status="418 Teapot")],
     "a foreign manifest": [manifest(msgspec.msgpack.encode({"format": "other", "nodes": []}))],
-    "chunks of another size": [manifest(encode(Snapshot.lend(state_of()).manifest)), answer(b"short")],
+    "chunks of another size": [
+        manifest(encode(Snapshot.lend(state_of()).manifest)),
+        answer(b"short"),
+    ],
 }
 
 
@@ -143,7 +150,12 @@ def test_a_source_that_never_waits_is_not_asked_in_a_busy_loop() -> None:
     assert time.monotonic() - began_at > 50 * LOOK_S
 
 
-@given(st.lists(st.binary(max_size=40) | st.sampled_from([b"HTTP/1.1 200 OK\r\n", b"Content-Length: 3", b"\r\n"])))
+@given(
+    st.lists(
+        st.binary(max_size=40)
+        | st.sampled_from([b"HTTP/1.1 200 OK\r\n", b"Content-Length: 3", b"\r\n"])
+    )
+)
 @settings(max_examples=40, suppress_health_check=[HealthCheck.too_slow])
 def test_whatever_a_source_says_only_documented_errors_come_out(parts: list[bytes]) -> None:
     with saying(b"".join(parts)) as url, pytest.raises(FAILURES):
@@ -151,7 +163,12 @@ def test_whatever_a_source_says_only_documented_errors_come_out(parts: list[byte
 
 
 @pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
-@given(st.lists(st.binary(max_size=40) | st.sampled_from([b"GET / HTTP/1.1", b"GET /manifest", b"\r\n", b":"])))
+@given(
+    st.lists(
+        st.binary(max_size=40)
+        | st.sampled_from([b"GET / HTTP/1.1", b"GET /manifest", b"\r\n", b":"])
+    )
+)
 @settings(max_examples=40, suppress_health_check=[HealthCheck.too_slow])
 def test_whatever_a_joiner_says_the_server_serves_on(parts: list[bytes]) -> None:
     with serving(Snapshot.lend({"a": 1})) as (_, url):
@@ -201,7 +218,10 @@ def test_another_token_is_refused_and_so_is_none() -> None:
 
 
 def test_a_source_that_does_not_know_the_token_is_not_believed() -> None:
-    with serving(Snapshot.lend(state_of())) as (_, url), pytest.raises(RecoveryFailed, match="no member of this job"):
+    with (
+        serving(Snapshot.lend(state_of())) as (_, url),
+        pytest.raises(RecoveryFailed, match="no member of this job"),
+    ):
         fetched(url, token=TOKEN)
 
 

@@ -23,13 +23,19 @@ def _with(size: int, node: TensorNode) -> Manifest:
 LIES: dict[str, tuple[bytes | Manifest, type[Exception]]] = {
     "truncated": (encode(SOUND)[:-7], RemoteProtocolError),
     "empty": (b"", RemoteProtocolError),
-    "oversized": (_with(1 << 50, TensorNode("", 0, "float32", (1 << 48,), (1,), 0)), RemoteProtocolError),
+    "oversized": (
+        _with(1 << 50, TensorNode("", 0, "float32", (1 << 48,), (1,), 0)),
+        RemoteProtocolError,
+    ),
     "with a shape beyond its bytes": (
         _with(4, TensorNode("", 0, "float32", (1 << 20,), (1,), 0)),
         RemoteProtocolError,
     ),
     "of a smaller tensor": (_with(4, TensorNode("", 0, "float32", (1,), (1,), 0)), StateMismatch),
-    "of another dtype": (_with(1 << 18, TensorNode("", 0, "int32", (1024, 64), (64, 1), 0)), StateMismatch),
+    "of another dtype": (
+        _with(1 << 18, TensorNode("", 0, "int32", (1024, 64), (64, 1), 0)),
+        StateMismatch,
+    ),
     "of another job": (encode(Snapshot.lend({"other": torch.ones(3)}).manifest), StateMismatch),
     "foreign": (msgspec.msgpack.encode({"format": "other", "nodes": []}), RemoteProtocolError),
 }
@@ -45,7 +51,9 @@ def test_a_lying_manifest_is_refused_and_nothing_lands(name: str) -> None:
     assert (own["model"]["w"] == 0.5).all()  # type: ignore[index]
 
 
-@pytest.mark.parametrize("name", [name for name, (_, error) in LIES.items() if error is RemoteProtocolError])
+@pytest.mark.parametrize(
+    "name", [name for name, (_, error) in LIES.items() if error is RemoteProtocolError]
+)
 def test_beside_a_sound_donor_a_liar_costs_nothing(name: str) -> None:
     said, _ = LIES[name]
     body = manifest(said if isinstance(said, bytes) else encode(said))

@@ -35,20 +35,29 @@ HUGE = 1 << 62
 
 
 def manifest(
-    tree: object, *tensors: TensorNode, regions: tuple[int, ...] = (), chunk_bytes: int = CHUNK_BYTES_MIN
+    tree: object,
+    *tensors: TensorNode,
+    regions: tuple[int, ...] = (),
+    chunk_bytes: int = CHUNK_BYTES_MIN,
 ) -> Manifest:
     return Manifest(FORMAT, VERSION, chunk_bytes, regions, tensors, msgspec.msgpack.encode(tree))
 
 
 def of_one(region: int, dtype: str, shape: Any, strides: Any, offset: int, size: int) -> Manifest:
-    return manifest({"a": pack(TENSOR, 0)}, TensorNode("a", region, dtype, shape, strides, offset), regions=(size,))
+    return manifest(
+        {"a": pack(TENSOR, 0)},
+        TensorNode("a", region, dtype, shape, strides, offset),
+        regions=(size,),
+    )
 
 
 def try_to_use(data: bytes) -> None:
     """As a receiver does: decode, compare, make the tensors. Only documented errors may come out."""
     try:
         decoded = decode(data, LIMITS)
-        check_fit(build(decoded), {"a": torch.ones(2), "b": {"c": [torch.ones(1)]}}, frozenset({"b"}))
+        check_fit(
+            build(decoded), {"a": torch.ones(2), "b": {"c": [torch.ones(1)]}}, frozenset({"b"})
+        )
     except (RemoteProtocolError, StateMismatch):
         pass
     try:
@@ -75,7 +84,11 @@ def test_any_bytes_are_refused_or_sound(data: bytes) -> None:
 @given(st.data())
 @settings(max_examples=200)
 def test_a_damaged_manifest_is_refused_or_sound(data: st.DataObject) -> None:
-    state = {"a": torch.ones(3, 4).T, "b": {"c": [torch.ones(1), (1 << 80)], 5: "text"}, "d": torch.ones(2)[:0]}
+    state = {
+        "a": torch.ones(3, 4).T,
+        "b": {"c": [torch.ones(1), (1 << 80)], 5: "text"},
+        "d": torch.ones(2)[:0],
+    }
     damaged = bytearray(encode(Snapshot.lend(state).manifest))
     for _ in range(data.draw(st.integers(1, 3))):
         damaged[data.draw(st.integers(0, len(damaged) - 1))] = data.draw(st.integers(0, 255))
@@ -94,7 +107,9 @@ def tensors() -> st.SearchStrategy[TensorNode]:
 
 def values() -> st.SearchStrategy[Any]:
     plain = numbers() | st.sampled_from([None, 1.5, "a", b"x", "<f4", "|O"])
-    inner = st.recursive(plain, lambda some: st.lists(some, max_size=4) | st.dictionaries(st.text(max_size=1), some))
+    inner = st.recursive(
+        plain, lambda some: st.lists(some, max_size=4) | st.dictionaries(st.text(max_size=1), some)
+    )
     codes = st.sampled_from([TENSOR, SHARDED, ARRAY, TUPLE, ORDERED, COUNTER, INTEGER, 99, -1])
     return inner | st.builds(pack, codes, inner | st.builds(pack, codes, inner))
 
@@ -156,7 +171,14 @@ def test_an_unsound_manifest_is_refused(name: str) -> None:
 
 def test_something_else_altogether_is_refused() -> None:
     sound = encode(manifest({}))
-    for foreign in (b"", b"\x80\x04K\x01.", b"<html>", sound[:-1], sound + b"\0", msgspec.msgpack.encode({"nodes": 1})):
+    for foreign in (
+        b"",
+        b"\x80\x04K\x01.",
+        b"<html>",
+        sound[:-1],
+        sound + b"\0",
+        msgspec.msgpack.encode({"nodes": 1}),
+    ):
         with pytest.raises(RemoteProtocolError):
             decode(foreign, LIMITS)
     with pytest.raises(RemoteProtocolError, match="at most 3 are accepted"):
@@ -185,13 +207,25 @@ def test_a_member_that_has_not_stepped_accepts_a_full_optimizer() -> None:
 
 
 def test_a_mismatch_names_the_path_and_both_shapes_or_dtypes() -> None:
-    own = {"model": {"w": torch.ones(2, 3), "b": torch.ones(2)}, "optimizer": {"state": {0: {"m": torch.ones(2, 3)}}}}
-    peer = {"model": {"w": torch.ones(3, 2), "b": torch.ones(2).half()}, "optimizer": {"state": {0: {"m": [1]}}}}
+    own = {
+        "model": {"w": torch.ones(2, 3), "b": torch.ones(2)},
+        "optimizer": {"state": {0: {"m": torch.ones(2, 3)}}},
+    }
+    peer = {
+        "model": {"w": torch.ones(3, 2), "b": torch.ones(2).half()},
+        "optimizer": {"state": {0: {"m": [1]}}},
+    }
     with pytest.raises(StateMismatch) as caught:
         fit(peer, own)
     said = str(caught.value)
-    assert "model.w is a float32 tensor of shape (2, 3) here and a float32 tensor of shape (3, 2) there" in said
-    assert "model.b is a float32 tensor of shape (2,) here and a float16 tensor of shape (2,) there" in said
+    assert (
+        "model.w is a float32 tensor of shape (2, 3) here and a float32 tensor of shape (3, 2) there"
+        in said
+    )
+    assert (
+        "model.b is a float32 tensor of shape (2,) here and a float16 tensor of shape (2,) there"
+        in said
+    )
     assert "optimizer.state.0.m is a float32 tensor of shape (2, 3) here and a list there" in said
     assert isinstance(caught.value, ConfigError)
 
@@ -203,8 +237,16 @@ def test_a_mismatch_names_the_path_and_both_shapes_or_dtypes() -> None:
         ({"model": {"w": torch.ones(1)}}, {"model": {}}, "model.w is unknown here"),
         ({"model": {}}, {"model": {}, "ema": {}}, "ema is missing there"),
         ({"model": {"w": 1}}, {"model": {"w": torch.ones(1)}}, "here and a int there"),
-        ({"model": {"w": torch.ones(1)}}, {"model": {"w": 1}}, "model.w is a int here and a float32 tensor"),
-        ({"model": {"w": [1]}}, {"model": {"w": [1, 2]}}, "model.w has 2 elements here and 1 there"),
+        (
+            {"model": {"w": torch.ones(1)}},
+            {"model": {"w": 1}},
+            "model.w is a int here and a float32 tensor",
+        ),
+        (
+            {"model": {"w": [1]}},
+            {"model": {"w": [1, 2]}},
+            "model.w has 2 elements here and 1 there",
+        ),
         ({"model": {}, "a": 1}, {"model": {}, "a": {}}, "a is a dict here and a int there"),
         ({"model": {str(i): 1 for i in range(20)}}, {"model": {}}, "and others"),
     ],

@@ -9,7 +9,13 @@ import pytest
 import torch
 
 from everstep.core.types import QuorumId
-from everstep.errors import ConfigError, RecoveryFailed, RemoteProtocolError, StateMismatch, StepInterrupted
+from everstep.errors import (
+    ConfigError,
+    RecoveryFailed,
+    RemoteProtocolError,
+    StateMismatch,
+    StepInterrupted,
+)
 from everstep.recovery import (
     Arrival,
     Meeting,
@@ -30,7 +36,9 @@ DONORS = (Peer(rank=0, name="0#1"), Peer(rank=1, name="1#1"))
 
 def transfer(rank: int) -> Transfer:
     meeting = Meeting(quorum_id=QuorumId(1, 2), store="", prefix="")
-    return Transfer(key=KEY, rank=rank, joiner=Peer(rank=2, name="2#1"), donors=DONORS, meeting=meeting)
+    return Transfer(
+        key=KEY, rank=rank, joiner=Peer(rank=2, name="2#1"), donors=DONORS, meeting=meeting
+    )
 
 
 @pytest.fixture

@@ -18,8 +18,13 @@ CHUNK_BYTES = 1 << 16
 def test_a_primary_that_is_lost_before_anybody_else_offers_has_an_heir() -> None:
     """It is lost as its first chunk arrives, before it has told the digests of the many others."""
     state = state_of(64)
-    with serving(Snapshot.lend(state, CHUNK_BYTES)) as (first, first_url), serving() as (second, second_url):
-        fetch = fetching(first_url, second_url, retries=0, on_progress=lambda _done, _total: first.withdraw(KEY))
+    with (
+        serving(Snapshot.lend(state, CHUNK_BYTES)) as (first, first_url),
+        serving() as (second, second_url),
+    ):
+        fetch = fetching(
+            first_url, second_url, retries=0, on_progress=lambda _done, _total: first.withdraw(KEY)
+        )
         with Running(fetch) as running:
             wait_until(lambda: first_url in fetch.report.lost)
             second.lend(Snapshot.lend(state, CHUNK_BYTES))
@@ -28,7 +33,9 @@ def test_a_primary_that_is_lost_before_anybody_else_offers_has_an_heir() -> None
     assert_same(running.state, state)
 
 
-def test_whoever_takes_over_from_a_slow_primary_decides_what_the_state_is(caplog: pytest.LogCaptureFixture) -> None:
+def test_whoever_takes_over_from_a_slow_primary_decides_what_the_state_is(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     first, second = state_of(4), state_of(4)
     first["rng"], second["rng"] = torch.zeros(5000), torch.ones(5000)
     held, go_on = threading.Event(), threading.Event()
@@ -40,7 +47,10 @@ def test_whoever_takes_over_from_a_slow_primary_decides_what_the_state_is(caplog
             go_on.wait(5.0)
         return data
 
-    with serving(Snapshot.lend(first, CHUNK_BYTES)) as (_, slow_url), Proxy(slow_url, hold) as proxy:
+    with (
+        serving(Snapshot.lend(first, CHUNK_BYTES)) as (_, slow_url),
+        Proxy(slow_url, hold) as proxy,
+    ):
         with serving() as (late, late_url):
             lent = Snapshot.lend(second, CHUNK_BYTES)
 
@@ -48,7 +58,9 @@ def test_whoever_takes_over_from_a_slow_primary_decides_what_the_state_is(caplog
                 if late.offered(KEY) is None:
                     late.lend(lent)
 
-            fetch = fetching(proxy.url, late_url, expected=blank_of(4) | {"rng": None}, on_progress=offer)
+            fetch = fetching(
+                proxy.url, late_url, expected=blank_of(4) | {"rng": None}, on_progress=offer
+            )
             with Running(fetch) as running:
                 wait_until(lambda: "is slow" in caplog.text, what="the primary is robbed")
                 go_on.set()
@@ -58,7 +70,9 @@ def test_whoever_takes_over_from_a_slow_primary_decides_what_the_state_is(caplog
     assert_same(there, second)
 
 
-def test_a_slow_donor_does_not_become_the_primary_while_a_quick_one_may_come(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_slow_donor_does_not_become_the_primary_while_a_quick_one_may_come(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """Nobody would connect to it, and the fetch would wait for its digests for ever."""
     state = state_of(4)
     held, is_lost, go_on = threading.Event(), threading.Event(), threading.Event()
@@ -70,7 +84,10 @@ def test_a_slow_donor_does_not_become_the_primary_while_a_quick_one_may_come(cap
             go_on.wait(5.0)
         return data
 
-    with serving(Snapshot.lend(state, CHUNK_BYTES)) as (_, slow_url), Proxy(slow_url, hold) as proxy:
+    with (
+        serving(Snapshot.lend(state, CHUNK_BYTES)) as (_, slow_url),
+        Proxy(slow_url, hold) as proxy,
+    ):
         with serving() as (first, first_url), serving() as (second, second_url):
 
             def lose_the_first(_done: int, _total: int) -> None:
@@ -79,7 +96,9 @@ def test_a_slow_donor_does_not_become_the_primary_while_a_quick_one_may_come(cap
                     first.withdraw(KEY)
                     second.lend(Snapshot.lend(state, CHUNK_BYTES))
 
-            fetch = fetching(proxy.url, first_url, second_url, retries=0, on_progress=lose_the_first)
+            fetch = fetching(
+                proxy.url, first_url, second_url, retries=0, on_progress=lose_the_first
+            )
             with Running(fetch) as running:
                 wait_until(held.is_set, what="the slow one has chunks to send")
                 first.lend(Snapshot.lend(state, CHUNK_BYTES))  # not before: it would send them all

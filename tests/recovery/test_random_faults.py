@@ -13,7 +13,18 @@ import torch
 from everstep.errors import RecoveryFailed, RemoteProtocolError
 from everstep.recovery import Snapshot
 from tests.recovery.trees import assert_same
-from tests.recovery.wires import KEY, TOKEN, Donor, Proxy, Running, Tamper, fetching, flipping, serving, state_of
+from tests.recovery.wires import (
+    KEY,
+    TOKEN,
+    Donor,
+    Proxy,
+    Running,
+    Tamper,
+    fetching,
+    flipping,
+    serving,
+    state_of,
+)
 
 MIB = 2.0
 TOTAL = int(MIB * (1 << 20))
@@ -51,9 +62,14 @@ def damaged(rng: random.Random) -> Tamper:
     return tamper
 
 
-def striking(offered: list[tuple[Donor, dict[str, Any]]], rng: random.Random) -> Callable[[int, int], None]:
+def striking(
+    offered: list[tuple[Donor, dict[str, Any]]], rng: random.Random
+) -> Callable[[int, int], None]:
     """Withdraws, changes what was lent, and maybe offers again, when so much has arrived."""
-    plans = [(rng.randrange(TOTAL), rng.choice(["withdraw", "withdraw", "again", "none"])) for _ in offered]
+    plans = [
+        (rng.randrange(TOTAL), rng.choice(["withdraw", "withdraw", "again", "none"]))
+        for _ in offered
+    ]
     done_with: set[int] = set()
 
     def strike(done: int, _total: int) -> None:
@@ -73,7 +89,9 @@ def striking(offered: list[tuple[Donor, dict[str, Any]]], rng: random.Random) ->
 
 
 @contextlib.contextmanager
-def faulty_donors(rng: random.Random) -> Iterator[tuple[list[str], list[tuple[Donor, dict[str, Any]]]]]:
+def faulty_donors(
+    rng: random.Random,
+) -> Iterator[tuple[list[str], list[tuple[Donor, dict[str, Any]]]]]:
     urls, offered = [], []
     with contextlib.ExitStack() as stack:
         for number in range(rng.randint(1, 4)):
@@ -112,7 +130,9 @@ def test_a_state_arrives_whole_or_not_at_all(seed: int) -> None:
             running.wait()
         assert time.monotonic() - began_at < 9.0
         if running.state is None:
-            assert isinstance(running.error, RecoveryFailed | RemoteProtocolError) or "aborted" in str(running.error)
+            assert isinstance(
+                running.error, RecoveryFailed | RemoteProtocolError
+            ) or "aborted" in str(running.error)
         else:
             there: Any = running.state
             assert_same(there, sound[int(there["rng"][0])] if _is_own(there, sound) else sound[0])

@@ -64,7 +64,10 @@ def dying_at(size: int) -> Tamper:
 
 def test_of_a_fetch_that_failed() -> None:
     arrival = Watched()
-    with serving(Snapshot.lend(state_of(MIB), CHUNK_BYTES)) as (_, url), Proxy(url, dying_at(1 << 20)) as proxy:
+    with (
+        serving(Snapshot.lend(state_of(MIB), CHUNK_BYTES)) as (_, url),
+        Proxy(url, dying_at(1 << 20)) as proxy,
+    ):
         fetch = fetching(proxy.url, arrival=arrival, retries=0)
         with contextlib.suppress(RecoveryFailed):
             fetch.run()

@@ -27,11 +27,16 @@ def mesh() -> Iterator[DeviceMesh]:
 def spread(local: torch.Tensor, mesh: DeviceMesh, rows: int = 8, first: Any = Shard(0)) -> DTensor:  # noqa: B008
     """A tensor of `rows` rows of which `local` lies here."""
     shape = torch.Size((rows, *local.shape[1:]))
-    return DTensor.from_local(local, mesh, [first, Replicate()], run_check=False, shape=shape, stride=local.stride())
+    return DTensor.from_local(
+        local, mesh, [first, Replicate()], run_check=False, shape=shape, stride=local.stride()
+    )
 
 
 def test_the_local_part_travels_and_lands_in_the_joiners(mesh: DeviceMesh) -> None:
-    theirs = {"model": {"w": spread(torch.arange(8.0).view(2, 4), mesh)}, "moments": [spread(torch.ones(2, 4), mesh)]}
+    theirs = {
+        "model": {"w": spread(torch.arange(8.0).view(2, 4), mesh)},
+        "moments": [spread(torch.ones(2, 4), mesh)],
+    }
     local = torch.zeros(2, 4)
     own: Any = {"model": {"w": torch.nn.Parameter(spread(local, mesh))}, "moments": []}
     with serving(snapshot := Snapshot.lend(theirs)) as (_, url):
@@ -48,18 +53,24 @@ def test_the_local_part_travels_and_lands_in_the_joiners(mesh: DeviceMesh) -> No
 
 def test_a_tensor_that_is_spread_in_another_way_does_not_fit(mesh: DeviceMesh) -> None:
     theirs = spread(torch.ones(2, 4), mesh)
-    others = [spread(torch.ones(2, 4), mesh, rows=6), spread(torch.ones(2, 4), mesh, first=Replicate())]
+    others = [
+        spread(torch.ones(2, 4), mesh, rows=6),
+        spread(torch.ones(2, 4), mesh, first=Replicate()),
+    ]
     others.append(spread(torch.ones(2, 4), init_device_mesh("cpu", (4, 1))))
     with serving(Snapshot.lend({"model": {"w": theirs}})) as (_, url):
         for own in (*others, torch.ones(2, 4), torch.ones(8, 4)):
             with pytest.raises(
-                StateMismatch, match=r"model.w is a .* here and a tensor of shape .* spread \[Shard\(0\)"
+                StateMismatch,
+                match=r"model.w is a .* here and a tensor of shape .* spread \[Shard\(0\)",
             ):
                 fetched(url, expected={"model": {"w": own}})
 
 
 def test_a_spread_tensor_that_has_no_like_at_the_joiner_is_refused(mesh: DeviceMesh) -> None:
-    with serving(Snapshot.lend({"model": {}, "optimizer": {"m": spread(torch.ones(2, 4), mesh)}})) as (_, url):
+    with serving(
+        Snapshot.lend({"model": {}, "optimizer": {"m": spread(torch.ones(2, 4), mesh)}})
+    ) as (_, url):
         with pytest.raises(StateMismatch, match="no tensor of this member's is spread like that"):
             fetched(url, expected={"model": {}, "optimizer": {}})
 

@@ -41,7 +41,11 @@ def test_a_module_an_optimizer_and_a_scheduler_arrive_as_their_state_dicts() -> 
     module(torch.ones(2, 4)).sum().backward()
     optimizer.step()
     scheduler.step()
-    state = {"model": module.state_dict(), "optimizer": optimizer.state_dict(), "scheduler": scheduler.state_dict()}
+    state = {
+        "model": module.state_dict(),
+        "optimizer": optimizer.state_dict(),
+        "scheduler": scheduler.state_dict(),
+    }
     there = carried(state)
     assert_same(there, state)
     assert there["model"]._metadata == module.state_dict()._metadata  # type: ignore[attr-defined]
@@ -74,9 +78,13 @@ def test_tied_tensors_travel_once_and_arrive_tied() -> None:
 
 def test_views_of_one_buffer_that_do_not_overlap_bring_only_their_own_bytes() -> None:
     buffer = torch.arange(1000.0)
-    snapshot = Snapshot.lend({"a": buffer[10:20], "b": buffer[500:510], "column": buffer.view(100, 10)[60::7, 3]})
+    snapshot = Snapshot.lend(
+        {"a": buffer[10:20], "b": buffer[500:510], "column": buffer.view(100, 10)[60::7, 3]}
+    )
     assert snapshot.total_bytes == 4 * (10 + 10 + 6)
-    assert_same(assembled(snapshot), {"a": buffer[10:20], "b": buffer[500:510], "column": buffer[603::70]})
+    assert_same(
+        assembled(snapshot), {"a": buffer[10:20], "b": buffer[500:510], "column": buffer[603::70]}
+    )
 
 
 def test_an_expanded_tensor_brings_its_one_element() -> None:
@@ -87,7 +95,10 @@ def test_an_expanded_tensor_brings_its_one_element() -> None:
 
 def test_tensors_of_other_dtypes_may_be_tied() -> None:
     base = torch.arange(10.0, dtype=torch.float64)
-    state = {"bytes": base.view(torch.uint8)[8:], "complex": torch.view_as_complex(base[2:].view(4, 2))}
+    state = {
+        "bytes": base.view(torch.uint8)[8:],
+        "complex": torch.view_as_complex(base[2:].view(4, 2)),
+    }
     assert_same(carried(state), state)
 
 
@@ -106,7 +117,13 @@ def test_conjugated_and_negated_views_arrive_resolved() -> None:
 
 def test_what_arrives_simpler_than_it_left() -> None:
     grouped = collections.defaultdict(list, {"a": [1]})
-    there = carried({"grouped": grouped, "size": torch.Size([1, 2]), "parameter": torch.nn.Parameter(torch.ones(2))})
+    there = carried(
+        {
+            "grouped": grouped,
+            "size": torch.Size([1, 2]),
+            "parameter": torch.nn.Parameter(torch.ones(2)),
+        }
+    )
     assert type(there["grouped"]) is dict
     assert there["grouped"] == {"a": [1]}
     assert there["size"] == (1, 2)

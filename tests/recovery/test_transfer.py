@@ -39,7 +39,9 @@ AT_ONCE_S = 3.0  # milliseconds on an idle machine; below every timeout
 def test_a_state_arrives_whole(token: bytes) -> None:
     state, progress = state_of(1), []
     with serving(Snapshot.lend(state, SMALL_CHUNKS), token) as (_, url):
-        there = fetching(url, token=token, on_progress=lambda done, total: progress.append((done, total))).run()
+        there = fetching(
+            url, token=token, on_progress=lambda done, total: progress.append((done, total))
+        ).run()
     assert_same(there, state)
     assert progress[-1] == (1 << 20, 1 << 20)
     assert len(progress) == (1 << 20) / SMALL_CHUNKS
@@ -49,8 +51,14 @@ def test_what_the_joiner_holds_already_is_not_sent() -> None:
     """As in a LoRA run: frozen weights, small trained ones between them. One differs where no sample looks."""
     frozen = {f"{n}.weight": torch.rand(512, 512) for n in range(6)}
     trained = {f"{n}.lora": torch.rand(512, 4) for n in range(6)}
-    state = {"model": dict(sorted((frozen | trained).items())), "optimizer": {"m": torch.rand(512, 24)}}
-    own: dict[str, Any] = {"model": {name: value.clone() for name, value in state["model"].items()}, "optimizer": None}
+    state = {
+        "model": dict(sorted((frozen | trained).items())),
+        "optimizer": {"m": torch.rand(512, 24)},
+    }
+    own: dict[str, Any] = {
+        "model": {name: value.clone() for name, value in state["model"].items()},
+        "optimizer": None,
+    }
     for name in trained:
         own["model"][name].zero_()
     own["model"]["3.weight"][-1] += 1
@@ -105,7 +113,16 @@ def test_a_silent_source_fails_after_the_stall_timeout() -> None:
 
 
 @pytest.mark.parametrize(
-    "url", ["http://127.0.0.1:1", "", "ftp://a:1", "http://127.0.0.1", "http://[::1", "http://a..b:80", "http://:80"]
+    "url",
+    [
+        "http://127.0.0.1:1",
+        "",
+        "ftp://a:1",
+        "http://127.0.0.1",
+        "http://[::1",
+        "http://a..b:80",
+        "http://:80",
+    ],
 )
 def test_an_address_that_leads_nowhere_fails_for_now(url: str) -> None:
     with pytest.raises(RecoveryFailed):
@@ -116,7 +133,9 @@ def test_a_state_that_does_not_fit_is_refused_before_its_payload_moves() -> None
     own = {"model": {"w": torch.ones(5)}, "step": 1, "lr": 1.0}
     size = state_of()["model"]["w"].nbytes
     with serving(Snapshot.lend(state_of())) as (_, url), Proxy(url, lambda _, data: data) as proxy:
-        with pytest.raises(StateMismatch, match=r"model\.w is .*\(5,\) here and .*\(1024, 64\) there"):
+        with pytest.raises(
+            StateMismatch, match=r"model\.w is .*\(5,\) here and .*\(1024, 64\) there"
+        ):
             fetched(proxy.url, expected=own)
     assert proxy.passed < size / 10
 

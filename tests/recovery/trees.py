@@ -14,13 +14,32 @@ from everstep.recovery.layout import as_bytes
 from everstep.recovery.manifest import CHUNK_BYTES_MIN, DTYPES
 from everstep.recovery.snapshot import Snapshot
 
-NUMPY_TYPES = ["b1", "i1", "u1", "i2", "u2", "i4", "u4", "i8", "u8", "f2", "f4", "f8", "c8", "c16", ">i4", ">f8"]
+NUMPY_TYPES = [
+    "b1",
+    "i1",
+    "u1",
+    "i2",
+    "u2",
+    "i4",
+    "u4",
+    "i8",
+    "u8",
+    "f2",
+    "f4",
+    "f8",
+    "c8",
+    "c16",
+    ">i4",
+    ">f8",
+]
 
 
 def raw_tensor(dtype: torch.dtype, shape: tuple[int, ...], seed: int = 0) -> torch.Tensor:
     """Any bit pattern at all, nan and denormal included; of bool only True and False."""
     size = dtype.itemsize * torch.Size(shape).numel()
-    data = torch.randint(0, 256, (size,), dtype=torch.uint8, generator=torch.Generator().manual_seed(seed))
+    data = torch.randint(
+        0, 256, (size,), dtype=torch.uint8, generator=torch.Generator().manual_seed(seed)
+    )
     if dtype is torch.bool:
         data &= 1
     return data.view(dtype).view(shape) if size else torch.empty(shape, dtype=dtype)
@@ -32,7 +51,9 @@ def tensors(draw: st.DrawFn) -> torch.Tensor:
     dtype = draw(st.sampled_from(sorted(DTYPES.items())))[1]
     shape = tuple(draw(st.lists(st.integers(0, 5), max_size=3)))
     tensor = raw_tensor(dtype, shape, draw(st.integers(0, 1000)))
-    how = draw(st.sampled_from(["plain", "transposed", "strided", "shifted", "expanded", "parameter"]))
+    how = draw(
+        st.sampled_from(["plain", "transposed", "strided", "shifted", "expanded", "parameter"])
+    )
     if how == "transposed" and len(shape) > 1:
         return tensor.transpose(0, -1)
     if how == "strided" and shape:
@@ -50,11 +71,22 @@ def numpy_values() -> st.SearchStrategy[Any]:
     def make(name: str, shape: list[int], seed: int) -> np.ndarray[Any, Any]:
         kind = np.dtype(name)
         size = int(np.prod(shape)) * kind.itemsize
-        data = np.random.default_rng(seed).integers(0, 2 if kind.kind == "b" else 256, size, np.uint8)
+        data = np.random.default_rng(seed).integers(
+            0, 2 if kind.kind == "b" else 256, size, np.uint8
+        )
         return data.view(kind).reshape(shape)
 
-    arrays = st.builds(make, st.sampled_from(NUMPY_TYPES), st.lists(st.integers(0, 4), max_size=3), st.integers(0, 99))
-    return arrays | arrays.map(lambda array: array.T) | arrays.filter(lambda array: array.size > 0).map(_first)
+    arrays = st.builds(
+        make,
+        st.sampled_from(NUMPY_TYPES),
+        st.lists(st.integers(0, 4), max_size=3),
+        st.integers(0, 99),
+    )
+    return (
+        arrays
+        | arrays.map(lambda array: array.T)
+        | arrays.filter(lambda array: array.size > 0).map(_first)
+    )
 
 
 def _first(array: Any) -> Any:
@@ -70,8 +102,12 @@ def keys() -> st.SearchStrategy[str | int]:
 
 
 def leaves() -> st.SearchStrategy[Any]:
-    plain = st.none() | st.booleans() | st.integers() | st.floats() | texts() | st.binary(max_size=8)
-    limits = st.sampled_from([-(1 << 63), -(1 << 63) - 1, (1 << 64) - 1, 1 << 64, -(1 << 200), 1 << 7, -(1 << 7)])
+    plain = (
+        st.none() | st.booleans() | st.integers() | st.floats() | texts() | st.binary(max_size=8)
+    )
+    limits = st.sampled_from(
+        [-(1 << 63), -(1 << 63) - 1, (1 << 64) - 1, 1 << 64, -(1 << 200), 1 << 7, -(1 << 7)]
+    )
     return plain | limits | tensors() | numpy_values()
 
 
@@ -110,7 +146,10 @@ def assert_same(there: Any, here: Any, path: str = "") -> None:
         assert torch.equal(as_bytes(there.detach()), as_bytes(here.detach())), path
     elif isinstance(here, np.ndarray | np.generic):
         assert type(there) is type(here), path
-        assert (there.dtype.newbyteorder("="), there.shape) == (here.dtype.newbyteorder("="), here.shape), path
+        assert (there.dtype.newbyteorder("="), there.shape) == (
+            here.dtype.newbyteorder("="),
+            here.shape,
+        ), path
         assert there.tobytes() == here.astype(here.dtype.newbyteorder("<")).tobytes(), path
     elif isinstance(here, dict):
         assert type(there) is type(here), path

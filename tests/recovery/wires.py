@@ -26,7 +26,11 @@ Tamper = Callable[[int, bytes], bytes | None]
 def state_of(mib: float = 0.25) -> dict[str, Any]:
     """A model that fills several chunks of a test, or as many MiB as wanted."""
     elements = int(mib * (1 << 18))
-    return {"model": {"w": torch.arange(elements, dtype=torch.float32).view(-1, 64)}, "step": 7, "lr": 0.125}
+    return {
+        "model": {"w": torch.arange(elements, dtype=torch.float32).view(-1, 64)},
+        "step": 7,
+        "lr": 0.125,
+    }
 
 
 def blank_of(mib: float = 0.25) -> dict[str, Any]:
@@ -38,7 +42,9 @@ def transfer(rank: int = 0, key: str = KEY) -> Transfer:
     """Of two donors and a joiner, as this rank of them sees it."""
     meeting = Meeting(quorum_id=QuorumId(1, 2), store="", prefix="")
     donors = (Peer(rank=0, name="0#1"), Peer(rank=1, name="1#1"))
-    return Transfer(key=key, rank=rank, joiner=Peer(rank=2, name="2#1"), donors=donors, meeting=meeting)
+    return Transfer(
+        key=key, rank=rank, joiner=Peer(rank=2, name="2#1"), donors=donors, meeting=meeting
+    )
 
 
 class Donor(HttpTransport):
@@ -166,7 +172,9 @@ class Proxy:
     def _run(self) -> None:
         while self._stopped not in select.select([self._listener, self._stopped], [], [])[0]:
             near, _ = self._listener.accept()
-            thread = threading.Thread(target=self._serve, args=(near,), name="proxy of a connection")
+            thread = threading.Thread(
+                target=self._serve, args=(near,), name="proxy of a connection"
+            )
             self._threads.append(thread)
             thread.start()
 

@@ -25,7 +25,13 @@ class Agents:
         self._unread: list[dict[str, Any]] = []
 
     def start(self, *names: str, **settings: object) -> None:
-        wants = {"url": self.url, "max_nodes": 3, "join_timeout_s": 60.0, "last_call_s": 60.0, **settings}
+        wants = {
+            "url": self.url,
+            "max_nodes": 3,
+            "join_timeout_s": 60.0,
+            "last_call_s": 60.0,
+            **settings,
+        }
         for name in names:
             self._template.send(json.dumps(["start", name, wants]))
         for name in names:
@@ -37,7 +43,9 @@ class Agents:
     def kill(self, name: str, number: int = signal.SIGKILL) -> None:
         os.kill(self.pids[name], number)
 
-    def expect(self, name: str, event: str, deadline_s: float = DEADLINE_S, **more: object) -> dict[str, Any]:
+    def expect(
+        self, name: str, event: str, deadline_s: float = DEADLINE_S, **more: object
+    ) -> dict[str, Any]:
         """The next such event of this node; other events of it before that are passed over."""
         wanted = {"node": name, "event": event, **more}
         while True:
@@ -60,13 +68,17 @@ class Agents:
         for name in names:
             while found[name]["n"] < newest:
                 found[name] = self.expect(name, "round", size=size)
-        assert len({(row["round"], row["size"], row["store"]) for row in found.values()}) == 1, found
+        assert len({(row["round"], row["size"], row["store"]) for row in found.values()}) == 1, (
+            found
+        )
         assert len({row["rank"] for row in found.values()}) == len(found), found
         return found
 
     def end(self) -> None:
         """All nodes at once, also where the process that forked them has ended."""
-        left = [stat for stat in proc.of_session(self._template.pid) if stat.pid != self._template.pid]
+        left = [
+            stat for stat in proc.of_session(self._template.pid) if stat.pid != self._template.pid
+        ]
         for stat in left:
             if proc.is_same_alive(stat):
                 with contextlib.suppress(ProcessLookupError):
@@ -76,7 +88,9 @@ class Agents:
 
 @contextlib.contextmanager
 def agents_on(spawn: Spawner, address: str) -> Iterator[Agents]:
-    agents = Agents(spawn(["-m", "tests.rendezvous.template"], until_teardown=True), f"http://{address}")
+    agents = Agents(
+        spawn(["-m", "tests.rendezvous.template"], until_teardown=True), f"http://{address}"
+    )
     try:
         yield agents
     finally:
@@ -92,7 +106,10 @@ def check_all_rounds(said: list[dict[str, Any]]) -> int:
     for row in said:
         if row["event"] != "round":
             continue
-        assert rounds.setdefault(row["round"], (row["size"], row["store"])) == (row["size"], row["store"]), row
+        assert rounds.setdefault(row["round"], (row["size"], row["store"])) == (
+            row["size"],
+            row["store"],
+        ), row
         assert ranks.setdefault((row["round"], row["rank"]), row["node"]) == row["node"], row
         assert 0 <= row["rank"] < row["size"], row
         assert stores.setdefault(row["store"], row["round"]) == row["round"], row

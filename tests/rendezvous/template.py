@@ -34,13 +34,21 @@ class Agent:
         self._is_again = False
         self._stores = 0
         url = settings.pop("url")
-        spec = NodeSpec(node_id=settings.pop("node_id", name), nonce=f"{name} {os.getpid()}", **settings)
-        target = LinkTarget(url=url, credentials=Credentials(job_id="job", role="node"), connect_timeout_s=FOR_EVER_S)
+        spec = NodeSpec(
+            node_id=settings.pop("node_id", name), nonce=f"{name} {os.getpid()}", **settings
+        )
+        target = LinkTarget(
+            url=url,
+            credentials=Credentials(job_id="job", role="node"),
+            connect_timeout_s=FOR_EVER_S,
+        )
         self.client = NodeClient(target, "", spec)
         self._words = os.fdopen(words)
 
     def say(self, event: str, **more: object) -> None:
-        line = json.dumps({"node": self.name, "event": event, "pid": os.getpid(), "at": time.monotonic(), **more})
+        line = json.dumps(
+            {"node": self.name, "event": event, "pid": os.getpid(), "at": time.monotonic(), **more}
+        )
         os.write(1, line.encode() + b"\n")
 
     def run(self) -> None:
@@ -55,7 +63,14 @@ class Agent:
         try:
             info = self.client.next_round(self._open_store)
             round_ = str(info.round)
-            self.say("round", round=round_, n=info.round.n, rank=info.rank, size=info.size, store=info.store)
+            self.say(
+                "round",
+                round=round_,
+                n=info.round.n,
+                rank=info.rank,
+                size=info.size,
+                store=info.store,
+            )
             self.client.wait_changed(self._is_over, FOR_EVER_S)
             self.say("over", round=round_, why=self.client.why_dissolved)
         except EverstepError as error:
@@ -80,7 +95,10 @@ class Agent:
                 case "leave":
                     self.client.shutdown("asked to")
                 case "close":
-                    self.say("closing", confirmed=self.client.close(reason="asked to", timeout_s=FOR_EVER_S))
+                    self.say(
+                        "closing",
+                        confirmed=self.client.close(reason="asked to", timeout_s=FOR_EVER_S),
+                    )
                 case "host":
                     self._may_host.set()
                 case "again":

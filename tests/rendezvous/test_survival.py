@@ -20,7 +20,9 @@ NODE_TIMEOUT_S = 1.5
 
 @pytest.fixture
 def agents(spawn: Spawner) -> Iterator[Agents]:
-    with Lighthouse.in_thread(LighthouseSettings(port=0, node_timeout_s=NODE_TIMEOUT_S)) as lighthouse:
+    with Lighthouse.in_thread(
+        LighthouseSettings(port=0, node_timeout_s=NODE_TIMEOUT_S)
+    ) as lighthouse:
         with agents_on(spawn, lighthouse.address) as found:
             yield found
             check_all_rounds(found.said)
@@ -51,7 +53,9 @@ def test_the_host_killed_before_it_has_said_where_the_store_is_is_replaced(agent
 
 
 @pytest.mark.parametrize("victim", ["a", "c"])
-def test_a_node_killed_in_a_complete_round_is_missing_in_the_next(agents: Agents, victim: str) -> None:
+def test_a_node_killed_in_a_complete_round_is_missing_in_the_next(
+    agents: Agents, victim: str
+) -> None:
     agents.start("a", "b", "c")
     before = {name: row for name, row in agents.round_of("a", "b", "c").items() if name != victim}
     agents.kill(victim)
@@ -86,7 +90,9 @@ def test_wall_clocks_20_seconds_apart_make_no_difference(agents: Agents) -> None
 
 
 @pytest.mark.parametrize("is_complete", [False, True])
-def test_the_lighthouse_killed_in_the_middle_loses_nobody(spawn: Spawner, is_complete: bool) -> None:
+def test_the_lighthouse_killed_in_the_middle_loses_nobody(
+    spawn: Spawner, is_complete: bool
+) -> None:
     with reserved_port() as port, agents_on(spawn, f"127.0.0.1:{port}") as agents:
         lighthouse = lighthouse_process(spawn, port)
         address_of(lighthouse)
@@ -134,7 +140,9 @@ def test_closing_ends_a_join_and_a_spares_wait(agents: Agents) -> None:
 
 
 @pytest.mark.parametrize("seconds", [3, pytest.param(120, marks=pytest.mark.soak)])
-def test_fifty_nodes_that_come_and_go_at_random_have_one_round_at_a_time(spawn: Spawner, seconds: int) -> None:
+def test_fifty_nodes_that_come_and_go_at_random_have_one_round_at_a_time(
+    spawn: Spawner, seconds: int
+) -> None:
     rng = random.Random(seconds)
     lighthouse = lighthouse_process(spawn)
     with agents_on(spawn, address_of(lighthouse)) as agents:
@@ -157,11 +165,22 @@ def test_fifty_nodes_that_come_and_go_at_random_have_one_round_at_a_time(spawn: 
         newest = max(row["n"] for row in agents.said if row["event"] == "round")
         last: dict[str, int] = {}
         deadline = time.monotonic() + DEADLINE_S
-        while sum(n == max(last.values(), default=0) for n in last.values()) < 40 and time.monotonic() < deadline:
+        while (
+            sum(n == max(last.values(), default=0) for n in last.values()) < 40
+            and time.monotonic() < deadline
+        ):
             with contextlib.suppress(AssertionError):
                 agents.expect(alive[0], "round", deadline_s=1.0)
-            last = {row["node"]: row["n"] for row in agents.said if row["event"] == "round" and row["node"] in alive}
+            last = {
+                row["node"]: row["n"]
+                for row in agents.said
+                if row["event"] == "round" and row["node"] in alive
+            }
         assert sum(n == max(last.values()) for n in last.values()) == 40, "no last round of all"
         assert check_all_rounds(agents.said) >= min(newest, 5)
-        errors = [row for row in agents.said if row["event"] == "error" and not re.search("left", row["why"])]
+        errors = [
+            row
+            for row in agents.said
+            if row["event"] == "error" and not re.search("left", row["why"])
+        ]
         assert errors == []

@@ -22,7 +22,9 @@ class Guarded:
         listener = socket.create_server(("127.0.0.1", 0), backlog=4096)
         self.address = listener.getsockname()
         self.admitted: list[bytes] = []
-        self.gate = Gate(listener, Badge(secret=secret, purpose=purpose), lambda about: about != b"unwelcome")
+        self.gate = Gate(
+            listener, Badge(secret=secret, purpose=purpose), lambda about: about != b"unwelcome"
+        )
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._serve, name="a gate under test")
 
@@ -44,7 +46,9 @@ class Guarded:
                 sock.close()
 
 
-def call(address: tuple[str, int], secret: bytes = SECRET, purpose: str = "tests", about: bytes = b"me") -> None:
+def call(
+    address: tuple[str, int], secret: bytes = SECRET, purpose: str = "tests", about: bytes = b"me"
+) -> None:
     badge = Badge(secret=secret, purpose=purpose, about=about)
     complete(Call(address, badge), time.monotonic() + DEADLINE_S).close()
 
@@ -52,7 +56,12 @@ def call(address: tuple[str, int], secret: bytes = SECRET, purpose: str = "tests
 def test_only_who_knows_the_token_and_means_the_same_is_let_in() -> None:
     with Guarded() as guarded:
         call(guarded.address)
-        for wrong in ({"secret": b""}, {"secret": b"another token"}, {"purpose": "votes"}, {"about": b"unwelcome"}):
+        for wrong in (
+            {"secret": b""},
+            {"secret": b"another token"},
+            {"purpose": "votes"},
+            {"about": b"unwelcome"},
+        ):
             with pytest.raises(NotProven):
                 call(guarded.address, **wrong)
     assert guarded.admitted == [b"me"]
@@ -106,7 +115,9 @@ def everything(sock: socket.socket) -> bytes:
     return heard
 
 
-@pytest.mark.parametrize("said", [b"\xff\xff" + bytes(5000), b"\0\1x", b"GET / HTTP/1.1\r\n\r\n", bytes(100)])
+@pytest.mark.parametrize(
+    "said", [b"\xff\xff" + bytes(5000), b"\0\1x", b"GET / HTTP/1.1\r\n\r\n", bytes(100)]
+)
 def test_who_speaks_otherwise_is_cut_at_once(said: bytes) -> None:
     with Guarded() as guarded, socket.create_connection(guarded.address, DEADLINE_S) as stranger:
         stranger.sendall(said)
@@ -114,7 +125,9 @@ def test_who_speaks_otherwise_is_cut_at_once(said: bytes) -> None:
         call(guarded.address)
 
 
-def test_a_crowd_of_silent_connections_costs_members_a_moment_and_the_process_64_descriptors() -> None:
+def test_a_crowd_of_silent_connections_costs_members_a_moment_and_the_process_64_descriptors() -> (
+    None
+):
     with Guarded() as guarded, contextlib.ExitStack() as stack:
         for _ in range(1000):
             stack.enter_context(socket.create_connection(guarded.address, DEADLINE_S))
@@ -137,6 +150,10 @@ def test_a_crowd_of_members_is_let_in_to_the_last() -> None:
 def test_what_was_sealed_under_another_name_is_not_believed() -> None:
     sealed = seal(SECRET, "rank 1", b"value")
     assert unseal(SECRET, "rank 1", sealed) == b"value"
-    for secret, name, text in ((SECRET, "rank 2", sealed), (b"", "rank 1", sealed), (SECRET, "rank 1", b"value")):
+    for secret, name, text in (
+        (SECRET, "rank 2", sealed),
+        (b"", "rank 1", sealed),
+        (SECRET, "rank 1", b"value"),
+    ):
         with pytest.raises(NotProven):
             unseal(secret, name, text)

@@ -27,7 +27,9 @@ print(json.dumps([sorted(status), strange.getresponse().status]), flush=True)
 """
 
 
-def test_the_lighthouse_of_everstep_run_obeys_its_user_and_nobody_else(spawn: Spawner, tmp_path: Path) -> None:
+def test_the_lighthouse_of_everstep_run_obeys_its_user_and_nobody_else(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     script = tmp_path / "looks.py"
     script.write_text(LOOKS)
     agent = spawn(["-m", "everstep.cli", "run", "--no-standby", str(script)])
@@ -72,7 +74,10 @@ def test_a_folder_that_others_can_write_to_is_not_believed(spawn: Spawner, tmp_p
 )
 def test_pages_of_others_are_refused(fields: str, status: bytes) -> None:
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
-        assert said(lighthouse, f"GET /api/v1/status HTTP/1.1\r\n{fields}\r\n\r\n".encode())[9:12] == status
+        assert (
+            said(lighthouse, f"GET /api/v1/status HTTP/1.1\r\n{fields}\r\n\r\n".encode())[9:12]
+            == status
+        )
 
 
 def test_a_huge_frame_before_the_proof_ends_the_connection() -> None:
@@ -80,7 +85,9 @@ def test_a_huge_frame_before_the_proof_ends_the_connection() -> None:
         b"GET /link HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
         b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
     )
-    with Lighthouse.in_thread(LighthouseSettings(port=0, token=b"a token of this test")) as lighthouse:
+    with Lighthouse.in_thread(
+        LighthouseSettings(port=0, token=b"a token of this test")
+    ) as lighthouse:
         host, _, port = lighthouse.address.rpartition(":")
         with socket.create_connection((host, int(port)), DEADLINE_S) as stranger:
             stranger.sendall(upgrade)

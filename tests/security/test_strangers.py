@@ -13,7 +13,13 @@ from everstep.peer_auth import UNPROVEN_MAX, Badge, Call, complete
 from tests.support.proc import listening_ports, open_descriptors, resident_bytes
 from tests.train.job import Job, Running, assert_nothing_lost, assert_same_bits
 
-NOISE = (b"\xff" * 5000, b"GET / HTTP/1.1\r\n\r\n", b"\0", (1 << 31).to_bytes(8, "little"), (0).to_bytes(8, "little"))
+NOISE = (
+    b"\xff" * 5000,
+    b"GET / HTTP/1.1\r\n\r\n",
+    b"\0",
+    (1 << 31).to_bytes(8, "little"),
+    (0).to_bytes(8, "little"),
+)
 PURPOSES = ("store", "votes", "recovery", "replica group")
 MEMORY_GROWTH_MAX = 64 << 20
 DESCRIPTORS_GROWTH_MAX = 4 * UNPROVEN_MAX  # for each kind of port: the script can still open files
@@ -60,7 +66,11 @@ class Strangers:
                         self._call_at(port)
                     with contextlib.suppress(OSError):
                         if len(idle) < self._idle_max:
-                            idle.append(stack.enter_context(socket.create_connection(("127.0.0.1", port), 1.0)))
+                            idle.append(
+                                stack.enter_context(
+                                    socket.create_connection(("127.0.0.1", port), 1.0)
+                                )
+                            )
                         # the next byte of a hello that never ends
                         idle[self.calls % len(idle)].send(b"\1")
 
@@ -69,7 +79,9 @@ class Strangers:
         purpose = PURPOSES[self.calls % len(PURPOSES)]
         with socket.create_connection(("127.0.0.1", port), 1.0) as rude:
             rude.sendall(NOISE[self.calls % len(NOISE)])
-        badge = Badge(secret=(b"", b"another token")[self.calls % 2], purpose=purpose, about=b"1.1//")
+        badge = Badge(
+            secret=(b"", b"another token")[self.calls % 2], purpose=purpose, about=b"1.1//"
+        )
         complete(Call(("127.0.0.1", port), badge), time.monotonic() + 0.05).close()
         self.let_in.append(f"{purpose} at port {port}")
 
@@ -88,7 +100,9 @@ def besiege(token_file: Path, *, idle_max: int, rounds: int) -> None:
                 victim.process.kill()
                 killed_at = time.monotonic()
                 job.until_gone(victim)
-                job.until(lambda: all(m.participants == 2 for m in survivors), "they go on without it")
+                job.until(
+                    lambda: all(m.participants == 2 for m in survivors), "they go on without it"
+                )
                 assert time.monotonic() - killed_at < GOES_ON_WITHIN_S
                 job.start(1)
                 job.until(lambda: all(m.participants == 3 for m in survivors), "it comes back")
@@ -97,7 +111,9 @@ def besiege(token_file: Path, *, idle_max: int, rounds: int) -> None:
         job.stop(list(job.running.values()))
         assert strangers.calls > 10
         assert not strangers.let_in
-        for (memory, descriptors), (memory_before, descriptors_before) in zip(after, before, strict=True):
+        for (memory, descriptors), (memory_before, descriptors_before) in zip(
+            after, before, strict=True
+        ):
             assert memory - memory_before < MEMORY_GROWTH_MAX
             assert descriptors - descriptors_before < DESCRIPTORS_GROWTH_MAX
         assert_nothing_lost(survivors)
@@ -115,7 +131,9 @@ def test_strangers_at_every_port_neither_get_in_nor_hold_up_a_regrouping(token_f
 
 
 @pytest.mark.soak
-def test_two_thousand_silent_connections_and_a_port_scan_do_not_disturb_a_job(token_file: Path) -> None:
+def test_two_thousand_silent_connections_and_a_port_scan_do_not_disturb_a_job(
+    token_file: Path,
+) -> None:
     besiege(token_file, idle_max=2000, rounds=10)
 
 

@@ -38,7 +38,14 @@ class Size:
         span = most - fewest + 1
         ranks = few + seed // span % (many - few + 1)
         groups = fewest + seed % span
-        return World(seed, groups=groups, steps=self.steps, replica_type=replica_type, ranks=ranks, agents=self.agents)
+        return World(
+            seed,
+            groups=groups,
+            steps=self.steps,
+            replica_type=replica_type,
+            ranks=ranks,
+            agents=self.agents,
+        )
 
 
 def _span(text: str) -> tuple[int, int]:
@@ -50,14 +57,26 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
     parser = argparse.ArgumentParser(prog="python -m tests.simulator", description=__doc__)
     parser.add_argument("--seed", type=int, help="run this one and say what happened")
     parser.add_argument("--seeds", help="FROM:TO, run each and say what failed", default="0:100")
-    parser.add_argument("--groups", default="2:5", help="replica groups, or FROM:TO, drawn from the seed; default 2:5")
+    parser.add_argument(
+        "--groups",
+        default="2:5",
+        help="replica groups, or FROM:TO, drawn from the seed; default 2:5",
+    )
     parser.add_argument("--ranks", default="1", help="of a replica group, or FROM:TO; default 1")
-    parser.add_argument("--steps", type=int, default=12, help="of the faulty part; half as many are to go after it")
+    parser.add_argument(
+        "--steps", type=int, default=12, help="of the faulty part; half as many are to go after it"
+    )
     parser.add_argument("--jobs", type=int, default=1, help="processes that share the seeds")
     parser.add_argument("--trace", action="store_true", help="print every state change")
-    parser.add_argument("--agents", action="store_true", help="an agent watches over each process, and fails, too")
-    parser.add_argument("--rendezvous", action="store_true", help="nodes that agree on rounds, in place of members")
-    parser.add_argument("--nodes", type=int, default=0, help="for --rendezvous; 0 draws 2 to 7 from the seed")
+    parser.add_argument(
+        "--agents", action="store_true", help="an agent watches over each process, and fails, too"
+    )
+    parser.add_argument(
+        "--rendezvous", action="store_true", help="nodes that agree on rounds, in place of members"
+    )
+    parser.add_argument(
+        "--nodes", type=int, default=0, help="for --rendezvous; 0 draws 2 to 7 from the seed"
+    )
     args = parser.parse_args(argv)
     if args.rendezvous:
         return _run_rendezvous(args)
@@ -67,7 +86,9 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
     size = Size(groups, ranks, args.steps, args.agents)
     if args.seed is not None:
         return 0 if _run(args.seed, size, args.trace, replica_type).is_ok else 1
-    run_chunk = functools.partial(_run_chunk, size=size, replica_type=replica_type, collects=args.jobs == 1)
+    run_chunk = functools.partial(
+        _run_chunk, size=size, replica_type=replica_type, collects=args.jobs == 1
+    )
     return 1 if _run_chunks(run_chunk, args) else 0
 
 
@@ -83,7 +104,10 @@ def _run_chunks(run_chunk: RunChunk, args: argparse.Namespace) -> int:
             failed = _sum_up((results.next(CHUNK_TIMEOUT_S) for _ in chunks), counts)
     else:
         failed = _sum_up(map(run_chunk, chunks), counts)
-    _print_line(f"{last - first} seeds: " + ", ".join(f"{n} {verdict}" for verdict, n in sorted(counts.items())))
+    _print_line(
+        f"{last - first} seeds: "
+        + ", ".join(f"{n} {verdict}" for verdict, n in sorted(counts.items()))
+    )
     return failed
 
 
@@ -180,7 +204,8 @@ def _run_round_chunk(seeds: range, *, nodes: int) -> tuple[dict[str, int], list[
 
 def _how_to_reproduce_rounds(seed: int, nodes: int) -> str:
     return (
-        f"reproduce: python -m tests.simulator --rendezvous --seed {seed}{f' --nodes {nodes}' if nodes else ''} --trace"
+        f"reproduce: python -m tests.simulator --rendezvous --seed {seed}"
+        f"{f' --nodes {nodes}' if nodes else ''} --trace"
     )
 
 

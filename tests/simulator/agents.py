@@ -73,7 +73,9 @@ class Agent:
             return
         self._up.is_open = self._down.is_open = False
         self._machine.link_down()
-        self._world.after_delay("notice_of_death", lambda: self._world.lighthouse.agent(LinkClosed(link)))
+        self._world.after_delay(
+            "notice_of_death", lambda: self._world.lighthouse.agent(LinkClosed(link))
+        )
         self._world.after(reconnect_after, self.connect)
 
     def stall(self, seconds: float) -> None:
@@ -135,7 +137,9 @@ class Agent:
 
     def _end(self, party: "Party") -> None:
         party.kill()
-        self._world.after(self._rng.uniform(*RESTART_S), lambda: self._world.restart(party.replica_id))
+        self._world.after(
+            self._rng.uniform(*RESTART_S), lambda: self._world.restart(party.replica_id)
+        )
 
     def die(self) -> None:
         """What it runs dies with it, unreported; what started it starts it again."""
@@ -159,7 +163,9 @@ class Agents:
     def of(self, party: "Party") -> Agent:
         place = party.replica_id, party.rank
         if place not in self._at:
-            agent = self._at[place] = Agent(self._world, f"{party.replica_id}/{party.rank}", self._rng)
+            agent = self._at[place] = Agent(
+                self._world, f"{party.replica_id}/{party.rank}", self._rng
+            )
             agent.connect()
         return self._at[place]
 

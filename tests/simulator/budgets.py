@@ -52,8 +52,20 @@ RANK_POINTS = (
 LOAN_POINTS = ("Lent", "Landed", "Fetched")
 GROUPS_MANY = 6
 # After the message went to one link, before it goes to the next: only for "lighthouse_sending", which draws from these.
-SENDING_POINTS = tuple(f"lighthouse:sent:{kind}" for kind in ("Grant", "Grant", "Notice", "Proposal", "Switch"))
-FAULTS_AT_POINTS = ("kill", "kill", "kill_unnoticed", "link", "stall_up", "stall_down", "stop", "lighthouse", "error")
+SENDING_POINTS = tuple(
+    f"lighthouse:sent:{kind}" for kind in ("Grant", "Grant", "Notice", "Proposal", "Switch")
+)
+FAULTS_AT_POINTS = (
+    "kill",
+    "kill",
+    "kill_unnoticed",
+    "link",
+    "stall_up",
+    "stall_down",
+    "stop",
+    "lighthouse",
+    "error",
+)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -163,7 +175,9 @@ class Faults:
 
     def with_those_of_many(self, rng: random.Random) -> "Faults":
         """Only where there are many groups: seeds with few still mean what they meant when they were found."""
-        return dataclasses.replace(self, crash_loop=rng.choice((0,) * 7 + (1,)), switch=rng.choice((0,) * 5 + (1,)))
+        return dataclasses.replace(
+            self, crash_loop=rng.choice((0,) * 7 + (1,)), switch=rng.choice((0,) * 5 + (1,))
+        )
 
     @staticmethod
     def drawn(rng: random.Random) -> "Faults":

@@ -85,7 +85,9 @@ class Checkers:
             raise Violation(f"I3 {process} jumps from step {before.step} to {lineage.step}")
         known = self.committed.setdefault((lineage.history, lineage.step), lineage.digest)
         if known != lineage.digest:
-            raise Violation(f"I1 {process} has another lineage at step {lineage.step} of {lineage.history}")
+            raise Violation(
+                f"I1 {process} has another lineage at step {lineage.step} of {lineage.history}"
+            )
 
     def _check_quorum(self, process: str, replica: ReplicaState) -> None:
         self._seen[process] = replica.quorum
@@ -93,13 +95,17 @@ class Checkers:
             return
         quorum_id = replica.quorum.id
         if quorum_id < self._quorum_of.get(process, quorum_id):
-            raise Violation(f"I5 {process} goes back from quorum {self._quorum_of[process]} to {quorum_id}")
+            raise Violation(
+                f"I5 {process} goes back from quorum {self._quorum_of[process]} to {quorum_id}"
+            )
         self._quorum_of[process] = quorum_id
         members = self._members_of.setdefault(quorum_id, replica.quorum.member_ids)
         if members != replica.quorum.member_ids:
             raise Violation(f"I5 quorum {quorum_id} is {members} and {replica.quorum.member_ids}")
 
-    def applied(self, process: str, lineage: Lineage, weights: Weights, units: tuple[Unit, ...]) -> None:
+    def applied(
+        self, process: str, lineage: Lineage, weights: Weights, units: tuple[Unit, ...]
+    ) -> None:
         """`process` applied what its script was given for a committed step: the same everywhere (I2, F2).
 
         The first unit says whose samples the step counts: each once (I4).
@@ -111,9 +117,13 @@ class Checkers:
             self._ends[lineage.history] = -1
             for older in list(self._ends)[:-1]:
                 if self._ends[older] < 0:
-                    self._ends[older] = max(step for history, step in self.weights if history == older)
+                    self._ends[older] = max(
+                        step for history, step in self.weights if history == older
+                    )
         elif 0 <= self._ends[lineage.history] < lineage.step - 1:
-            raise Violation(f"I1 {process} commits to {lineage.history}, but {list(self._ends)[-1]} has begun")
+            raise Violation(
+                f"I1 {process} commits to {lineage.history}, but {list(self._ends)[-1]} has begun"
+            )
         known = self.weights.setdefault((lineage.history, lineage.step), weights.value)
         if known != weights.value:
             raise Violation(f"I2 {process} has other weights at step {lineage.step}")
@@ -122,7 +132,9 @@ class Checkers:
             if step != lineage.step:
                 raise Violation(f"I4 batch {batch} counts in steps {step} and {lineage.step}")
 
-    def aborted(self, process: str, lineage: Lineage, attempt: int, units: tuple[Unit, ...]) -> None:
+    def aborted(
+        self, process: str, lineage: Lineage, attempt: int, units: tuple[Unit, ...]
+    ) -> None:
         """Whoever leaves an attempt by an abort was given the same before (F3): a GradScaler may have looked at it."""
         known = self.given_up.setdefault((lineage.history, lineage.step, attempt), units)
         if known != units:
@@ -135,7 +147,9 @@ class Checkers:
                 del known[key]
         for batch in [b for b, at in self.batch_at.items() if b[0] == history and at > step]:
             del self.batch_at[batch]
-        for left in [left for left in self.given_up if left[0] == history and left[1:] >= (step, attempt)]:
+        for left in [
+            left for left in self.given_up if left[0] == history and left[1:] >= (step, attempt)
+        ]:
             del self.given_up[left]
 
     def ledger(self, process: str, replica: ReplicaState, wall_s: float, now: float) -> None:
@@ -168,7 +182,9 @@ class Checkers:
     def let_go(self, process: str, quorum_id: QuorumId, *, have_all: bool) -> None:
         """A donor has met the joiners' ranks of its own rank, and goes on."""
         if not have_all:
-            raise Violation(f"R5 {process} is let go in quorum {quorum_id} before every rank has its part")
+            raise Violation(
+                f"R5 {process} is let go in quorum {quorum_id} before every rank has its part"
+            )
 
     def contributes(self, process: str, weights: Weights) -> None:
         if weights.value == TORN:

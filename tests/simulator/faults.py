@@ -44,7 +44,10 @@ class Injector:
 
     def schedule(self, window: float) -> float:
         """Draw when each fault happens; returns when the last one has."""
-        world, calm_at = self._world, self._world.now + (window if self._waiting or self._faults.differ else 0.0)
+        world, calm_at = (
+            self._world,
+            self._world.now + (window if self._waiting or self._faults.differ else 0.0),
+        )
         self._vetoes, self._differences = self._faults.veto, self._faults.differ
         for kind in (f.name for f in dataclasses.fields(self._faults)):
             if kind in ("veto", "differ", "at_points", "lighthouse_sending"):
@@ -53,7 +56,9 @@ class Injector:
                 when = world.now + self._rng.uniform(0, window)
                 # A path stays broken for all of its time: what matters is what happens again and again meanwhile.
                 lasts_s = self._rng.choice((0.3, 2.0, 8.0)) if kind == "broken_path" else None
-                calm_at = max(calm_at, when + (CRASH_LOOP_S if kind == "crash_loop" else lasts_s or 0.0))
+                calm_at = max(
+                    calm_at, when + (CRASH_LOOP_S if kind == "crash_loop" else lasts_s or 0.0)
+                )
                 world.at(when, lambda kind=kind, s=lasts_s: self._strike(kind, None, s))  # type: ignore[misc]
         return calm_at
 
@@ -109,7 +114,9 @@ class Injector:
             return self._rng.choice(others) if others else None
         if trigger.victim.startswith("follower of "):
             replica_id = trigger.victim.removeprefix("follower of ")
-            return next((p for p in self._world.teams.followers() if p.replica_id == replica_id), None)
+            return next(
+                (p for p in self._world.teams.followers() if p.replica_id == replica_id), None
+            )
         return self._world.processes.get(trigger.victim)
 
     def _living(self) -> "list[Party]":
@@ -126,7 +133,9 @@ class Injector:
         elif kind == "lighthouse_deposed":
             if self._world.lighthouse.is_up:
                 self.done.append("lighthouse_deposed")
-                self._world.lighthouse = self._world.lighthouse.depose(self._or(seconds, (0.02, 0.5, 3.0)))
+                self._world.lighthouse = self._world.lighthouse.depose(
+                    self._or(seconds, (0.02, 0.5, 3.0))
+                )
                 self._world.lighthouse.start()
         elif kind == "lighthouse_stop":
             self.done.append("lighthouse_stop")
@@ -149,7 +158,9 @@ class Injector:
                 victim = self._rng.choice(living)
             if victim is None or not victim.is_alive:
                 return
-            act: Callable[[Party, float | None], None] = getattr(self, f"_{kind.removeprefix('rank_')}")
+            act: Callable[[Party, float | None], None] = getattr(
+                self, f"_{kind.removeprefix('rank_')}"
+            )
             self.done.append(f"{kind} {victim.name}")
             act(victim, seconds)
 
@@ -238,7 +249,9 @@ class Injector:
             return
         other = self._rng.choice(others)
         lasts_s = self._or(seconds, (0.3, 2.0, 8.0))
-        self._world.collectives_of(0).break_path(victim.replica_id, other.replica_id, self._world.now + lasts_s)
+        self._world.collectives_of(0).break_path(
+            victim.replica_id, other.replica_id, self._world.now + lasts_s
+        )
         self.broken_paths_s.append(lasts_s)
         self.done[-1] += f"-{other.name}"
 

@@ -3,7 +3,15 @@
 from typing import TYPE_CHECKING
 
 from everstep.core.member.group import Follower, Leader
-from everstep.core.member.replica_events import AskToLeave, Beginning, FromRank, GroupEnds, Outcome, RankBeat, RankDid
+from everstep.core.member.replica_events import (
+    AskToLeave,
+    Beginning,
+    FromRank,
+    GroupEnds,
+    Outcome,
+    RankBeat,
+    RankDid,
+)
 from tests.simulator.checkers import Weights
 from tests.simulator.ranks import RankParty
 
@@ -27,7 +35,9 @@ class LeaderParty(RankParty):
             return
         self.feed(message)  # type: ignore[arg-type]
         said = message.message
-        event = f"Rank{type(said.event).__name__}" if isinstance(said, RankDid) else type(said).__name__
+        event = (
+            f"Rank{type(said.event).__name__}" if isinstance(said, RankDid) else type(said).__name__
+        )
         self._world.faults.reached(event, self)
 
     def _tell(self, message: object) -> None:

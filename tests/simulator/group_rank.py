@@ -78,7 +78,12 @@ class GroupRank(Trainer):
     @property
     def _waits_in(self) -> QuorumId | None:
         """The quorum of the collective that its training thread is in."""
-        is_elsewhere = self._busy is None or self._busy[0] in ("compute", "stopped", "together", "apply")
+        is_elsewhere = self._busy is None or self._busy[0] in (
+            "compute",
+            "stopped",
+            "together",
+            "apply",
+        )
         return None if is_elsewhere else self._issued_in
 
     def _say(self, event: ReplicaEvent) -> None:

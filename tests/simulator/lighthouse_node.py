@@ -63,7 +63,9 @@ class LighthouseNode:
 
     def start(self) -> None:
         self._lives += 1
-        config = dataclasses.replace(self.config, ids_above=self._lives + int(self._world.now * 1000))
+        config = dataclasses.replace(
+            self.config, ids_above=self._lives + int(self._world.now * 1000)
+        )
         self.machine = self._world.lighthouse_type(config, self.disk, is_doubtful=self._is_copy)
         self._perform(self.machine.start(self._world.now))
 
@@ -150,7 +152,9 @@ class LighthouseNode:
             return
         if self._world.now < self._stopped_until:
             life = self._lives
-            self._world.at(self._stopped_until, lambda: self._feed(event) if life == self._lives else None)
+            self._world.at(
+                self._stopped_until, lambda: self._feed(event) if life == self._lives else None
+            )
             return
         self._perform(self.machine.receive(event, self._world.now))
 
@@ -169,7 +173,9 @@ class LighthouseNode:
                         if process is not None:
                             self._world.count_message()
                             process.from_lighthouse(link, message)  # type: ignore[arg-type]
-                            self._world.faults.reached(f"lighthouse:sent:{type(message).__name__}", None)
+                            self._world.faults.reached(
+                                f"lighthouse:sent:{type(message).__name__}", None
+                            )
                 case SendToNodes(to_agent, links):
                     for link in links:
                         agent = self._agent_links.get(link)
@@ -221,7 +227,9 @@ class LighthouseNode:
         if self.machine is None:
             return
         deadline = self.machine.next_deadline()
-        if deadline is None or (self._tick_at is not None and self._world.now < self._tick_at <= deadline):
+        if deadline is None or (
+            self._tick_at is not None and self._world.now < self._tick_at <= deadline
+        ):
             return
         at = self._tick_at = max(deadline, self._world.now)
         life = self._lives
@@ -238,7 +246,9 @@ class LighthouseNode:
                 effects = self.machine.tick(self._world.now)
                 after = self.machine.next_deadline()
                 if after is not None and after <= self._world.now:
-                    raise Violation(f"after a tick at {self._world.now} the lighthouse's next deadline is {after}")
+                    raise Violation(
+                        f"after a tick at {self._world.now} the lighthouse's next deadline is {after}"
+                    )
                 self._perform(effects)
             else:
                 self._arm()

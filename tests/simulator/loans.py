@@ -34,7 +34,9 @@ class Seen:
 class Transfer:
     """One fetch, from all donors of `move`; it ends when the joiner's training thread is severed from it."""
 
-    def __init__(self, joiner: "Trainer", world: "World", move: Recover, then: Callable[[Weights], None]) -> None:
+    def __init__(
+        self, joiner: "Trainer", world: "World", move: Recover, then: Callable[[Weights], None]
+    ) -> None:
         self._joiner = joiner
         self._world = world
         self._move = move

@@ -177,7 +177,9 @@ class Collectives:
             finders = list(zip(ends, reversed(ends), strict=True))
             for end, other in finders if self._rng.random() < 0.7 else [self._rng.choice(finders)]:
                 delay = self._rng.uniform(*self._delays.no_answer)
-                self._clock.after(delay, lambda m=end, p=other: self._error(operation, m, NoAnswer(p)))  # type: ignore[misc]
+                self._clock.after(
+                    delay, lambda m=end, p=other: self._error(operation, m, NoAnswer(p))
+                )  # type: ignore[misc]
         return cut
 
     def _complete(self, operation: Operation, members: tuple[MemberId, ...]) -> None:
@@ -186,7 +188,9 @@ class Collectives:
             delay = self._rng.uniform(*self._delays.collective)
             self._clock.after(delay, lambda m=member, d=done: self._finish(operation, m, d))  # type: ignore[misc]
 
-    def _finish(self, operation: Operation, member: MemberId, done: Callable[[Outcome], None]) -> None:
+    def _finish(
+        self, operation: Operation, member: MemberId, done: Callable[[Outcome], None]
+    ) -> None:
         if member not in operation.lost and operation.waiting.pop(member, None) is not None:
             operation.told.pop(member, None)  # the error comes too late
             if not operation.waiting:

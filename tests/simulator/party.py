@@ -74,7 +74,9 @@ class Party(abc.ABC):
         lighthouse.opened(link, self)
         self.feed(LinkUp())
 
-    def link_lost(self, detail: str, reconnect_after: float | None = None, is_noticed: bool = True) -> None:
+    def link_lost(
+        self, detail: str, reconnect_after: float | None = None, is_noticed: bool = True
+    ) -> None:
         """Both directions drop what is under way; the lighthouse notices a little later, or never."""
         link, self._link = self._link, None
         if link is None:
@@ -83,17 +85,25 @@ class Party(abc.ABC):
         assert self._down is not None
         self._up.is_open = self._down.is_open = False
         if is_noticed:
-            self._world.after_delay("notice_of_death", lambda: self._world.lighthouse.closed(link, detail))
+            self._world.after_delay(
+                "notice_of_death", lambda: self._world.lighthouse.closed(link, detail)
+            )
         if self.is_alive:
             self.feed(LinkDown())
-            delay = reconnect_after if reconnect_after is not None else self._world.rng.uniform(0.005, 0.1)
+            delay = (
+                reconnect_after
+                if reconnect_after is not None
+                else self._world.rng.uniform(0.005, 0.1)
+            )
             self._world.after(delay, self.connect)
 
     def link_ends(self, link: int, detail: str) -> None:
         """The other side is gone; what it had sent arrives first."""
         if link == self._link and self._up is not None and self._down is not None:
             self._up.is_open = False
-            self._down.send(lambda: self.link_lost(detail, is_noticed=False) if link == self._link else None)
+            self._down.send(
+                lambda: self.link_lost(detail, is_noticed=False) if link == self._link else None
+            )
 
     def stall_link(self, seconds: float, *, up: bool = True, down: bool = True) -> None:
         for channel, is_stalled in ((self._up, up), (self._down, down)):
@@ -164,7 +174,9 @@ class Party(abc.ABC):
 
     def _arm(self) -> None:
         deadline = self.replica.next_deadline()
-        if deadline is None or (self._tick_at is not None and self._world.now < self._tick_at <= deadline):
+        if deadline is None or (
+            self._tick_at is not None and self._world.now < self._tick_at <= deadline
+        ):
             return
         at = self._tick_at = max(deadline, self._world.now)
 

@@ -87,16 +87,22 @@ class Process(Trainer):
         if replica.step == self._applied_step + 1:
             units = tuple(self._seen)
             if len(units) != self._world.script.units_of(self._applied_step):
-                raise Violation(f"F2 {self.name} committed step {replica.step}, and its script was given {units}")
+                raise Violation(
+                    f"F2 {self.name} committed step {replica.step}, and its script was given {units}"
+                )
             self._change()
             self.weights = self.weights.applied(units)
             self._applied_step = replica.step
             self._world.checkers.applied(self.name, replica.lineage, self.weights, units)
             self._new_batch()
         elif replica.step != self._applied_step:
-            raise Violation(f"{self.name} applied step {self._applied_step} but committed {replica.step}")
+            raise Violation(
+                f"{self.name} applied step {self._applied_step} but committed {replica.step}"
+            )
         elif self._batch_for is not None and self._batch_for[:2] != (replica.step, replica.attempt):
-            self._world.checkers.aborted(self.name, replica.lineage, self._batch_for[1], tuple(self._seen))
+            self._world.checkers.aborted(
+                self.name, replica.lineage, self._batch_for[1], tuple(self._seen)
+            )
             self._world.aborted(self.name, replica.step)
             self._new_batch()
 
@@ -120,7 +126,9 @@ class Process(Trainer):
 
             def computed() -> None:
                 if self._batch_for == key == (replica.step, replica.attempt, replica.evictions):
-                    self._computed = script.units_of(replica.step) if script.is_burst(replica.step) else unit + 1
+                    self._computed = (
+                        script.units_of(replica.step) if script.is_burst(replica.step) else unit + 1
+                    )
 
             self._mark(Activity.COMPUTING)
             if self._hangs_next:

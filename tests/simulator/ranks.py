@@ -124,7 +124,11 @@ class RankParty(GroupRank):
         if self._try is None and replica.has_begun:
             self._begin()
             return True
-        is_done = self._try is None and self.team.ends_at is not None and replica.step >= self.team.ends_at
+        is_done = (
+            self._try is None
+            and self.team.ends_at is not None
+            and replica.step >= self.team.ends_at
+        )
         if replica.has_left or is_done:
             self._script_has_ended = True
             self._say(Leave("drained" if replica.has_left else "done"))
@@ -174,7 +178,9 @@ class RankParty(GroupRank):
         replica, begun = self.replica, self._begin_batch()
         self.team.began(self.name, self._number + 1, begun)
         if begun.batch == replica.batch and self.weights.step != replica.step:
-            raise Violation(f"{self.name} trains step {replica.step} with the weights of step {self.weights.step}")
+            raise Violation(
+                f"{self.name} trains step {replica.step} with the weights of step {self.weights.step}"
+            )
         self._try = begun.batch
         if self._world.script.is_sharded:
             self._mark(Activity.COMPUTING)
@@ -293,7 +299,9 @@ class RankParty(GroupRank):
         lineage = self.team.ended(self, self._number, self._try, outcome)
         if outcome.committed:
             if len(self._seen) != self._units:
-                raise Violation(f"F2 {self.name} committed step {outcome.step}, and its script was given {self._seen}")
+                raise Violation(
+                    f"F2 {self.name} committed step {outcome.step}, and its script was given {self._seen}"
+                )
             self._change()
             units = tuple(self._seen)
             self.weights = self.weights.applied(units)

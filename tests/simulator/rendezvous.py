@@ -11,7 +11,12 @@ from collections.abc import Callable
 from everstep.core.messages import Close, Effect, Log, Publish, SendToNodes
 from everstep.core.rendezvous.node import NodeStage
 from everstep.core.rendezvous.node_messages import FromNode, NodeSpec, ToNode
-from everstep.core.rendezvous.rendezvous import LinkClosed, NodeMessage, RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous import (
+    LinkClosed,
+    NodeMessage,
+    RendezvousConfig,
+    RendezvousMachine,
+)
 from tests.simulator.checkers import Violation
 from tests.simulator.network import Channel, Clock
 from tests.simulator.rendezvous_node import BEAT_S, SILENT_S, RoundChecker, SimNode
@@ -213,7 +218,10 @@ class RendezvousWorld:
         for i in range(self._count):
             self.clock.after(self.rng.uniform(0, 0.5), lambda i=i: self.start_node(f"node{i}"))  # type: ignore[misc]
         for _ in range(self._faults):
-            self._until(self.clock.now + self.rng.choice((0.0, 0.003, 0.05, 0.3, 1.5, 4.0)) * self.rng.random())
+            self._until(
+                self.clock.now
+                + self.rng.choice((0.0, 0.003, 0.05, 0.3, 1.5, 4.0)) * self.rng.random()
+            )
             self._strike()
         self._until(self.clock.now + 0.5)
         self._heal()
@@ -225,7 +233,18 @@ class RendezvousWorld:
             raise Violation("it did not last: " + "; ".join(map(_described, self.living())))
 
     def _strike(self) -> None:
-        kinds = ("kill", "kill", "stop", "cut", "lighthouse", "twin", "leave", "rejoin", "newcomer", "close")
+        kinds = (
+            "kill",
+            "kill",
+            "stop",
+            "cut",
+            "lighthouse",
+            "twin",
+            "leave",
+            "rejoin",
+            "newcomer",
+            "close",
+        )
         fault = self.rng.choices(kinds, (3, 3, 2, 2, 2, 1, 1, 2, 1, 0.3))[0]
         running = [node for node in self.living() if not node.is_stopped]
         self.done.append(fault)
@@ -285,7 +304,10 @@ class RendezvousWorld:
     def _all_arrived(self) -> bool:
         living = self.living()
         if self._is_closed():
-            return all(n.machine.closed is not None and n.machine.stage is not NodeStage.JOINING for n in living)
+            return all(
+                n.machine.closed is not None and n.machine.stage is not NodeStage.JOINING
+                for n in living
+            )
         members = [n for n in living if n.machine.stage is NodeStage.MEMBER]
         waiting = [n for n in living if n.machine.stage is NodeStage.JOINING]
         if len({n.machine.last.round for n in members if n.machine.last}) != 1:
@@ -298,5 +320,9 @@ class RendezvousWorld:
 
 def _described(node: SimNode) -> str:
     machine = node.machine
-    last = f"{machine.last.round} rank {machine.last.rank}/{machine.last.size}" if machine.last else "none"
+    last = (
+        f"{machine.last.round} rank {machine.last.rank}/{machine.last.size}"
+        if machine.last
+        else "none"
+    )
     return f"{node.name} {machine.stage.value} link {node.link} last {last} closed {machine.closed is not None}"

@@ -40,10 +40,14 @@ class RoundChecker:
         if (first.size, first.store) != (info.size, info.store):
             raise Violation(f"round {info.round}: {name} was told {info}, another {first}")
         if self.stores.setdefault(info.store, info.round) != info.round:
-            raise Violation(f"round {info.round} has the store of round {self.stores[info.store]}, {info.store}")
+            raise Violation(
+                f"round {info.round} has the store of round {self.stores[info.store]}, {info.store}"
+            )
         ranks = self.ranks.setdefault(info.round, {})
         if not 0 <= info.rank < info.size or ranks.setdefault(info.rank, name) != name:
-            raise Violation(f"round {info.round}: rank {info.rank} of {info.size} for {name} and {ranks}")
+            raise Violation(
+                f"round {info.round}: rank {info.rank} of {info.size} for {name} and {ranks}"
+            )
 
     def standing(self, members: "list[SimNode]", now: float) -> None:
         """Of those that must have heard by now, all are in one round. Which is newest their numbers do not say: a
@@ -51,7 +55,9 @@ class RoundChecker:
         heard = [m for m in members if now > m.must_have_heard_at()]
         rounds = {m.machine.last.round: m for m in heard if m.machine.last is not None}
         if len(rounds) > 1 and now > max(self.completed_at[r] for r in rounds) + LAG_MAX_S:
-            raise Violation("two rounds stand: " + ", ".join(f"{m.name} in {r}" for r, m in rounds.items()))
+            raise Violation(
+                "two rounds stand: " + ", ".join(f"{m.name} in {r}" for r, m in rounds.items())
+            )
 
 
 class Surroundings(Protocol):
@@ -163,7 +169,11 @@ class SimNode:
         self.send(self.machine.receive(message))
         if self.machine.is_registered and not was_registered:
             self.welcomed_at = self.world.clock.now
-        if self.machine.stage is NodeStage.MEMBER and was is not NodeStage.MEMBER and self.machine.last is not None:
+        if (
+            self.machine.stage is NodeStage.MEMBER
+            and was is not NodeStage.MEMBER
+            and self.machine.last is not None
+        ):
             self.world.checker.complete(self.name, self.machine.last, self.world.clock.now)
         self._act_later()
 

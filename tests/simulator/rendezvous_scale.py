@@ -9,7 +9,12 @@ import msgspec
 from everstep.core.messages import Effect, SendToNodes
 from everstep.core.rendezvous.node import NodeMachine, NodeStage
 from everstep.core.rendezvous.node_messages import FromNode, NodeSpec, ToNode
-from everstep.core.rendezvous.rendezvous import LinkClosed, NodeMessage, RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous import (
+    LinkClosed,
+    NodeMessage,
+    RendezvousConfig,
+    RendezvousMachine,
+)
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -25,7 +30,12 @@ class ScaleRounds:
         self.machine = RendezvousMachine(config)
         self.machine.start(0.0)
         self.nodes = [
-            NodeMachine("", NodeSpec(node_id=f"node{i}", nonce=f"{i:016x}", min_nodes=nodes - 1, max_nodes=nodes))
+            NodeMachine(
+                "",
+                NodeSpec(
+                    node_id=f"node{i}", nonce=f"{i:016x}", min_nodes=nodes - 1, max_nodes=nodes
+                ),
+            )
             for i in range(nodes)
         ]
         self._queue: collections.deque[tuple[int, ToNode]] = collections.deque()
@@ -85,7 +95,11 @@ class ScaleRounds:
         return f"{self.count} nodes, {name}: {messages:.2f} messages and {size:.0f} bytes a node"
 
     def _check(self, size: int) -> None:
-        ranks = {node.last.rank for node in self.nodes if node.last is not None and node.stage is NodeStage.MEMBER}
+        ranks = {
+            node.last.rank
+            for node in self.nodes
+            if node.last is not None and node.stage is NodeStage.MEMBER
+        }
         assert ranks == set(range(size)), "not every node is in the round"
 
 

@@ -14,7 +14,14 @@ from everstep.core.lighthouse.lighthouse import Event, LighthouseMachine, LinkMe
 from everstep.core.lighthouse.lighthouse_state import JobConfig, Peer
 from everstep.core.lighthouse.reconfiguration import Reconfigurer
 from everstep.core.member.replica import Replica
-from everstep.core.member.replica_events import Ballot, Build, Move, ReplicaEvent, VoteCast, VoteEnded
+from everstep.core.member.replica_events import (
+    Ballot,
+    Build,
+    Move,
+    ReplicaEvent,
+    VoteCast,
+    VoteEnded,
+)
 from everstep.core.messages import (
     Adopted,
     Cause,
@@ -104,7 +111,11 @@ class AdoptsInSilence(Replica):
     """T4 without Adopted."""
 
     def receive(self, event: ToMember | ReplicaEvent, now: float) -> list[Effect]:
-        return [e for e in super().receive(event, now) if not (isinstance(e, Send) and isinstance(e.message, Adopted))]
+        return [
+            e
+            for e in super().receive(event, now)
+            if not (isinstance(e, Send) and isinstance(e.message, Adopted))
+        ]
 
 
 class ReducesByTheCommitQuorum(Replica):
@@ -112,7 +123,9 @@ class ReducesByTheCommitQuorum(Replica):
 
     def _commit(self) -> None:
         if self.tag is not None and self.quorum is not None:
-            self.tag = msgspec.structs.replace(self.tag, quorum_id=max(self.quorum.id, self.round_quorum))
+            self.tag = msgspec.structs.replace(
+                self.tag, quorum_id=max(self.quorum.id, self.round_quorum)
+            )
         super()._commit()
 
     round_quorum = QuorumId(0, 0)
@@ -190,7 +203,9 @@ class GoesOnFromTheFewest(Replica):
     """H24: the barrier ends with what every script was given, not with what any was."""
 
     def _plan(self, claims: tuple[Claim, ...]) -> RecoveryPlan:
-        return msgspec.structs.replace(super()._plan(claims), units=min(claim.units for claim in claims))
+        return msgspec.structs.replace(
+            super()._plan(claims), units=min(claim.units for claim in claims)
+        )
 
 
 # ---- the lighthouse
@@ -204,7 +219,9 @@ class SabotagedLighthouse(LighthouseMachine):
     founding_type: type[Founding] = Founding
     paths_type: type[BrokenPaths] = BrokenPaths
 
-    def __init__(self, config: JobConfig, record: JournalRecord | None = None, *, is_doubtful: bool = False) -> None:
+    def __init__(
+        self, config: JobConfig, record: JournalRecord | None = None, *, is_doubtful: bool = False
+    ) -> None:
         super().__init__(config, record, is_doubtful=is_doubtful)
         self._state.paths = self.paths_type(config.path_pause_s)
         self._changes = self.changes_type(self._state)
@@ -216,7 +233,9 @@ class SabotagedLighthouse(LighthouseMachine):
 class BelievesAnyCopy(LighthouseMachine):
     """A copy of the journal that is put back counts for the newest."""
 
-    def __init__(self, config: JobConfig, record: JournalRecord | None = None, *, is_doubtful: bool = False) -> None:
+    def __init__(
+        self, config: JobConfig, record: JournalRecord | None = None, *, is_doubtful: bool = False
+    ) -> None:
         super().__init__(config, record)
 
 
@@ -238,7 +257,9 @@ class JournalsAfterwards(LighthouseMachine):
 
     def receive(self, event: Event, now: float) -> list[Effect]:
         out = super().receive(event, now)
-        return [e for e in out if not isinstance(e, Persist)] + [e for e in out if isinstance(e, Persist)]
+        return [e for e in out if not isinstance(e, Persist)] + [
+            e for e in out if isinstance(e, Persist)
+        ]
 
 
 class ActsOtherwise(LighthouseMachine):
@@ -254,7 +275,11 @@ class ActsOtherwise(LighthouseMachine):
         return [self._replace(effect) for effect in super().tick(now)]
 
     def _replace(self, effect: Effect) -> Effect:
-        if isinstance(effect, Send) and isinstance(effect.message, Grant) and effect.message.action is self.replaced:
+        if (
+            isinstance(effect, Send)
+            and isinstance(effect.message, Grant)
+            and effect.message.action is self.replaced
+        ):
             return Send(msgspec.structs.replace(effect.message, action=self.by), effect.links)
         return effect
 
@@ -297,7 +322,9 @@ class _TakesEvictedBack(Admission):
     def _hello_with_state(self, peer: Peer, now: float) -> list[Effect]:
         current = self._state.current
         if current is not None and peer.member not in self._state.known_members:
-            self._state.current = self._state.new_quorum({m.id: m for m in (*current.members, peer.address)})
+            self._state.current = self._state.new_quorum(
+                {m.id: m for m in (*current.members, peer.address)}
+            )
         self._state.suspects.pop(peer.member, None)
         return super()._hello_with_state(peer, now)
 
@@ -314,10 +341,18 @@ class _DoesNotHoldBack(Reconfigurer):
         if state.round is None or state.current is None or state.round.missing:
             return []
         view = RoundView(
-            current=state.current, proposals=(), reports=state.round.reports, suspects=state.suspects, is_founding=False
+            current=state.current,
+            proposals=(),
+            reports=state.round.reports,
+            suspects=state.suspects,
+            is_founding=False,
         )
         decision = count_round(view)
-        return self._grant(decision.survivors, now) if isinstance(decision, Won) else super().try_grant(now)
+        return (
+            self._grant(decision.survivors, now)
+            if isinstance(decision, Won)
+            else super().try_grant(now)
+        )
 
 
 class GrantsToLeaversAlone(SabotagedLighthouse):
@@ -340,8 +375,18 @@ class SendsAProposalOnlyOnce(SabotagedLighthouse):
 class _SwitchesFoundersAgain(Admission):
     def _hello_without_state(self, peer: Peer, now: float) -> list[Effect]:
         state = self._state
-        if state.is_founding and state.round is None and state.is_current(peer.member) and state.current is not None:
-            return [Send(Switch(state.current.id, whole(state.current)), self._roster.links_of([peer.member]))]
+        if (
+            state.is_founding
+            and state.round is None
+            and state.is_current(peer.member)
+            and state.current is not None
+        ):
+            return [
+                Send(
+                    Switch(state.current.id, whole(state.current)),
+                    self._roster.links_of([peer.member]),
+                )
+            ]
         return super()._hello_without_state(peer, now)
 
 

@@ -28,7 +28,11 @@ class RevokesAfterwards(Process):
 
     def _revoke(self) -> None:
         move = self.replica.next_move()
-        if isinstance(move, Reduce) and self.loan is not None and move.quorum.id == self.loan.quorum_id:
+        if (
+            isinstance(move, Reduce)
+            and self.loan is not None
+            and move.quorum.id == self.loan.quorum_id
+        ):
             super()._revoke()
 
 

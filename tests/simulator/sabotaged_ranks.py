@@ -34,7 +34,9 @@ class VotesForItsFollowers(Leader):
 class ReducesForItsFollowers(Leader):
     """The scripts are given a result when the leader has it."""
 
-    def _rank_did(self, rank: int, event: RankEvent, key: StepKey | None, now: float) -> list[Effect]:
+    def _rank_did(
+        self, rank: int, event: RankEvent, key: StepKey | None, now: float
+    ) -> list[Effect]:
         if not isinstance(event, UnitReduced):
             return super()._rank_did(rank, event, key, now)
         out: list[Effect] = []
@@ -55,7 +57,9 @@ class GoesOnFromTheFewest(Leader):
     """H24: the barrier ends with what every script was given, not with what any was."""
 
     def _plan(self, claims: tuple[Claim, ...]) -> RecoveryPlan:
-        return msgspec.structs.replace(super()._plan(claims), units=min(claim.units for claim in claims))
+        return msgspec.structs.replace(
+            super()._plan(claims), units=min(claim.units for claim in claims)
+        )
 
 
 class AbortsWithoutAVote(sabotage.AbortsWithoutAVote, Leader):
@@ -82,7 +86,9 @@ class KeepsAResultUntilSettled(FollowerParty):
 class RecoversForItsFollowers(Leader):
     """The state is recovered when the leader's part of it is."""
 
-    def _rank_did(self, rank: int, event: RankEvent, key: StepKey | None, now: float) -> list[Effect]:
+    def _rank_did(
+        self, rank: int, event: RankEvent, key: StepKey | None, now: float
+    ) -> list[Effect]:
         if isinstance(event, StateRecovered) and self._is_timely(event, key):
             self._reports[StateRecovered] |= dict.fromkeys(range(self.group_size), event)
         return super()._rank_did(rank, event, key, now)

@@ -57,7 +57,9 @@ class SharedLists:
         self._quorums: dict[tuple[int, QuorumId], tuple[MembersChange, Quorum | None]] = {}
         self._plans: dict[int, tuple[tuple[Claim, ...], RecoveryPlan]] = {}
 
-    def quorum(self, key: MembersChange, quorum_id: QuorumId, derive: Callable[[], Quorum | None]) -> Quorum | None:
+    def quorum(
+        self, key: MembersChange, quorum_id: QuorumId, derive: Callable[[], Quorum | None]
+    ) -> Quorum | None:
         found = self._quorums.get((id(key), quorum_id))
         if found is None:
             found = self._quorums[id(key), quorum_id] = (key, derive())
@@ -78,7 +80,9 @@ class SharingReplica(Replica):
         self._shared = shared
 
     def _resolve(self, quorum_id: QuorumId, change: MembersChange) -> Quorum | None:
-        quorum = self._shared.quorum(change, quorum_id, lambda: super(SharingReplica, self)._resolve(quorum_id, change))
+        quorum = self._shared.quorum(
+            change, quorum_id, lambda: super(SharingReplica, self)._resolve(quorum_id, change)
+        )
         if quorum is not None:
             self._lists[quorum.id] = quorum
         return quorum
@@ -101,7 +105,9 @@ class ScaleWorld:
     """Steps in virtual milliseconds: everything sent in one arrives in the next."""
 
     def __init__(self, groups: int) -> None:
-        self._config = JobConfig(job_id="scale", lighthouse="lh", history="h", heartbeat_timeout_s=1e6)
+        self._config = JobConfig(
+            job_id="scale", lighthouse="lh", history="h", heartbeat_timeout_s=1e6
+        )
         self.now = 0.0
         self.messages = self.bytes = 0
         self._groups = groups
@@ -111,7 +117,9 @@ class ScaleWorld:
         self._members: dict[int, SharingReplica] = {}
         self._links = 0
         self._pod: list[str] = []  # groups that failed together
-        self._mail: collections.deque[tuple[int, ToLighthouse | ToMember, bool]] = collections.deque()
+        self._mail: collections.deque[tuple[int, ToLighthouse | ToMember, bool]] = (
+            collections.deque()
+        )
         self._from_lighthouse(self._machine.start(0.0))
 
     def run(self) -> Iterator[Episode]:
@@ -144,7 +152,9 @@ class ScaleWorld:
         self._from_lighthouse(self._machine.receive(LinkClosed(victim, "killed"), self.now))
         member = self._members[neighbour]
         assert member.quorum is not None
-        self._from_member(neighbour, member.receive(CollectiveFailed(member.quorum.id, rank, "closed"), self.now))
+        self._from_member(
+            neighbour, member.receive(CollectiveFailed(member.quorum.id, rank, "closed"), self.now)
+        )
         self._deliver_all()
         self._settle()
         self._step()

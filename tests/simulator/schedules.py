@@ -11,7 +11,15 @@ SLOW_RESULTS = Climate(name="slow-results", delays=Delays(collective=(0.001, 0.0
 SLOW_DISK = Climate(name="slow-disk", delays=Delays(fsync=(0.5, 0.5)), link_grace_s=0.0)
 
 
-def at(point: str, fault: str, victim: str = "self", *, nth: int = 1, by: str | None = None, **more: float) -> Trigger:
+def at(
+    point: str,
+    fault: str,
+    victim: str = "self",
+    *,
+    nth: int = 1,
+    by: str | None = None,
+    **more: float,
+) -> Trigger:
     return Trigger(
         point=point,
         fault=fault,
@@ -125,7 +133,10 @@ SCRIPTED: dict[str, tuple[int, tuple[Trigger, ...]]] = {
     ),
     "H5: the Grant is lost with the link": (
         2,
-        (at("VoteCast", "error", nth=5), at("Notice", "link", by="g0", after_s=0.001, seconds=0.05)),
+        (
+            at("VoteCast", "error", nth=5),
+            at("Notice", "link", by="g0", after_s=0.001, seconds=0.05),
+        ),
     ),
     "H7: a minority goes on, the lighthouse restarts, the majority comes back": (
         3,
@@ -137,20 +148,35 @@ SCRIPTED: dict[str, tuple[int, tuple[Trigger, ...]]] = {
     ),
     "H8: a fresh process while the quorum is cut off from a new lighthouse": (
         2,
-        (at("VoteEnded", "stall", by="g0", nth=3, seconds=3.0), at("VoteEnded", "lighthouse", by="g1", nth=4)),
+        (
+            at("VoteEnded", "stall", by="g0", nth=3, seconds=3.0),
+            at("VoteEnded", "lighthouse", by="g1", nth=4),
+        ),
     ),
     "H9: the lighthouse dies between a record and its Grant": (
         3,
-        (at("VoteEnded", "kill", by="g2", nth=3), at("lighthouse:Persisted", "lighthouse", nth=5, seconds=0.01)),
+        (
+            at("VoteEnded", "kill", by="g2", nth=3),
+            at("lighthouse:Persisted", "lighthouse", nth=5, seconds=0.01),
+        ),
     ),
-    "H12: the joiner dies as it is switched in": (2, (at("VoteEnded", "join", nth=4), at("Switch", "kill", nth=3))),
+    "H12: the joiner dies as it is switched in": (
+        2,
+        (at("VoteEnded", "join", nth=4), at("Switch", "kill", nth=3)),
+    ),
     "H12f: a joiner's link is lost as it is switched in": (
         2,
         (at("VoteEnded", "join", nth=4), at("Switch", "link", nth=3, seconds=0.01)),
     ),
     "H13: a drained member never sees the vote's result": (3, LEAVER_LEFT_ALONE),
-    "H15: the round dies with the lighthouse": (3, (at("VoteCast", "error", nth=5), *ROUND_FORGOTTEN)),
-    "H16: killed between Notice and Ready": (3, (at("VoteCast", "error", nth=5), at("Notice", "kill"))),
+    "H15: the round dies with the lighthouse": (
+        3,
+        (at("VoteCast", "error", nth=5), *ROUND_FORGOTTEN),
+    ),
+    "H16: killed between Notice and Ready": (
+        3,
+        (at("VoteCast", "error", nth=5), at("Notice", "kill")),
+    ),
     "the founder stalls while founding": (3, (at("Switch", "stop", seconds=3.0),)),
     "the founding Switch is lost": (5, FOUNDING_NOT_SENT),
     "a proposal misses a member": (3, PROPOSAL_MISSED),
@@ -161,7 +187,11 @@ SCRIPTED: dict[str, tuple[int, tuple[Trigger, ...]]] = {
     ),
     "a member leaves in the middle of a round": (
         3,
-        (at("VoteCast", "error", nth=5), at("Notice", "leave", by="g1"), at("Notice", "stall_down", by="g2")),
+        (
+            at("VoteCast", "error", nth=5),
+            at("Notice", "leave", by="g1"),
+            at("Notice", "stall_down", by="g2"),
+        ),
     ),
     "two joiners in one round": (
         2,
@@ -195,14 +225,20 @@ LOANS: dict[str, tuple[int, tuple[Trigger, ...]]] = {
     "the joiner dies when it has everything": (3, (_G0_RETURNS, at("Fetched", "kill", by="g0"))),
     "the joiner's death is not noticed": (3, (_G0_RETURNS, _in_the_middle("kill_unnoticed"))),
     "the joiner hears nothing of a round": (3, UNHEARD_ROUND),
-    "the joiner hears nothing for a while": (3, (*ONE_DONOR_DIES, _in_the_middle("stall_down", seconds=8.0))),
+    "the joiner hears nothing for a while": (
+        3,
+        (*ONE_DONOR_DIES, _in_the_middle("stall_down", seconds=8.0)),
+    ),
     "the joiner's link is lost": (3, (_G0_RETURNS, _in_the_middle("link", seconds=1.0))),
     "the joiner stands still": (3, (_G0_RETURNS, _in_the_middle("stop", seconds=1.0))),
     "the joiner stands still for too long": (3, (_G0_RETURNS, _in_the_middle("stop", seconds=6.0))),
     "the joiner is late": (3, (_G0_RETURNS, at("Recover", "stop", by="g0", seconds=1.0))),
     "the joiner's transfer fails": (3, (_G0_RETURNS, _in_the_middle("error"))),
     "a donor stands still": (3, (_G0_RETURNS, _in_the_middle("stop", "g1", seconds=1.0))),
-    "a donor stands still for too long": (3, (_G0_RETURNS, _in_the_middle("stop", "g1", seconds=6.0))),
+    "a donor stands still for too long": (
+        3,
+        (_G0_RETURNS, _in_the_middle("stop", "g1", seconds=6.0)),
+    ),
     "a donor is left out": (3, (_G0_RETURNS, _in_the_middle("stall", "g1", seconds=6.0))),
     "a donor is asked to leave": (3, (_G0_RETURNS, at("Lent", "drain", by="g1"))),
     "a donor is asked to leave, and left out": (
@@ -218,14 +254,36 @@ LOANS: dict[str, tuple[int, tuple[Trigger, ...]]] = {
     "the meeting fails for a donor": (3, (_G0_RETURNS, at("Lent", "error", by="g1", after_s=0.1))),
     "the meeting fails for the joiner": (3, (_G0_RETURNS, at("Fetched", "error", by="g0"))),
     "another one joins": (3, (_G0_RETURNS, _in_the_middle("join"))),
-    "two join, and one dies": (3, (_G0_RETURNS, at("VoteEnded", "join", nth=8), _in_the_middle("kill"))),
-    "it joins during a failure": (3, (at("VoteCast", "error", nth=5), at("Notice", "join"), at("Lent", "error"))),
+    "two join, and one dies": (
+        3,
+        (_G0_RETURNS, at("VoteEnded", "join", nth=8), _in_the_middle("kill")),
+    ),
+    "it joins during a failure": (
+        3,
+        (at("VoteCast", "error", nth=5), at("Notice", "join"), at("Lent", "error")),
+    ),
     "the lighthouse dies": (3, (_G0_RETURNS, _in_the_middle("lighthouse", seconds=0.5))),
-    "the lighthouse and a donor die": (3, (*ONE_DONOR_DIES, _in_the_middle("lighthouse", seconds=0.5))),
+    "the lighthouse and a donor die": (
+        3,
+        (*ONE_DONOR_DIES, _in_the_middle("lighthouse", seconds=0.5)),
+    ),
 }
 MOVING_STATE = Faults(
-    kill=2, kill_unnoticed=1, join=2, link=1, stall=1, stall_down=1, stop=2, error=2, veto=1, lighthouse=1, at_points=6
+    kill=2,
+    kill_unnoticed=1,
+    join=2,
+    link=1,
+    stall=1,
+    stall_down=1,
+    stop=2,
+    error=2,
+    veto=1,
+    lighthouse=1,
+    at_points=6,
 )
 
 # The only member loses its link and trains on; somebody else comes meanwhile.
-NEWCOMER_WHILE_UNHEARD = (at("VoteEnded", "link", nth=3, seconds=3.0), at("VoteEnded", "join", nth=4))
+NEWCOMER_WHILE_UNHEARD = (
+    at("VoteEnded", "link", nth=3, seconds=3.0),
+    at("VoteEnded", "join", nth=4),
+)

@@ -8,7 +8,14 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from everstep.core.member.replica_events import Batch, Beginning, FromRank, GroupEnds, Outcome, ReplicaConfig
+from everstep.core.member.replica_events import (
+    Batch,
+    Beginning,
+    FromRank,
+    GroupEnds,
+    Outcome,
+    ReplicaConfig,
+)
 from everstep.core.types import Lineage, RefusalCode, natural_key
 from tests.simulator.checkers import Violation, Weights
 from tests.simulator.group_rank import GroupRank
@@ -34,7 +41,9 @@ class Team:
         self.config = config
         leader_type, follower_type = world.rank_types
         self.leader = leader_type(self, name, initial)
-        self.followers = [follower_type(self, f"{name}/{rank}", rank, initial) for rank in range(1, world.ranks)]
+        self.followers = [
+            follower_type(self, f"{name}/{rank}", rank, initial) for rank in range(1, world.ranks)
+        ]
         self.parties: list[RankParty] = [self.leader, *self.followers]
         self.ends_at: int | None = None  # the step at which the script's loop is done
         self._up = {party.rank: world.new_channel() for party in self.followers}
@@ -133,7 +142,9 @@ class Team:
             )
             if not is_hindered and self.is_alive:
                 alive = [party.name for party in self.parties if party.is_alive]
-                raise Violation(f"a rank of {self.name} died {GROUP_ENDS_S:g} s ago, and {alive} go on")
+                raise Violation(
+                    f"a rank of {self.name} died {GROUP_ENDS_S:g} s ago, and {alive} go on"
+                )
 
         if is_noticed:
             self.world.after(GROUP_ENDS_S, check)
@@ -144,9 +155,13 @@ class Team:
         """What a rank draws depends on who is in the quorum."""
         known = self._begun.setdefault(number, begun)
         if known != begun:
-            raise Violation(f"{rank} begins batch {number} as {begun}, another rank of its group as {known}")
+            raise Violation(
+                f"{rank} begins batch {number} as {begun}, another rank of its group as {known}"
+            )
 
-    def together(self, what: str, party: RankParty, value: object, then: Callable[[], None]) -> None:
+    def together(
+        self, what: str, party: RankParty, value: object, then: Callable[[], None]
+    ) -> None:
         """The script's own collective among these ranks: each issues it, and it must be about the same thing."""
         arrived = self._together.setdefault(what, {})
         for other, _ in arrived.values():
@@ -157,14 +172,18 @@ class Team:
             for _, resume in self._together.pop(what).values():
                 self.world.after_delay("collective", resume)
 
-    def ended(self, party: RankParty, number: int, batch: Batch, outcome: Outcome) -> Lineage | None:
+    def ended(
+        self, party: RankParty, number: int, batch: Batch, outcome: Outcome
+    ) -> Lineage | None:
         """Every rank's batch of this number ended alike. Returns the lineage that it committed to."""
         if party is self.leader:
             self._ended[number] = (batch, outcome, self.leader.replica.lineage)
         if number not in self._ended:
             raise Violation(f"{party.name} ends batch {number} before its leader")
         if self._ended[number][:2] != (batch, outcome):
-            raise Violation(f"{party.name} ends batch {number} as {batch}, {outcome}; its leader {self._ended[number]}")
+            raise Violation(
+                f"{party.name} ends batch {number} as {batch}, {outcome}; its leader {self._ended[number]}"
+            )
         if not outcome.committed and party.replica.evictions == batch.evictions:
             self.world.aborted(party.name, batch.step)
         return self._ended[number][2]
@@ -173,7 +192,9 @@ class Team:
 class Script:
     """What the training script does in each step; the same on every rank but where it `divides`."""
 
-    def __init__(self, seed: int, faults: "Injector", *, is_sharded: bool | None, optimizers: int) -> None:
+    def __init__(
+        self, seed: int, faults: "Injector", *, is_sharded: bool | None, optimizers: int
+    ) -> None:
         self._rng = random.Random(f"script {seed}")
         # which take turns, a step each: together they are an iteration
         self.optimizers = optimizers
@@ -226,7 +247,13 @@ class Teams:
 
     def followers(self) -> list[RankParty]:
         """Alive, of groups whose leaders are."""
-        alive = (p for team in self._newest.values() if team.leader.is_alive for p in team.followers if p.is_alive)
+        alive = (
+            p
+            for team in self._newest.values()
+            if team.leader.is_alive
+            for p in team.followers
+            if p.is_alive
+        )
         return sorted(alive, key=lambda party: natural_key(party.name))
 
     def have_arrived(self, goal: int) -> bool:
@@ -236,7 +263,12 @@ class Teams:
                 continue
             for party in team.followers:
                 replica, leader = party.replica, team.leader.replica
-                if not party.is_alive or replica.step < goal or replica.quorum is None or leader.quorum is None:
+                if (
+                    not party.is_alive
+                    or replica.step < goal
+                    or replica.quorum is None
+                    or leader.quorum is None
+                ):
                     return False
                 if replica.quorum.id != leader.quorum.id:
                     return False

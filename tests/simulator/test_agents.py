@@ -22,7 +22,9 @@ def test_a_held_gil_opens_no_round_while_an_agent_vouches() -> None:
     for seed in range(10):
         # ten times as long as may be silent
         hold = Trigger(point="VoteEnded", fault="hold", nth=9, seconds=0.9)
-        world = World(seed, groups=3, steps=6, faults=Faults(), triggers=(hold,), climate=HASTY, agents=True)
+        world = World(
+            seed, groups=3, steps=6, faults=Faults(), triggers=(hold,), climate=HASTY, agents=True
+        )
         outcome = world.run()
         assert outcome.verdict == "ok", str(outcome)
         assert outcome.faults, "nobody was held"
@@ -33,16 +35,29 @@ def test_a_held_gil_opens_no_round_while_an_agent_vouches() -> None:
 def test_a_stopped_process_is_found_no_later_than_by_silence_alone(ranks: int) -> None:
     for seed in range(10):
         stop = Trigger(point="VoteEnded", fault="stop", nth=9, seconds=20.0)
-        world = World(seed, groups=3, steps=6, faults=Faults(), triggers=(stop,), climate=LAN, agents=True, ranks=ranks)
+        world = World(
+            seed,
+            groups=3,
+            steps=6,
+            faults=Faults(),
+            triggers=(stop,),
+            climate=LAN,
+            agents=True,
+            ranks=ranks,
+        )
         assert world.run().verdict == "ok"
-        causes = [log.fields["cause"] for log in world.lighthouse.logs if log.event == "member failed"]
+        causes = [
+            log.fields["cause"] for log in world.lighthouse.logs if log.event == "member failed"
+        ]
         assert causes[0] == Cause.SILENT.value
         if world.aborts_on_notice:  # else the others may wait for it until their collective fails
             assert any(done.startswith("kill by fence") for done in world.faults.done)
 
 
 @pytest.mark.parametrize("fault", ["kill", "kill_unnoticed"])
-def test_a_reported_death_costs_one_round_whichever_is_known_first_the_report_or_the_link(fault: str) -> None:
+def test_a_reported_death_costs_one_round_whichever_is_known_first_the_report_or_the_link(
+    fault: str,
+) -> None:
     found = set()
     for seed in range(20):
         kill = Trigger(point="VoteEnded", fault=fault, nth=9, seconds=1.0)
@@ -52,24 +67,37 @@ def test_a_reported_death_costs_one_round_whichever_is_known_first_the_report_or
         assert len(world.lighthouse.rounds_opened()) == 1
         found |= {log.fields["cause"] for log in world.lighthouse.rounds_opened()}
     assert Cause.PROCESS_EXITED.value in found
-    assert found <= {Cause.PROCESS_EXITED.value, Cause.LINK_CLOSED.value, Cause.COLLECTIVE_FAILED.value}
+    assert found <= {
+        Cause.PROCESS_EXITED.value,
+        Cause.LINK_CLOSED.value,
+        Cause.COLLECTIVE_FAILED.value,
+    }
 
 
 class ForgetsTheWorkers(LighthouseMachine):
     """The next lighthouse learns which processes a member has only from its Hello."""
 
-    def __init__(self, config: JobConfig, record: JournalRecord | None = None, *, is_doubtful: bool = False) -> None:
+    def __init__(
+        self, config: JobConfig, record: JournalRecord | None = None, *, is_doubtful: bool = False
+    ) -> None:
         record = msgspec.structs.replace(record, workers=()) if record is not None else None
         super().__init__(config, record, is_doubtful=is_doubtful)
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_a_process_that_has_stopped_before_a_new_lighthouse_hears_of_it_is_ended_too(ranks: int) -> None:
+def test_a_process_that_has_stopped_before_a_new_lighthouse_hears_of_it_is_ended_too(
+    ranks: int,
+) -> None:
     stop = Trigger(point="VoteEnded", fault="stop", by="g1", nth=3, seconds=40.0)
     dies = Trigger(point="VoteEnded", fault="lighthouse", by="g1", nth=3)
 
     def is_ended(seed: int, lighthouse: type[LighthouseMachine]) -> bool:
-        conditions = {"faults": Faults(), "triggers": (stop, dies), "climate": LAN, "lighthouse_type": lighthouse}
+        conditions = {
+            "faults": Faults(),
+            "triggers": (stop, dies),
+            "climate": LAN,
+            "lighthouse_type": lighthouse,
+        }
         world = World(seed, groups=3, steps=6, agents=True, ranks=ranks, **conditions)  # type: ignore[arg-type]
         assert world.run().verdict == "ok"
         return any(done.startswith("kill by fence g1") for done in world.faults.done)

@@ -15,12 +15,16 @@ DEATHS += [(point, "lighthouse_sending") for point in dict.fromkeys(SENDING_POIN
 
 
 @pytest.mark.parametrize(("point", "fault"), DEATHS, ids=[point for point, _ in DEATHS])
-def test_the_lighthouse_may_die_at_any_point_of_a_round_and_again_at_its_next(point: str, fault: str) -> None:
+def test_the_lighthouse_may_die_at_any_point_of_a_round_and_again_at_its_next(
+    point: str, fault: str
+) -> None:
     struck = 0
     for nth in range(1, 7):
         deaths = tuple(at(point, fault, nth=n, seconds=0.05) for n in (nth, nth + 3))
         climate = (LAN, HASTY)[nth % 2]
-        outcome = World(nth, groups=3, steps=8, faults=PLENTY, triggers=deaths, climate=climate).run()
+        outcome = World(
+            nth, groups=3, steps=8, faults=PLENTY, triggers=deaths, climate=climate
+        ).run()
         assert outcome.is_ok, str(outcome)
         struck += fault in outcome.faults
     assert struck >= 2, "the schedules hardly ever reached their point"
@@ -42,7 +46,10 @@ def test_a_lighthouse_that_lost_its_journal_goes_on_from_the_quorum_of_those_tha
         assert outcome.verdict == "ok", str(outcome)
         node = world.lighthouse
         node.crash()
-        node.disk, node.config = None, dataclasses.replace(node.config, lighthouse="another", history="another")
+        node.disk, node.config = (
+            None,
+            dataclasses.replace(node.config, lighthouse="another", history="another"),
+        )
         node.logs.clear()
         node.start()
         newest = max(process.replica.step for process in world.living())
@@ -51,7 +58,9 @@ def test_a_lighthouse_that_lost_its_journal_goes_on_from_the_quorum_of_those_tha
         told = [log.event for log in node.logs]
         assert told.index("stranger refused") < told.index("job taken over")
         assert not {"founded", "member evicted", "member failed"} & set(told)
-        assert min(process.replica.step for process in world.living()) > newest + 10, "the newcomer is among them"
+        assert min(process.replica.step for process in world.living()) > newest + 10, (
+            "the newcomer is among them"
+        )
 
 
 def test_a_drain_that_the_operator_asked_for_outlives_the_lighthouse() -> None:
@@ -86,7 +95,9 @@ def test_a_lighthouse_that_leads_no_longer_decides_nothing() -> None:
 
     def outcomes(node_type: type[LighthouseNode]) -> list[Outcome]:
         worlds = (
-            World(seed, groups=3, steps=8, faults=faults, climate=LAN, lighthouse_node_type=node_type)
+            World(
+                seed, groups=3, steps=8, faults=faults, climate=LAN, lighthouse_node_type=node_type
+            )
             for seed in range(20)
         )
         return [world.run() for world in worlds]

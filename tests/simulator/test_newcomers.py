@@ -46,7 +46,9 @@ class Lighthouse(LighthouseMachine):
     """With the usual patience; in the virtual world it is short."""
 
     def __init__(self, config: JobConfig, *args: Any, **more: Any) -> None:
-        config = dataclasses.replace(config, min_replicas=1, stuck_floor_s=10.0, stuck_initial_s=300.0)
+        config = dataclasses.replace(
+            config, min_replicas=1, stuck_floor_s=10.0, stuck_initial_s=300.0
+        )
         super().__init__(config, *args, **more)
 
 
@@ -69,7 +71,9 @@ def steps_while_one_compiles(seed: int, lighthouse: type[LighthouseMachine]) -> 
     world.aborts_on_notice = True
     outcome = world.run()
     assert outcome.verdict == "ok", str(outcome)
-    (steps,) = [it.steps_meanwhile for it in world.living() if isinstance(it, Compiles) and it._has_compiled]
+    (steps,) = [
+        it.steps_meanwhile for it in world.living() if isinstance(it, Compiles) and it._has_compiled
+    ]
     return steps
 
 

@@ -24,7 +24,9 @@ def test_a_fault_while_ranks_lend_live_state_ends_well(name: str) -> None:
 def of_follower(trigger: Trigger) -> Trigger:
     if trigger.point not in LOAN_POINTS or not trigger.victim.startswith("g"):
         return trigger
-    return dataclasses.replace(trigger, victim=f"follower of {trigger.victim}", fault=f"rank_{trigger.fault}")
+    return dataclasses.replace(
+        trigger, victim=f"follower of {trigger.victim}", fault=f"rank_{trigger.fault}"
+    )
 
 
 @pytest.mark.parametrize("is_sharded", [False, True])
@@ -53,7 +55,9 @@ def test_without_faults_ranks_open_no_round(ranks: int) -> None:
         assert "round opened" not in [log.event for log in world.lighthouse.logs]
 
 
-@pytest.mark.parametrize("point", ["Reduce", "RankUnitReduced", "Clip", "RankBallot", "VoteEnded", "View"])
+@pytest.mark.parametrize(
+    "point", ["Reduce", "RankUnitReduced", "Clip", "RankBallot", "VoteEnded", "View"]
+)
 @pytest.mark.parametrize("victim", ["g1", "follower of g1"])
 def test_a_dead_rank_costs_its_group_and_no_other(point: str, victim: str) -> None:
     """Whatever it was doing: the others of its group end within 2 s (a checker), no other group loses its place."""
@@ -61,7 +65,9 @@ def test_a_dead_rank_costs_its_group_and_no_other(point: str, victim: str) -> No
     struck = 0
     for seed in range(2):
         trigger = Trigger(point=point, fault=kind, by="g1", nth=12, victim=victim)
-        world = World(seed, groups=3, steps=6, faults=Faults(), triggers=(trigger,), climate=LAN, ranks=2)
+        world = World(
+            seed, groups=3, steps=6, faults=Faults(), triggers=(trigger,), climate=LAN, ranks=2
+        )
         outcome = world.run()
         assert outcome.verdict == "ok", str(outcome)
         struck += len(outcome.faults)
@@ -83,12 +89,16 @@ def test_a_stopped_follower_gets_its_group_evicted_and_it_comes_back(nth: int) -
     for seed in range(6):
         stop = {"victim": "follower of g1", "seconds": 6.0}
         trigger = Trigger(point="RankUnitReduced", fault="rank_stop", by="g1", nth=nth, **stop)  # type: ignore[arg-type]
-        world = World(seed, groups=3, steps=6, faults=Faults(), triggers=(trigger,), climate=LAN, ranks=2)
+        world = World(
+            seed, groups=3, steps=6, faults=Faults(), triggers=(trigger,), climate=LAN, ranks=2
+        )
         outcome = world.run()
         assert outcome.verdict == "ok", str(outcome)
         assert world.processes["g1"].replica.evictions == 1
         assert world.teams.starts_of("g1") == 1
-        assert Cause.STUCK.value not in [log.fields["cause"] for log in world.lighthouse.rounds_opened()]
+        assert Cause.STUCK.value not in [
+            log.fields["cause"] for log in world.lighthouse.rounds_opened()
+        ]
 
 
 def test_followers_are_heard_often_enough_for_short_heartbeat_timeouts() -> None:

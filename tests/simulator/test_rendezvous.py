@@ -78,7 +78,9 @@ def _with_rank_0(effect: Effect) -> Effect:
     if isinstance(effect, SendToNodes) and isinstance(effect.message, RoundComplete):
         info = effect.message.info
         if info.rank == info.size - 1:
-            return SendToNodes(RoundComplete(RoundInfo(info.round, 0, info.size, info.store)), effect.links)
+            return SendToNodes(
+                RoundComplete(RoundInfo(info.round, 0, info.size, info.store)), effect.links
+            )
     return effect
 
 

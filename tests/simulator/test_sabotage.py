@@ -102,7 +102,9 @@ _UNITS: dict[str, Any] = {
 }
 _UNITS_OF_RANKS: dict[str, Any] = _UNITS | {"ranks": 2, "steps": 6}
 CASES = {
-    "a step is committed on one's own vote": Sabotage(replica=sabotage.CommitsOnItsOwnVote, expect="I2", seed=3),
+    "a step is committed on one's own vote": Sabotage(
+        replica=sabotage.CommitsOnItsOwnVote, expect="I2", seed=3
+    ),
     "a proposal is adopted on MIN alone": Sabotage(
         replica=sabotage.AdoptsOnMinAlone,
         expect="never had",
@@ -111,8 +113,12 @@ CASES = {
         faults=NOTHING,
         triggers=PROPOSALS_APART,
     ),
-    "a proposal is adopted on MAX alone": Sabotage(replica=sabotage.AdoptsOnMaxAlone, expect="never had"),
-    "results after a freeze count": Sabotage(replica=sabotage.TakesLateResults, faults=BUSY, climate=LAN, seeds=400),
+    "a proposal is adopted on MAX alone": Sabotage(
+        replica=sabotage.AdoptsOnMaxAlone, expect="never had"
+    ),
+    "results after a freeze count": Sabotage(
+        replica=sabotage.TakesLateResults, faults=BUSY, climate=LAN, seeds=400
+    ),
     "a vote may change, and COMMIT is voted on again": Sabotage(
         replica=sabotage.ChangesItsVote,
         lighthouse=sabotage.GoesOnInsteadOfCommitting,
@@ -123,7 +129,10 @@ CASES = {
         triggers=WHO_COMMITS_FIRST_DIES,
     ),
     "joiners enter in the middle of an iteration": Sabotage(
-        replica=sabotage.LetsJoinersInAtEveryStep, expect="I6", optimizers=3, faults=Faults(join=2, kill=1)
+        replica=sabotage.LetsJoinersInAtEveryStep,
+        expect="I6",
+        optimizers=3,
+        faults=Faults(join=2, kill=1),
     ),
     "a Notice does not freeze": Sabotage(replica=sabotage.DoesNotFreeze),
     "a Hello hides that its member is frozen": Sabotage(
@@ -142,7 +151,9 @@ CASES = {
     "attempts are not told": Sabotage(
         replica=sabotage.ForgetsTheAttempt, faults=Faults(veto=20, error=3), climate=LAN, seeds=300
     ),
-    "a severed group is entered again": Sabotage(replica=sabotage.EntersASeveredGroupAgain, expect="others", seeds=100),
+    "a severed group is entered again": Sabotage(
+        replica=sabotage.EntersASeveredGroupAgain, expect="others", seeds=100
+    ),
     "a vote is dropped at the freeze": Sabotage(
         replica=sabotage.DropsItsVoteWhenFrozen, expect="what cannot be", seeds=100
     ),
@@ -166,7 +177,9 @@ CASES = {
     ),
     "there is no journal": Sabotage(lighthouse=sabotage.KeepsNoJournal, expect="I5"),
     "an old copy of the journal is believed": Sabotage(
-        lighthouse=sabotage.BelievesAnyCopy, faults=Faults(old_journal=2, link=3, stall=3, kill=2), seeds=400
+        lighthouse=sabotage.BelievesAnyCopy,
+        faults=Faults(old_journal=2, link=3, stall=3, kill=2),
+        seeds=400,
     ),
     "what may be committed is aborted": Sabotage(
         lighthouse=sabotage.AbortsInsteadOfCommitting,
@@ -229,12 +242,20 @@ CASES = {
         triggers=NEWCOMER_WHILE_UNHEARD,
     ),
     "nobody makes way for a broken path": Sabotage(
-        lighthouse=sabotage.ToleratesBrokenPaths, expect="rounds for broken paths", climate=LAN, faults=BROKEN_PATHS
+        lighthouse=sabotage.ToleratesBrokenPaths,
+        expect="rounds for broken paths",
+        climate=LAN,
+        faults=BROKEN_PATHS,
     ),
     "who makes way for a broken path comes back at once": Sabotage(
-        lighthouse=sabotage.FlapsOverBrokenPaths, expect="rounds for broken paths", climate=LAN, faults=BROKEN_PATHS
+        lighthouse=sabotage.FlapsOverBrokenPaths,
+        expect="rounds for broken paths",
+        climate=LAN,
+        faults=BROKEN_PATHS,
     ),
-    "Failed opens no round": Sabotage(lighthouse=sabotage.NeverOpensARoundForFailed, expect="STUCK"),
+    "Failed opens no round": Sabotage(
+        lighthouse=sabotage.NeverOpensARoundForFailed, expect="STUCK"
+    ),
     "a leader votes for its followers": Sabotage(
         leader=sabotaged_ranks.VotesForItsFollowers, seed=5, seeds=10, ranks=2, steps=6, groups=4
     ),
@@ -248,7 +269,9 @@ CASES = {
         leader=sabotaged_ranks.GoesOnFromTheFewest, expect="F1", **_UNITS_OF_RANKS
     ),
     "a rank's script has a result before it counts": Sabotage(
-        rank_types=(LeaderParty, sabotaged_ranks.GivesBeforeItIsCounted), expect="F1", **_UNITS_OF_RANKS
+        rank_types=(LeaderParty, sabotaged_ranks.GivesBeforeItIsCounted),
+        expect="F1",
+        **_UNITS_OF_RANKS,
     ),
     "a rank's script has a result only when the next quorum has settled": Sabotage(
         rank_types=(LeaderParty, sabotaged_ranks.KeepsAResultUntilSettled),
@@ -278,7 +301,9 @@ CASES = {
     "a notice severs no follower": Sabotage(
         follower=sabotaged_ranks.KeepsItsCollectives, expect="STUCK", seeds=10, ranks=2, steps=6
     ),
-    "donors do not keep still": Sabotage(process=sabotaged_loans.DoesNotKeepStill, expect="R2", **_LOAN),
+    "donors do not keep still": Sabotage(
+        process=sabotaged_loans.DoesNotKeepStill, expect="R2", **_LOAN
+    ),
     "a donor revokes its loan after it went on": Sabotage(
         process=sabotaged_loans.RevokesAfterwards, expect="R2", **_LOAN
     ),
@@ -286,10 +311,14 @@ CASES = {
         process=sabotaged_loans.MeetsWithoutEnd, expect="STUCK", **(_LOAN | {"groups": 4})
     ),
     "a joiner believes what it read before the look at the loan": Sabotage(
-        transfer=sabotaged_loans.BelievesWithoutALook, expect="R3", **(_LOAN | {"triggers": UNHEARD_ROUND, "seeds": 40})
+        transfer=sabotaged_loans.BelievesWithoutALook,
+        expect="R3",
+        **(_LOAN | {"triggers": UNHEARD_ROUND, "seeds": 40}),
     ),
     "a history is founded on weights that are half overwritten": Sabotage(
-        process=sabotaged_loans.FoundsWhileTorn, expect="R4", **(_LOAN | {"triggers": ALL_DONORS_DIE})
+        process=sabotaged_loans.FoundsWhileTorn,
+        expect="R4",
+        **(_LOAN | {"triggers": ALL_DONORS_DIE}),
     ),
     "a joiner's rank lets go of the donors before the others have their parts": Sabotage(
         rank_types=(sabotaged_loans.LeaderLetsGoAtOnce, sabotaged_loans.FollowerLetsGoAtOnce),
@@ -297,13 +326,19 @@ CASES = {
         **_LOAN_OF_RANKS,
     ),
     "a donor's ranks do not keep still": Sabotage(
-        rank_types=(sabotaged_loans.LeaderDoesNotKeepStill, sabotaged_loans.FollowerDoesNotKeepStill),
+        rank_types=(
+            sabotaged_loans.LeaderDoesNotKeepStill,
+            sabotaged_loans.FollowerDoesNotKeepStill,
+        ),
         expect="R2",
         is_sharded=True,
         **_LOAN_OF_RANKS,
     ),
     "a donor's ranks revoke their loans after they went on": Sabotage(
-        rank_types=(sabotaged_loans.LeaderRevokesAfterwards, sabotaged_loans.FollowerRevokesAfterwards),
+        rank_types=(
+            sabotaged_loans.LeaderRevokesAfterwards,
+            sabotaged_loans.FollowerRevokesAfterwards,
+        ),
         expect="R2",
         is_sharded=True,
         **_LOAN_OF_RANKS,
@@ -315,7 +350,9 @@ CASES = {
         **(_LOAN_OF_RANKS | {"triggers": UNHEARD_ROUND}),
     ),
     "a rank begins its leader's step in the quorum of later on": Sabotage(
-        follower=sabotaged_ranks.BeginsInItsOwnQuorum, expect="another rank of its group", **_LETS_GO
+        follower=sabotaged_ranks.BeginsInItsOwnQuorum,
+        expect="another rank of its group",
+        **_LETS_GO,
     ),
     "a rank settles in the next quorum before it begins its leader's step": Sabotage(
         follower=sabotaged_ranks.BeginsOnceSettled, expect="STUCK", is_sharded=True, **_LETS_GO
@@ -348,7 +385,11 @@ def test_a_grant_that_the_journal_has_lost_is_learned_from_the_members() -> None
 def test_a_dropped_rule_is_caught(name: str) -> None:
     case = CASES[name]
     types: dict[str, Any] = {"leader_type": case.leader, "follower_type": case.follower}
-    types |= {"process_type": case.process, "transfer_type": case.transfer, "rank_types": case.rank_types}
+    types |= {
+        "process_type": case.process,
+        "transfer_type": case.transfer,
+        "rank_types": case.rank_types,
+    }
     for world in case.worlds(replica_type=case.replica, lighthouse_type=case.lighthouse, **types):
         outcome = world.run()
         if not outcome.is_ok:

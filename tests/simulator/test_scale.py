@@ -65,4 +65,6 @@ def test_what_one_group_causes_costs_each_other_group_a_few_hundred_bytes() -> N
     """Lists of members travel as differences, but for who comes."""
     of_one = ("failure", "join", "lighthouse restarted", "end")
     episodes = {episode.name: episode for episode in ScaleWorld(1000).run()}
-    assert {name: episodes[name].bytes // 1000 for name in of_one if episodes[name].bytes > 500 * 1000} == {}
+    assert {
+        name: episodes[name].bytes // 1000 for name in of_one if episodes[name].bytes > 500 * 1000
+    } == {}

@@ -7,7 +7,15 @@ import pytest
 from tests.simulator.__main__ import main
 from tests.simulator.budgets import CLIMATES, SLOW_TRANSFERS, Climate, Faults, Trigger
 from tests.simulator.sabotage import CommitsOnItsOwnVote
-from tests.simulator.schedules import HASTY, HEAVY, LAN, LOANS, MODEL_BUDGETS, MOVING_STATE, SCRIPTED
+from tests.simulator.schedules import (
+    HASTY,
+    HEAVY,
+    LAN,
+    LOANS,
+    MODEL_BUDGETS,
+    MOVING_STATE,
+    SCRIPTED,
+)
 from tests.simulator.world import World
 from tests.support.processes import Spawner
 
@@ -23,7 +31,9 @@ def _regression_seeds() -> list[tuple[int, int, int, str]]:
     return rows
 
 
-@pytest.mark.parametrize(("seed", "groups", "steps", "what"), _regression_seeds(), ids=lambda value: str(value)[:40])
+@pytest.mark.parametrize(
+    ("seed", "groups", "steps", "what"), _regression_seeds(), ids=lambda value: str(value)[:40]
+)
 def test_a_seed_that_once_failed_ends_well(seed: int, groups: int, steps: int, what: str) -> None:
     outcome = World(seed, groups=groups, steps=steps).run()
     assert outcome.is_ok, f"{outcome} ({what})"
@@ -40,7 +50,9 @@ def test_mixed_faults_end_well(first: int) -> None:
 def test_groups_that_join_step_the_same_optimizer_as_the_others(ranks: int) -> None:
     """In a GAN's loop each iteration has several steps."""
     for seed in range(12 // ranks):
-        outcome = World(seed, groups=2 + seed % 3, steps=8, optimizers=2 + seed % 2, ranks=ranks).run()
+        outcome = World(
+            seed, groups=2 + seed % 3, steps=8, optimizers=2 + seed % 2, ranks=ranks
+        ).run()
         assert outcome.is_ok, str(outcome)
 
 
@@ -57,7 +69,9 @@ def test_a_budget_of_the_model_ends_well(name: str) -> None:
 def test_a_schedule_that_broke_a_draft_ends_well(name: str) -> None:
     groups, triggers = SCRIPTED[name]
     for seed in range(3):
-        outcome = World(seed, groups=groups, steps=6, faults=Faults(), triggers=triggers, climate=LAN).run()
+        outcome = World(
+            seed, groups=groups, steps=6, faults=Faults(), triggers=triggers, climate=LAN
+        ).run()
         assert outcome.verdict == "ok", str(outcome)
         assert outcome.faults, "the schedule never reached its points"
 
@@ -66,7 +80,9 @@ def test_a_schedule_that_broke_a_draft_ends_well(name: str) -> None:
 def test_a_fault_while_live_state_is_lent_ends_well(name: str) -> None:
     groups, triggers = LOANS[name]
     for seed in range(1):
-        world = World(seed, groups=groups, steps=6, faults=Faults(), triggers=triggers, climate=SLOW_TRANSFERS)
+        world = World(
+            seed, groups=groups, steps=6, faults=Faults(), triggers=triggers, climate=SLOW_TRANSFERS
+        )
         outcome = world.run()
         assert outcome.is_ok, str(outcome)
         assert world.faults.is_spent, f"{outcome}: the schedule never reached its points"
@@ -74,7 +90,9 @@ def test_a_fault_while_live_state_is_lent_ends_well(name: str) -> None:
 
 def test_faults_while_state_moves_most_of_the_time_end_well() -> None:
     for seed in range(16):
-        outcome = World(seed, groups=2 + seed % 4, steps=8, faults=MOVING_STATE, climate=SLOW_TRANSFERS).run()
+        outcome = World(
+            seed, groups=2 + seed % 4, steps=8, faults=MOVING_STATE, climate=SLOW_TRANSFERS
+        ).run()
         assert outcome.is_ok, str(outcome)
 
 
@@ -120,7 +138,9 @@ def test_faults_while_all_are_asked_to_leave_end_well() -> None:
 
 def test_a_broken_path_costs_a_few_rounds_and_the_others_go_on() -> None:
     for seed in range(20):
-        broken = Faults(broken_path=1 + seed % 3, kill=seed % 2, link=seed % 3 == 0, join=seed % 5 == 0)
+        broken = Faults(
+            broken_path=1 + seed % 3, kill=seed % 2, link=seed % 3 == 0, join=seed % 5 == 0
+        )
         world = World(seed, groups=2 + seed % 5, steps=8, faults=broken)
         outcome = world.run()
         assert outcome.verdict == "ok", str(outcome)
@@ -134,7 +154,12 @@ def test_who_differs_from_the_others_takes_over_their_state_and_costs_no_step() 
         assert outcome.verdict == "ok", str(outcome)
         rounds = [log.fields["cause"] for log in world.lighthouse.rounds_opened()]
         assert len(rounds) <= outcome.faults.count("differ")
-        assert {process.replica.member.replica_id for process in world.living()} == {"g0", "g1", "g2", "g3"}
+        assert {process.replica.member.replica_id for process in world.living()} == {
+            "g0",
+            "g1",
+            "g2",
+            "g3",
+        }
 
 
 def test_faults_while_members_differ_end_well() -> None:
@@ -163,7 +188,9 @@ def test_the_same_seed_gives_the_same_schedule_whatever_the_hash_seed(spawn: Spa
         "    world.trace = lines.append\n"
         "    print(world.run(), hashlib.sha256('\\n'.join(lines).encode()).hexdigest(), flush=True)\n"
     )
-    children = [spawn(["-c", script], env={"PYTHONHASHSEED": hash_seed}) for hash_seed in ("1", "2")]
+    children = [
+        spawn(["-c", script], env={"PYTHONHASHSEED": hash_seed}) for hash_seed in ("1", "2")
+    ]
     outputs = [[child.read_line() for _ in range(3)] for child in children]
     assert [child.wait() for child in children] == [0, 0]
     assert outputs[0] == outputs[1]
@@ -175,8 +202,13 @@ def test_the_command_prints_one_line_for_a_seed(capsys: pytest.CaptureFixture[st
     assert line.startswith("seed 7: ok; ")
 
 
-def test_a_failing_seed_prints_the_command_that_reproduces_it(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--seed", "8", "--groups", "2", "--steps", "8"], replica_type=CommitsOnItsOwnVote) == 1
+def test_a_failing_seed_prints_the_command_that_reproduces_it(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    assert (
+        main(["--seed", "8", "--groups", "2", "--steps", "8"], replica_type=CommitsOnItsOwnVote)
+        == 1
+    )
     what, how = capsys.readouterr().out.splitlines()
     assert "VIOLATION" in what
     assert how == "reproduce: python -m tests.simulator --seed 8 --groups 2 --steps 8 --trace"

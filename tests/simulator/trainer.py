@@ -31,7 +31,9 @@ COLLECTIVE_TIMEOUT_S = 30.0  # where no notice ends them: longer than anybody co
 def _batches(quorum: Quorum, values: Sequence[object]) -> tuple[Batch, ...]:
     parts = [v for v in values if isinstance(v, tuple)]
     if len({part[:3] for part in parts}) > 1:
-        raise Violation(f"I2 quorum {quorum.id} reduces different things: {[part[:3] for part in parts]}")
+        raise Violation(
+            f"I2 quorum {quorum.id} reduces different things: {[part[:3] for part in parts]}"
+        )
     return tuple(part[3] for part in parts)
 
 
@@ -79,7 +81,9 @@ class Trainer(Party):
 
         self._world.after(delay, woken)
 
-    def _issue(self, quorum: Quorum, kind: str, value: object, then: Callable[[Sequence[object]], None]) -> None:
+    def _issue(
+        self, quorum: Quorum, kind: str, value: object, then: Callable[[Sequence[object]], None]
+    ) -> None:
         token = (kind, str(quorum.id))
         self._busy = token
         if kind != "meet" or self.loan is not None:  # a joiner is recovering until then
@@ -98,7 +102,9 @@ class Trainer(Party):
 
         self._collect(quorum, kind, value, done)
 
-    def _collect(self, quorum: Quorum, kind: str, value: object, done: Callable[[Outcome], None]) -> None:
+    def _collect(
+        self, quorum: Quorum, kind: str, value: object, done: Callable[[Outcome], None]
+    ) -> None:
         """Its thread sees the end once it runs."""
 
         def ended(values: Outcome) -> None:
@@ -120,7 +126,9 @@ class Trainer(Party):
             self._report(CollectiveFailed(quorum.id, None, kind))
         else:
             rank = quorum.rank_of(outcome.peer)
-            self._report(CollectiveFailed(quorum.id, rank, f"no answer: {kind}", is_unreachable=True))
+            self._report(
+                CollectiveFailed(quorum.id, rank, f"no answer: {kind}", is_unreachable=True)
+            )
 
     def _is_let_go(self) -> bool:
         """The others go on without it: in the end they close what it waits in; but not for one that they cannot reach.
@@ -147,7 +155,11 @@ class Trainer(Party):
             return
 
         def received(values: Sequence[object]) -> None:
-            if self.replica.quorum == quorum and not self.replica.is_frozen and not self.replica.is_settled:
+            if (
+                self.replica.quorum == quorum
+                and not self.replica.is_frozen
+                and not self.replica.is_settled
+            ):
                 longest = max(values, key=lambda v: len(v) if isinstance(v, tuple) else 0)
                 assert isinstance(longest, tuple)
                 # whatever still completes there is too late
@@ -205,11 +217,15 @@ class Trainer(Party):
         """Give the script the first results, which are final; it keeps what it has seen."""
         for unit in range(count):
             if unit >= len(self._results):
-                raise Violation(f"F1 {self.name} has to hand over unit {unit}, which it does not hold")
+                raise Violation(
+                    f"F1 {self.name} has to hand over unit {unit}, which it does not hold"
+                )
             if unit == len(self._seen):
                 self._seen.append(self._results[unit])
             elif self._seen[unit] != self._results[unit]:
-                raise Violation(f"F1 {self.name} was given {self._seen[unit]}, and now {self._results[unit]}")
+                raise Violation(
+                    f"F1 {self.name} was given {self._seen[unit]}, and now {self._results[unit]}"
+                )
 
     def _forget_units(self) -> None:
         """The batch is decided."""
@@ -232,7 +248,14 @@ class Trainer(Party):
 
     def _issue_vote(self, quorum: Quorum, cast: VoteCast) -> None:
         self._differs = self._world.faults.wants_difference()
-        value = (self.replica.lineage, self.replica.attempt, cast.is_ok, cast.proposal, self._differs, self._turn)
+        value = (
+            self.replica.lineage,
+            self.replica.attempt,
+            cast.is_ok,
+            cast.proposal,
+            self._differs,
+            self._turn,
+        )
 
         def voted(values: Sequence[object]) -> None:
             votes = [v for v in values if isinstance(v, tuple)]
@@ -253,14 +276,18 @@ class Trainer(Party):
 
         def compared(values: Sequence[object]) -> None:
             is_odd = differs and 2 * sum(map(bool, values)) < len(values)
-            self._report(Compared(quorum.id, Difference.HERE if is_odd else Difference.NONE, "as drawn"))
+            self._report(
+                Compared(quorum.id, Difference.HERE if is_odd else Difference.NONE, "as drawn")
+            )
 
         self._world.faults.reached("Compare", self)
         self._issue(quorum, "compare", differs, compared)
 
     def _recover(self, move: Recover) -> None:
         self._mark(Activity.RECOVERING)
-        self._world.transfer_type(self, self._world, move, lambda weights: self._fetched_all(move, weights)).start()
+        self._world.transfer_type(
+            self, self._world, move, lambda weights: self._fetched_all(move, weights)
+        ).start()
 
     def _fetched_all(self, move: Recover, fetched: Weights) -> None:
         """Let go of those who lent it, and go on with it."""
@@ -285,7 +312,11 @@ class Trainer(Party):
     def may_overwrite(self, lineage: Lineage) -> bool:
         """As `train/recovering.py`: a fresh process of a group of one rank, and not at the beginning of a history."""
         replica = self.replica
-        return self._world.ranks == 1 and replica.evictions == 0 and lineage.step > replica.config.start_step
+        return (
+            self._world.ranks == 1
+            and replica.evictions == 0
+            and lineage.step > replica.config.start_step
+        )
 
     def tear(self) -> None:
         """The first chunk lands in what it trains."""

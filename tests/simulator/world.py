@@ -199,8 +199,14 @@ class World:
     def forget_what_only_the_dead_knew(self, history: str) -> None:
         """Steps that a lost journal's quorum had committed, and nobody lives who was in it: no rule can save them."""
         everyone = self.teams.everyone() if self.ranks > 1 else self.living()
-        replicas = [p.replica for p in everyone if p.replica.lineage and p.replica.lineage.history == history]
-        self.checkers.forget_after(history, *max(((r.step, r.attempt) for r in replicas), default=(-1, 0)))
+        replicas = [
+            p.replica
+            for p in everyone
+            if p.replica.lineage and p.replica.lineage.history == history
+        ]
+        self.checkers.forget_after(
+            history, *max(((r.step, r.attempt) for r in replicas), default=(-1, 0))
+        )
 
     def collectives_of(self, rank: int) -> Collectives:
         return self._collectives[rank]
@@ -230,7 +236,9 @@ class World:
 
     def aborted(self, who: str, step: int) -> None:
         """The step after `step` counts on nobody: somebody voted no, as the schedule has it, or else it was lost."""
-        is_well = self.lighthouse.config.min_replicas == 1 and (self.ranks == 1 or not self.script.divides)
+        is_well = self.lighthouse.config.min_replicas == 1 and (
+            self.ranks == 1 or not self.script.divides
+        )
         if is_well and "veto" not in self.faults.done:
             raise Violation(f"{who} lost the computed step {step + 1}")
 
@@ -239,7 +247,11 @@ class World:
     def start_process(self, replica_id: str) -> None:
         self._starts += 1
         name = f"{replica_id}@{self._starts}"
-        workers = (name, *(f"{name}/{rank}" for rank in range(1, self.ranks))) if self.agents.are_there else ()
+        workers = (
+            (name, *(f"{name}/{rank}" for rank in range(1, self.ranks)))
+            if self.agents.are_there
+            else ()
+        )
         config = ReplicaConfig(
             replica_id=replica_id,
             nonce=name,
@@ -267,11 +279,15 @@ class World:
             self._run_schedule()
             verdict = self._check_progress()
             for process in self.living():
-                self.checkers.ledger(process.name, process.replica, self.now - process.born_at, self.now)
+                self.checkers.ledger(
+                    process.name, process.replica, self.now - process.born_at, self.now
+                )
         # Boundary of a schedule: whatever a machine or a checker raises is the finding of this seed.
         except Exception as error:
             verdict = f"VIOLATION {type(error).__name__}: {error}"
-        quorum = max((p.replica.quorum.id for p in self.living() if p.replica.quorum), default=QuorumId(0, 0))
+        quorum = max(
+            (p.replica.quorum.id for p in self.living() if p.replica.quorum), default=QuorumId(0, 0)
+        )
         return Outcome(
             verdict=verdict,
             seed=self.seed,
@@ -299,7 +315,9 @@ class World:
     def _run_until(self, is_reached: Callable[[], bool], until: float) -> bool:
         while not is_reached():
             if self.clock.events > EVENTS_MAX * self.ranks:
-                raise Violation(f"I7 livelock: more than {EVENTS_MAX * self.ranks} events by {self.now:.3f} s")
+                raise Violation(
+                    f"I7 livelock: more than {EVENTS_MAX * self.ranks} events by {self.now:.3f} s"
+                )
             if not self.clock.step(until):
                 return is_reached()
         return True
@@ -316,7 +334,9 @@ class World:
         """No fault from now on, and a calm network, though work takes as long as before."""
         self.faults.end()
         calm = Delays()
-        self.delays = dataclasses.replace(self.delays, message=calm.message, wake=calm.wake, startup=calm.startup)
+        self.delays = dataclasses.replace(
+            self.delays, message=calm.message, wake=calm.wake, startup=calm.startup
+        )
         self._goal = self._highest() + math.ceil(self.steps / 2)
         for process in self.teams.everyone() if self.ranks > 1 else self.living():
             process.wake_up()
@@ -335,7 +355,11 @@ class World:
         if all(p.replica.lineage is None for p in living):
             return "lost"
         asked = [done.removeprefix("drain_group ") for done in self.faults.done]
-        if all(p.replica.wants_to_leave or p.name in asked for p in living if p.replica.lineage is not None):
+        if all(
+            p.replica.wants_to_leave or p.name in asked
+            for p in living
+            if p.replica.lineage is not None
+        ):
             return "lost"  # only leavers are left; those who went on without them are dead
         if len(living) < self.lighthouse.config.min_replicas:
             return "short"  # of groups: those that left do not come back
@@ -349,10 +373,14 @@ class World:
 
     def _check_flapping(self) -> None:
         """A broken path costs rounds in proportion to the logarithm of how long it lasts."""
-        rounds = sum(log.fields.get("cause") == Cause.BROKEN_PATH for log in self.lighthouse.rounds_opened())
+        rounds = sum(
+            log.fields.get("cause") == Cause.BROKEN_PATH for log in self.lighthouse.rounds_opened()
+        )
         # Each life of the lighthouse learns anew, and a kill of one end makes the other the one that must go.
         lessons = 1 + sum(fault.startswith(("lighthouse", "kill")) for fault in self.faults.done)
-        bound = lessons * sum(3 + math.ceil(math.log2(1 + s / PATH_PAUSE_S)) for s in self.faults.broken_paths_s)
+        bound = lessons * sum(
+            3 + math.ceil(math.log2(1 + s / PATH_PAUSE_S)) for s in self.faults.broken_paths_s
+        )
         if rounds > bound:
             raise Violation(f"I7 {rounds} rounds for broken paths, where {bound} are enough")
 

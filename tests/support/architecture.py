@@ -13,7 +13,15 @@ from tests.support.source_tree import PACKAGE, Source
 FUNCTION_LINES_MAX = 85
 
 SHELLS_ALL = frozenset(
-    {"errors", "exit_codes", "error_file", "fork_guard", "peer_auth", "torch_version", "worker_environment"}
+    {
+        "errors",
+        "exit_codes",
+        "error_file",
+        "fork_guard",
+        "peer_auth",
+        "torch_version",
+        "worker_environment",
+    }
 )
 # Which folders (and modules at the top) of the package may import which. None: anything.
 MAY_IMPORT: dict[str, frozenset[str] | None] = {
@@ -36,18 +44,46 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "link": SHELLS_ALL | {"link", "core"},
     "lighthouse": SHELLS_ALL | {"lighthouse", "link", "core", "config"},
     "launcher": SHELLS_ALL
-    | {"launcher", "lighthouse", "monitor", "link", "core", "config", "rendezvous_conf", "local_lighthouses"}
+    | {
+        "launcher",
+        "lighthouse",
+        "monitor",
+        "link",
+        "core",
+        "config",
+        "rendezvous_conf",
+        "local_lighthouses",
+    }
     | {"node_health"},
     "monitor": SHELLS_ALL | {"monitor", "core"},
     "collectives": SHELLS_ALL | {"collectives", "core"},
     "recovery": SHELLS_ALL | {"recovery", "core"},
     "inprocess": SHELLS_ALL | {"inprocess", "collectives", "monitor", "core", "config"},
     "train": SHELLS_ALL
-    | {"train", "inprocess", "collectives", "recovery", "monitor", "link", "core", "config", "logs"},
+    | {
+        "train",
+        "inprocess",
+        "collectives",
+        "recovery",
+        "monitor",
+        "link",
+        "core",
+        "config",
+        "logs",
+    },
     "demo": None,
     "compat": SHELLS_ALL | {"train"},
     "integrations": SHELLS_ALL
-    | {"integrations", "inprocess", "train", "monitor", "link", "core", "config", "rendezvous_conf"},
+    | {
+        "integrations",
+        "inprocess",
+        "train",
+        "monitor",
+        "link",
+        "core",
+        "config",
+        "rendezvous_conf",
+    },
     "cli": None,
     "__init__": None,
     "__main__": None,
@@ -55,14 +91,24 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
 # Not part of the layering: reading the version needs no arrow.
 ALWAYS_IMPORTABLE = f"{PACKAGE}.__version__"
 
-TORCH_UNITS = frozenset({"collectives", "inprocess", "recovery", "train", "integrations", "compat", "demo"})
+TORCH_UNITS = frozenset(
+    {"collectives", "inprocess", "recovery", "train", "integrations", "compat", "demo"}
+)
 TENSOR_MAKERS = ("arange", "empty", "eye", "full", "ones", "rand", "randn", "tensor", "zeros")
 TORCH_FILES = frozenset({f"src/{PACKAGE}/launcher/store_host.py"})
 TORCH_PRIVATE_FILE = f"src/{PACKAGE}/collectives/torch_private.py"
 ENVIRONMENT_FILES = frozenset(
-    f"src/{PACKAGE}/{name}.py" for name in ("config", "worker_environment", "cli", "launcher/script")
+    f"src/{PACKAGE}/{name}.py"
+    for name in ("config", "worker_environment", "cli", "launcher/script")
 )
-ENVIRONMENT_NAMES = ("os.environ", "os.environb", "os.getenv", "os.getenvb", "os.putenv", "os.unsetenv")
+ENVIRONMENT_NAMES = (
+    "os.environ",
+    "os.environb",
+    "os.getenv",
+    "os.getenvb",
+    "os.putenv",
+    "os.unsetenv",
+)
 
 CORE_STDLIB = frozenset(
     [
@@ -87,7 +133,16 @@ CORE_STDLIB = frozenset(
         "typing",
     ]
 )
-CORE_BUILTINS_BANNED = ("open", "print", "input", "eval", "exec", "compile", "breakpoint", "__import__")
+CORE_BUILTINS_BANNED = (
+    "open",
+    "print",
+    "input",
+    "eval",
+    "exec",
+    "compile",
+    "breakpoint",
+    "__import__",
+)
 # The simulator's own clock, fabric and seed replace these; its command line may show wall time and use all CPUs.
 SIM_BANNED = frozenset(
     [
@@ -114,11 +169,15 @@ SIMULATOR = "tests/simulator/"
 DEPENDENCIES = frozenset({"torch", "fsspec", "aiohttp", "msgspec", "xxhash", "yaml", "uvloop"})
 # What a user who needs it has anyway; imported only where it is met.
 DEPENDENCIES_OF = {
-    "integrations": frozenset({"accelerate", "lightning", "pytorch_lightning", "torchdata", "torchtitan"}),
+    "integrations": frozenset(
+        {"accelerate", "lightning", "pytorch_lightning", "torchdata", "torchtitan"}
+    ),
     "recovery": frozenset({"numpy"}),  # only when the state holds numpy values
 }
 
-PICKLING_MODULES = frozenset({"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "joblib", "marshal", "shelve"})
+PICKLING_MODULES = frozenset(
+    {"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "joblib", "marshal", "shelve"}
+)
 PICKLING_CALLS = frozenset(
     {"torch.save", "torch.load"}
     | {
@@ -136,12 +195,20 @@ PICKLING_CALLS = frozenset(
 # Files that may read or write pickles, each with why. Empty, and better so.
 PICKLING_ALLOWED: dict[str, str] = {}
 
-WALL_CLOCKS = frozenset({"time.time", "time.time_ns", "datetime.datetime.now", "datetime.datetime.utcnow"})
+WALL_CLOCKS = frozenset(
+    {"time.time", "time.time_ns", "datetime.datetime.now", "datetime.datetime.utcnow"}
+)
 # They stamp events and failures, for people; and records, so that a copy of a journal is known for one.
 WALL_CLOCK_FILES = frozenset(
     f"src/{PACKAGE}/{name}.py"
     for name in [
-        *("lighthouse/app", "lighthouse/event_stream", "lighthouse/journal", "lighthouse/job", "launcher/workers"),
+        *(
+            "lighthouse/app",
+            "lighthouse/event_stream",
+            "lighthouse/journal",
+            "lighthouse/job",
+            "launcher/workers",
+        ),
         *("node_health", "error_file", "train/job_time"),
     ]
 )
@@ -153,7 +220,11 @@ MOCK_MODULES = ("unittest.mock", "mock", "pytest_mock")
 def import_direction(source: Source) -> Iterator[str]:
     allowed = MAY_IMPORT.get(source.unit, frozenset())
     if source.unit not in MAY_IMPORT:
-        yield _at(source, 1, f"`{source.unit}` has no place in the layout; add it to MAY_IMPORT and to the design")
+        yield _at(
+            source,
+            1,
+            f"`{source.unit}` has no place in the layout; add it to MAY_IMPORT and to the design",
+        )
     if allowed is None:
         return
     for use in source.imports:
@@ -178,11 +249,17 @@ def core_is_pure(source: Source) -> Iterator[str]:
         root = use.name.partition(".")[0]
         if root not in CORE_STDLIB | {PACKAGE, "msgspec"}:
             yield _at(
-                source, use.line, f"core imports {use.name}; take it as an argument (`now`, ids) or do it in a shell"
+                source,
+                use.line,
+                f"core imports {use.name}; take it as an argument (`now`, ids) or do it in a shell",
             )
     for builtin in CORE_BUILTINS_BANNED:
         for call in source.calls(builtin):
-            yield _at(source, call.lineno, f"core calls {builtin}(); return what should happen, a shell does it")
+            yield _at(
+                source,
+                call.lineno,
+                f"core calls {builtin}(); return what should happen, a shell does it",
+            )
 
 
 def simulator_depends_on_its_seed_alone(source: Source) -> Iterator[str]:
@@ -190,12 +267,28 @@ def simulator_depends_on_its_seed_alone(source: Source) -> Iterator[str]:
         return
     for use in source.imports:
         if use.name.partition(".")[0] in SIM_BANNED:
-            yield _at(source, use.line, f"the simulator imports {use.name}; use the world's clock, network and seed")
+            yield _at(
+                source,
+                use.line,
+                f"the simulator imports {use.name}; use the world's clock, network and seed",
+            )
         if use.name.startswith(f"{PACKAGE}.") and not use.name.startswith(f"{PACKAGE}.core"):
-            yield _at(source, use.line, f"the simulator imports {use.name}; it runs the machines of core alone")
+            yield _at(
+                source,
+                use.line,
+                f"the simulator imports {use.name}; it runs the machines of core alone",
+            )
     for use in source.uses:
-        if use.name.startswith("random.") and use.name != "random.Random" and not use.name.startswith("random.Random."):
-            yield _at(source, use.line, f"the simulator uses {use.name}; draw from the world's seeded random.Random")
+        if (
+            use.name.startswith("random.")
+            and use.name != "random.Random"
+            and not use.name.startswith("random.Random.")
+        ):
+            yield _at(
+                source,
+                use.line,
+                f"the simulator uses {use.name}; draw from the world's seeded random.Random",
+            )
 
 
 def torch_stays_in_its_folders(source: Source) -> Iterator[str]:
@@ -217,7 +310,11 @@ def tensors_name_their_device(source: Source) -> Iterator[str]:
     for maker in TENSOR_MAKERS:
         for call in source.calls(f"torch.{maker}"):
             if not any(keyword.arg in ("device", None) for keyword in call.keywords):
-                yield _at(source, call.lineno, f'torch.{maker} without a device; say device="cpu", or which one')
+                yield _at(
+                    source,
+                    call.lineno,
+                    f'torch.{maker} without a device; say device="cpu", or which one',
+                )
 
 
 def private_torch_is_in_one_file(source: Source) -> Iterator[str]:
@@ -226,7 +323,9 @@ def private_torch_is_in_one_file(source: Source) -> Iterator[str]:
     for use in source.uses:
         parts = use.name.split(".")
         if parts[0] == "torch" and any(_is_private(part) for part in parts[1:]):
-            yield _at(source, use.line, f"private {use.name}; wrap it in {TORCH_PRIVATE_FILE}, with why")
+            yield _at(
+                source, use.line, f"private {use.name}; wrap it in {TORCH_PRIVATE_FILE}, with why"
+            )
 
 
 def environment_is_read_in_one_place(source: Source) -> Iterator[str]:
@@ -234,7 +333,11 @@ def environment_is_read_in_one_place(source: Source) -> Iterator[str]:
         return
     for use in source.uses:
         if use.name in ENVIRONMENT_NAMES:
-            yield _at(source, use.line, f"{use.name} outside config.py and cli.py; take the value as an argument")
+            yield _at(
+                source,
+                use.line,
+                f"{use.name} outside config.py and cli.py; take the value as an argument",
+            )
 
 
 def nothing_is_pickled(source: Source) -> Iterator[str]:
@@ -243,7 +346,9 @@ def nothing_is_pickled(source: Source) -> Iterator[str]:
     for use in source.uses:
         if use.name.partition(".")[0] in PICKLING_MODULES or use.name in PICKLING_CALLS:
             yield _at(
-                source, use.line, f"{use.name} runs code from bytes; use msgspec, or a manifest and raw tensor bytes"
+                source,
+                use.line,
+                f"{use.name} runs code from bytes; use msgspec, or a manifest and raw tensor bytes",
             )
 
 
@@ -254,7 +359,11 @@ def dependencies_are_declared(source: Source) -> Iterator[str]:
     for use in source.imports:
         root = use.name.partition(".")[0]
         if root not in sys.stdlib_module_names | declared:
-            yield _at(source, use.line, f"{root} is no runtime dependency; do without, or declare it in pyproject.toml")
+            yield _at(
+                source,
+                use.line,
+                f"{root} is no runtime dependency; do without, or declare it in pyproject.toml",
+            )
 
 
 def functions_are_short(source: Source) -> Iterator[str]:
@@ -263,7 +372,9 @@ def functions_are_short(source: Source) -> Iterator[str]:
             lines = (node.end_lineno or node.lineno) - node.lineno + 1
             if lines > FUNCTION_LINES_MAX:
                 yield _at(
-                    source, node.lineno, f"{node.name} has {lines} lines, at most {FUNCTION_LINES_MAX}; extract steps"
+                    source,
+                    node.lineno,
+                    f"{node.name} has {lines} lines, at most {FUNCTION_LINES_MAX}; extract steps",
                 )
 
 
@@ -286,7 +397,9 @@ def broad_excepts_say_why(source: Source) -> Iterator[str]:
             around = source.lines[max(0, node.lineno - 2) : node.body[0].lineno]
             if not any("#" in line for line in around):
                 yield _at(
-                    source, node.lineno, "broad except without a comment; name the errors, or say which boundary it is"
+                    source,
+                    node.lineno,
+                    "broad except without a comment; name the errors, or say which boundary it is",
                 )
 
 
@@ -296,17 +409,27 @@ def wall_clocks_are_for_people(source: Source) -> Iterator[str]:
         return
     for use in source.uses:
         if use.name in WALL_CLOCKS:
-            yield _at(source, use.line, f"{use.name}; use time.monotonic(), or add the file to WALL_CLOCK_FILES")
+            yield _at(
+                source,
+                use.line,
+                f"{use.name}; use time.monotonic(), or add the file to WALL_CLOCK_FILES",
+            )
 
 
 def tests_do_not_sleep(source: Source) -> Iterator[str]:
     for use in source.uses:
         if use.name == "time.sleep":
-            yield _at(source, use.line, "time.sleep; wait for an event, or tests.support.waiting.wait_until")
+            yield _at(
+                source,
+                use.line,
+                "time.sleep; wait for an event, or tests.support.waiting.wait_until",
+            )
     for call in source.calls("asyncio.sleep"):
         if not (call.args and isinstance(call.args[0], ast.Constant) and call.args[0].value == 0):
             yield _at(
-                source, call.lineno, "asyncio.sleep; wait for an event, or tests.support.waiting.wait_until_async"
+                source,
+                call.lineno,
+                "asyncio.sleep; wait for an event, or tests.support.waiting.wait_until_async",
             )
 
 
@@ -316,7 +439,11 @@ def tests_do_not_mock(source: Source) -> Iterator[str]:
             yield _at(source, use.line, f"{use.name}; use the real part, or hand a simple one in")
     for node in source.nodes:
         if isinstance(node, ast.Attribute) and node.attr in ("setattr", "delattr"):
-            yield _at(source, node.lineno, f".{node.attr} patches our code; hand the value in as an argument")
+            yield _at(
+                source,
+                node.lineno,
+                f".{node.attr} patches our code; hand the value in as an argument",
+            )
         if isinstance(node, ast.arg) and node.arg == "mocker":
             yield _at(source, node.lineno, "mocker; use the real part, or hand a simple one in")
 
@@ -332,7 +459,9 @@ def _is_private(part: str) -> bool:
 def _is_broad(kind: ast.expr | None) -> bool:
     if isinstance(kind, ast.Tuple):
         return any(_is_broad(element) for element in kind.elts)
-    return kind is None or (isinstance(kind, ast.Name) and kind.id in ("Exception", "BaseException"))
+    return kind is None or (
+        isinstance(kind, ast.Name) and kind.id in ("Exception", "BaseException")
+    )
 
 
 def _reraises(handler: ast.ExceptHandler) -> bool:

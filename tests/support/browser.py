@@ -66,7 +66,9 @@ class Page:
         await self.call("Page.navigate", url=url)
 
     async def evaluate(self, script: str) -> Any:
-        result = await self.call("Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True)
+        result = await self.call(
+            "Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True
+        )
         assert "exceptionDetails" not in result, result
         return result["result"].get("value")
 
@@ -101,7 +103,9 @@ class Page:
         await self.call("Emulation.setDeviceMetricsOverride", **size)
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         await self.call("Emulation.setEmulatedMedia", features=[scheme])
-        assert await self.evaluate("document.documentElement.scrollWidth") <= width, await self.text()
+        assert await self.evaluate("document.documentElement.scrollWidth") <= width, (
+            await self.text()
+        )
         image = await self.call("Page.captureScreenshot", format="png")
         return base64.b64decode(image["data"])
 
@@ -111,10 +115,17 @@ async def browser(profile: Path) -> AsyncIterator[Page]:
     """`profile`: a folder that is not there yet; what the browser leaves behind is left beside it."""
     program = shutil.which("chromium")
     assert program is not None, "this test needs a browser: apt-get install chromium"
-    flags = [*FLAGS, *(["--no-sandbox"] if os.getuid() == 0 else []), f"--user-data-dir={profile}", "about:blank"]
+    flags = [
+        *FLAGS,
+        *(["--no-sandbox"] if os.getuid() == 0 else []),
+        f"--user-data-dir={profile}",
+        "about:blank",
+    ]
     env = os.environ | {"TMPDIR": str(profile.parent)}
     pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(program, *flags, stderr=pipe, start_new_session=True, env=env)
+    process = await asyncio.create_subprocess_exec(
+        program, *flags, stderr=pipe, start_new_session=True, env=env
+    )
     try:
         assert process.stderr is not None
         address = b""

@@ -49,7 +49,9 @@ class EtcdCluster:
         self.members[number] = self._start(number)
 
     def _start(self, number: int) -> Spawned:
-        client, peer = (f"http://127.0.0.1:{ports[number]}" for ports in (self._clients, self._peers))
+        client, peer = (
+            f"http://127.0.0.1:{ports[number]}" for ports in (self._clients, self._peers)
+        )
         everyone = ",".join(f"m{n}=http://127.0.0.1:{port}" for n, port in enumerate(self._peers))
         options = {
             "name": f"m{number}",
@@ -60,11 +62,16 @@ class EtcdCluster:
             "initial-advertise-peer-urls": peer,
             "initial-cluster": everyone,
         }
-        return self._spawn(["-c", RUN, *(f"--{name}={value}" for name, value in options.items())], until_teardown=True)
+        return self._spawn(
+            ["-c", RUN, *(f"--{name}={value}" for name, value in options.items())],
+            until_teardown=True,
+        )
 
     def _ask(self, port: int, method: str) -> dict[str, Any]:
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/v3/{method}", b"{}", timeout=1.0) as response:
+            with urllib.request.urlopen(
+                f"http://127.0.0.1:{port}/v3/{method}", b"{}", timeout=1.0
+            ) as response:
                 answer: dict[str, Any] = json.load(response)
                 return answer
         except OSError:

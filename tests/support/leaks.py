@@ -47,7 +47,10 @@ class LeakWatch:
         try:
             wait_until(lambda: not self._new(), timeout_s)
         except AssertionError:
-            return [f"{thing}, from {self._origins.get(thing, 'the last fixtures')}" for thing in sorted(self._new())]
+            return [
+                f"{thing}, from {self._origins.get(thing, 'the last fixtures')}"
+                for thing in sorted(self._new())
+            ]
         return []
 
     def _new(self) -> set[str]:
@@ -55,12 +58,23 @@ class LeakWatch:
 
     def _existing(self) -> set[str]:
         me = os.getpid()
-        processes = {s.pid: s for s in proc.descendants(me) + proc.with_environment(f"TMPDIR={self._temp_dir}")}
+        processes = {
+            s.pid: s
+            for s in proc.descendants(me) + proc.with_environment(f"TMPDIR={self._temp_dir}")
+        }
         processes.pop(me, None)
-        commands = {f"process {pid}: {command}" for pid in processes if not _is_exempt(command := _command(pid))}
+        commands = {
+            f"process {pid}: {command}"
+            for pid in processes
+            if not _is_exempt(command := _command(pid))
+        }
         threads = {f"thread {t.name!r}" for t in threading.enumerate() if _counts(t)}
         sockets = {f"listening socket {socket}" for socket in proc.listening_sockets(me)}
-        files = {f"temporary file {path}" for path in self._temp_dir.glob("*") if not _is_interpreters(path)}
+        files = {
+            f"temporary file {path}"
+            for path in self._temp_dir.glob("*")
+            if not _is_interpreters(path)
+        }
         return commands | threads | sockets | files
 
     def _orphaned_shared_memory(self) -> set[str]:

@@ -4,7 +4,13 @@ from collections.abc import Callable
 
 from torch import Tensor
 
-from everstep.collectives.process_group import Membership, ReconfigurableProcessGroup, ReduceOp, Work, nothing
+from everstep.collectives.process_group import (
+    Membership,
+    ReconfigurableProcessGroup,
+    ReduceOp,
+    Work,
+    nothing,
+)
 from everstep.core.types import LocalProtocolError, QuorumId
 from everstep.errors import StepInterrupted
 
@@ -19,9 +25,13 @@ class LocalProcessGroup(ReconfigurableProcessGroup):
 
     def configure(self, membership: Membership, said: bytes = b"") -> list[bytes]:
         if membership.size != 1:
-            raise ValueError(f"a group of {membership.size} members needs sockets: use GlooProcessGroup")
+            raise ValueError(
+                f"a group of {membership.size} members needs sockets: use GlooProcessGroup"
+            )
         if self.quorum_id is not None and membership.quorum_id <= self.quorum_id:
-            raise LocalProtocolError(f"quorum {membership.quorum_id} does not follow {self.quorum_id}")
+            raise LocalProtocolError(
+                f"quorum {membership.quorum_id} does not follow {self.quorum_id}"
+            )
         self._raise_if_severed(membership.quorum_id)
         self._membership = membership
         return [said]

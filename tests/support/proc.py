@@ -26,7 +26,13 @@ def stat_of(pid: int) -> Stat | None:
     except OSError:
         return None
     fields = text[text.rindex(")") + 2 :].split()  # the name in parentheses may hold anything
-    return Stat(pid=pid, state=fields[0], parent=int(fields[1]), session=int(fields[3]), started=int(fields[19]))
+    return Stat(
+        pid=pid,
+        state=fields[0],
+        parent=int(fields[1]),
+        session=int(fields[3]),
+        started=int(fields[19]),
+    )
 
 
 def is_alive(pid: int) -> bool:
@@ -82,7 +88,13 @@ def with_environment(entry: str) -> list[Stat]:
 
 def command_line(pid: int) -> str:
     try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
+        return (
+            Path(f"/proc/{pid}/cmdline")
+            .read_bytes()
+            .replace(b"\0", b" ")
+            .decode(errors="replace")
+            .strip()
+        )
     except OSError:
         return "(ended)"
 
@@ -135,7 +147,9 @@ def mapped_files() -> set[str]:
             maps = Path(f"/proc/{stat.pid}/maps").read_text()
         except OSError:
             continue
-        found |= {line[line.index("/dev/shm/") :] for line in maps.splitlines() if "/dev/shm/" in line}
+        found |= {
+            line[line.index("/dev/shm/") :] for line in maps.splitlines() if "/dev/shm/" in line
+        }
         for fd in _listdir(f"/proc/{stat.pid}/fd"):
             try:
                 target = os.readlink(f"/proc/{stat.pid}/fd/{fd}")

@@ -24,7 +24,9 @@ OUTPUT_SHOWN_CHARS = 4000
 class Spawned:
     """A python process in a session of its own. Its output goes to `stdout_path` and `stderr_path` as it comes."""
 
-    def __init__(self, process: subprocess.Popen[bytes], stdout_path: Path, stderr_path: Path) -> None:
+    def __init__(
+        self, process: subprocess.Popen[bytes], stdout_path: Path, stderr_path: Path
+    ) -> None:
         self.process = process
         self.pid = process.pid
         self.stdout_path = stdout_path
@@ -37,14 +39,18 @@ class Spawned:
 
     def start_reading(self) -> None:
         """Drain stdout from now on, so that the child never blocks on a full pipe."""
-        self._reader = threading.Thread(target=self._drain, name=f"stdout of {self.pid}", daemon=True)
+        self._reader = threading.Thread(
+            target=self._drain, name=f"stdout of {self.pid}", daemon=True
+        )
         self._reader.start()
 
     def read_line(self, deadline_s: float = DEADLINE_S) -> str:
         """The next line of stdout without its newline; fails at the end of output or after `deadline_s`."""
         return self.expect_line(lambda _line: True, deadline_s)
 
-    def expect_line(self, wanted: str | Callable[[str], object], deadline_s: float = DEADLINE_S) -> str:
+    def expect_line(
+        self, wanted: str | Callable[[str], object], deadline_s: float = DEADLINE_S
+    ) -> str:
         """The next line that contains (or satisfies) `wanted`; lines before it are passed over."""
         fits = (lambda line: wanted in line) if isinstance(wanted, str) else wanted
         deadline = time.monotonic() + deadline_s
@@ -106,7 +112,9 @@ class Spawned:
                 self.process.stdin.close()
         if self._reader is not None:
             self._reader.join(KILL_TIMEOUT_S)
-            assert not self._reader.is_alive(), f"a process outside its session holds the stdout of {self.pid}"
+            assert not self._reader.is_alive(), (
+                f"a process outside its session holds the stdout of {self.pid}"
+            )
         return lines
 
     def _drain(self) -> None:
@@ -131,7 +139,11 @@ class Spawner:
         self._spawned: list[tuple[Spawned, bool]] = []
 
     def __call__(
-        self, argv: Sequence[str], *, env: Mapping[str, str | None] | None = None, until_teardown: bool = False
+        self,
+        argv: Sequence[str],
+        *,
+        env: Mapping[str, str | None] | None = None,
+        until_teardown: bool = False,
     ) -> Spawned:
         """Run `python argv...`, e.g. `["-m", "tests.simulator", "--seed", "7"]` or `["-c", source]`.
 
@@ -163,7 +175,10 @@ class Spawner:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
     ) -> None:
         self.end_all()
 
@@ -176,7 +191,9 @@ class Spawner:
             if left and not (until_teardown and was_alive):
                 survivors += [*left, spawned.output()]
         self._spawned.clear()
-        assert not survivors, "processes outlived the test that started them:\n" + "\n".join(survivors)
+        assert not survivors, "processes outlived the test that started them:\n" + "\n".join(
+            survivors
+        )
 
 
 def _kill(stat: proc.Stat) -> None:

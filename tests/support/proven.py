@@ -8,7 +8,9 @@ from everstep.peer_auth import Badge, Call, Gate, complete, wait_for
 DEADLINE_S = 10.0
 
 
-def proven(address: tuple[str, int], purpose: str, about: bytes = b"", secret: bytes = b"") -> socket.socket:
+def proven(
+    address: tuple[str, int], purpose: str, about: bytes = b"", secret: bytes = b""
+) -> socket.socket:
     """A blocking connection to a listener that believes us."""
     badge = Badge(secret=secret, purpose=purpose, about=about)
     sock = complete(Call(address, badge), time.monotonic() + DEADLINE_S)

@@ -79,7 +79,11 @@ class Source:
         """Calls of this imported function (`asyncio.sleep`) or bare builtin (`open`)."""
         for node in self.nodes:
             if isinstance(node, ast.Call):
-                is_builtin = isinstance(node.func, ast.Name) and node.func.id == name and name not in self._bindings
+                is_builtin = (
+                    isinstance(node.func, ast.Name)
+                    and node.func.id == name
+                    and name not in self._bindings
+                )
                 if is_builtin or self._dotted(node.func) == name:
                     yield node
 
@@ -89,7 +93,9 @@ class Source:
                 yield from (Use(name=alias.name, line=node.lineno) for alias in node.names)
             elif isinstance(node, ast.ImportFrom):
                 origin = self._origin(node)
-                yield from (Use(name=f"{origin}.{alias.name}", line=node.lineno) for alias in node.names)
+                yield from (
+                    Use(name=f"{origin}.{alias.name}", line=node.lineno) for alias in node.names
+                )
             elif isinstance(node, ast.Call) and _is_dynamic_import(node.func):
                 name = _literal(node.args, 0)
                 if name:
@@ -123,7 +129,11 @@ class Source:
         if isinstance(node, ast.Attribute):
             owner = self._dotted(node.value)
             return f"{owner}.{node.attr}" if owner else None
-        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "getattr":
+        if (
+            isinstance(node, ast.Call)
+            and isinstance(node.func, ast.Name)
+            and node.func.id == "getattr"
+        ):
             name = _literal(node.args, 1)
             owner = self._dotted(node.args[0]) if name else None
             return f"{owner}.{name}" if owner else None
@@ -133,7 +143,10 @@ class Source:
 def read_sources(root: Path, folders: Iterable[str]) -> list[Source]:
     """All python files below these folders of the repository, in a fixed order."""
     paths = [path for folder in folders for path in sorted((root / folder).rglob("*.py"))]
-    return [Source(path.relative_to(root).as_posix(), path.read_text(encoding="utf-8")) for path in paths]
+    return [
+        Source(path.relative_to(root).as_posix(), path.read_text(encoding="utf-8"))
+        for path in paths
+    ]
 
 
 def _is_dynamic_import(func: ast.expr) -> bool:

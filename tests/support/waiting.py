@@ -8,7 +8,9 @@ from collections.abc import Callable
 POLL_INTERVAL_S = 0.005
 
 
-def wait_until(predicate: Callable[[], object], deadline_s: float = 10.0, *, what: str = "") -> None:
+def wait_until(
+    predicate: Callable[[], object], deadline_s: float = 10.0, *, what: str = ""
+) -> None:
     """Return as soon as `predicate()` is true; fail the test after `deadline_s` seconds, saying what was awaited."""
     deadline = time.monotonic() + deadline_s
     never = threading.Event()
@@ -18,7 +20,9 @@ def wait_until(predicate: Callable[[], object], deadline_s: float = 10.0, *, wha
         never.wait(POLL_INTERVAL_S)
 
 
-async def wait_until_async(predicate: Callable[[], object], deadline_s: float = 10.0, *, what: str = "") -> None:
+async def wait_until_async(
+    predicate: Callable[[], object], deadline_s: float = 10.0, *, what: str = ""
+) -> None:
     """`wait_until` for a coroutine: the loop keeps running meanwhile."""
     deadline = time.monotonic() + deadline_s
     while not predicate():

@@ -21,8 +21,12 @@ class StandInAgent:
     """`with StandInAgent(address) as agent`. Watches nothing by itself."""
 
     def __init__(self, lighthouse: str) -> None:
-        target = LinkTarget(url=f"http://{lighthouse}", credentials=Credentials(job_id="default", role="node"))
-        self.client = NodeClient(target, "", NodeSpec(node_id="stand-in", nonce=f"stand-in {os.getpid()}"))
+        target = LinkTarget(
+            url=f"http://{lighthouse}", credentials=Credentials(job_id="default", role="node")
+        )
+        self.client = NodeClient(
+            target, "", NodeSpec(node_id="stand-in", nonce=f"stand-in {os.getpid()}")
+        )
         self.client.on_fence = self._fence
         self.client.vouch = self._vouch
         self._pids: dict[str, int] = {}
@@ -62,7 +66,9 @@ class StandInAgent:
     def _vouch(self, worker: str) -> str:
         state = ""
         with contextlib.suppress(OSError):
-            state = Path(f"/proc/{self._pids[worker]}/stat").read_text().rpartition(")")[2].split()[0]
+            state = (
+                Path(f"/proc/{self._pids[worker]}/stat").read_text().rpartition(")")[2].split()[0]
+            )
         self.asked.append((worker, state))
         return state
 

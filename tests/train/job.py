@@ -71,7 +71,9 @@ class Running:
     def granted(self) -> list[str]:
         """Actions of the grants it took, in order."""
         return [
-            line.partition("action=")[2].partition(" member=")[0] for line in self.logs if line.startswith("granted")
+            line.partition("action=")[2].partition(" member=")[0]
+            for line in self.logs
+            if line.startswith("granted")
         ]
 
 
@@ -79,7 +81,12 @@ class Job:
     """`with Job(groups) as job`: a lighthouse in this process, workers in their own."""
 
     def __init__(
-        self, groups: int, *, network: Network | None = None, token_file: Path | None = None, **lighthouse: Any
+        self,
+        groups: int,
+        *,
+        network: Network | None = None,
+        token_file: Path | None = None,
+        **lighthouse: Any,
     ) -> None:
         """With a `network` the lighthouse and each group live on hosts of their own."""
         self.groups = groups
@@ -137,7 +144,9 @@ class Job:
         for group in range(self.groups):
             self.start(group, **(plans or {}).get(group, {}))
 
-    def until(self, is_reached: Callable[[], bool], what: str, deadline_s: float = DEADLINE_S) -> None:
+    def until(
+        self, is_reached: Callable[[], bool], what: str, deadline_s: float = DEADLINE_S
+    ) -> None:
         deadline = time.monotonic() + deadline_s
         while not is_reached():
             left = deadline - time.monotonic()
@@ -173,14 +182,20 @@ class Job:
                 running.is_done = True
 
     def until_steps(self, members: list[Running], step: int) -> None:
-        self.until(lambda: all(m.step >= step for m in members), f"all of {len(members)} reach step {step}")
+        self.until(
+            lambda: all(m.step >= step for m in members), f"all of {len(members)} reach step {step}"
+        )
 
     def until_gone(self, running: Running) -> None:
         self.until(lambda: running.has_ended, f"group {running.plan.group} dies")
 
     def stop(self, members: list[Running] | None = None) -> None:
         """Let these (all that live) end after the same step, some steps from here."""
-        members = members if members is not None else [r for r in self.running.values() if not r.has_ended]
+        members = (
+            members
+            if members is not None
+            else [r for r in self.running.values() if not r.has_ended]
+        )
         # and so do the others: who hears of the step last is not beyond it
         with _standing_still(members[0]):
             # on a busy machine they are further by now than what was heard of them
@@ -209,17 +224,26 @@ class Job:
 
     def status(self) -> dict[str, Any]:
         token = self._token_file.read_bytes() if self._token_file is not None else None
-        where = LinkTarget(url=lighthouse_url(self.address), credentials=Credentials(job_id="default", token=token))
+        where = LinkTarget(
+            url=lighthouse_url(self.address), credentials=Credentials(job_id="default", token=token)
+        )
         with self._at("lighthouse"):
             return job_status(where)
 
     def _at(self, host: str) -> contextlib.AbstractContextManager[None]:
-        return contextlib.nullcontext() if self._network is None else inside(self._network.hosts.file(host))
+        return (
+            contextlib.nullcontext()
+            if self._network is None
+            else inside(self._network.hosts.file(host))
+        )
 
     def failures(self) -> list[Failure]:
         """What the lighthouse told of failures so far."""
         failed = [event for event in self.events() if event.kind is EventKind.MEMBER_FAILED]
-        return [Failure(member=e.member, cause=e.cause.value if e.cause else "", evidence=e.evidence) for e in failed]
+        return [
+            Failure(member=e.member, cause=e.cause.value if e.cause else "", evidence=e.evidence)
+            for e in failed
+        ]
 
     def violations(self) -> list[str]:
         """Of the invariants, by everything that was reported."""

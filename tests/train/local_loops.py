@@ -59,7 +59,9 @@ def reference(kind: Kind, groups: int) -> list[nn.Sequential]:
     agreed = make_net()
     nets = [copy.deepcopy(agreed) for _ in range(groups)]
     optimizers = [inner(net) for net in nets]
-    options: dict[str, Any] = {"lr": 0.7, "momentum": 0.9, "nesterov": True} if kind.is_diloco else {"lr": 1.0}
+    options: dict[str, Any] = (
+        {"lr": 0.7, "momentum": 0.9, "nesterov": True} if kind.is_diloco else {"lr": 1.0}
+    )
     outers = [torch.optim.SGD(layer.parameters(), **options) for layer in (agreed[0], agreed[2])]
     for average in range(COMPARED_AT):
         layers = [0, 2] if kind.fragments == 1 else [(0, 2)[average % 2]]
@@ -70,17 +72,24 @@ def reference(kind: Kind, groups: int) -> list[nn.Sequential]:
             if (batch + 1) % kind.interval == (kind.interval - kind.delay) % kind.interval:
                 for layer in layers:
                     for index, parameter in enumerate(agreed[layer].parameters()):
-                        ways = [parameter.detach() - list(net[layer].parameters())[index].detach() for net in nets]
+                        ways = [
+                            parameter.detach() - list(net[layer].parameters())[index].detach()
+                            for net in nets
+                        ]
                         parameter.grad = torch.stack(ways).mean(0)
         for layer in layers:
             outers[layer // 2].step()
             for net in nets:
-                for own, parameter in zip(net[layer].parameters(), agreed[layer].parameters(), strict=True):
+                for own, parameter in zip(
+                    net[layer].parameters(), agreed[layer].parameters(), strict=True
+                ):
                     own.data = kind.alpha * own.detach() + (1 - kind.alpha) * parameter.detach()
     return nets
 
 
-def wrap(kind: Kind, manager: es.Manager, net: nn.Module, optimizer: torch.optim.Optimizer) -> es.DiLoCo:
+def wrap(
+    kind: Kind, manager: es.Manager, net: nn.Module, optimizer: torch.optim.Optimizer
+) -> es.DiLoCo:
     if not kind.is_diloco:
         return es.LocalSGD(manager, net, optimizer, sync_every=kind.sync_every)
     return es.DiLoCo(
@@ -124,5 +133,17 @@ def train(plan: "Plan", pipe: Connection) -> None:
             digest = xxhash.xxh3_64()
             for parameter in local._agreed:
                 digest.update(parameter.detach().numpy().tobytes())
-            found = {"committed": result.committed, "step": step, "why": result.why, "digest": digest.hexdigest()}
-            pipe.send({"event": "step", "participants": result.participants, "lineage": manager.lineage(), **found})
+            found = {
+                "committed": result.committed,
+                "step": step,
+                "why": result.why,
+                "digest": digest.hexdigest(),
+            }
+            pipe.send(
+                {
+                    "event": "step",
+                    "participants": result.participants,
+                    "lineage": manager.lineage(),
+                    **found,
+                }
+            )

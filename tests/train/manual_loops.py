@@ -82,7 +82,9 @@ def logs(loop: Loop) -> es.StepResult:
 def accumulates(loop: Loop) -> es.StepResult:
     """Copies what each backward pass gave it, and steps with a mixture."""
     loop.loss().backward()  # type: ignore[no-untyped-call]
-    loop.kept = [parameter.grad.clone() for parameter in loop.net.parameters() if parameter.grad is not None]
+    loop.kept = [
+        parameter.grad.clone() for parameter in loop.net.parameters() if parameter.grad is not None
+    ]
     loop.loss().backward()  # type: ignore[no-untyped-call]
     for parameter, kept in zip(loop.net.parameters(), loop.kept, strict=True):
         assert parameter.grad is not None
@@ -96,10 +98,14 @@ def flattens(loop: Loop) -> es.StepResult:
     loop.sgd.zero_grad()
     out: torch.Tensor = loop.net(torch.randn(8, INPUTS) + loop.group)
     out.square().mean().backward()  # type: ignore[no-untyped-call]
-    gradients = [parameter.grad for parameter in loop.net.parameters() if parameter.grad is not None]
+    gradients = [
+        parameter.grad for parameter in loop.net.parameters() if parameter.grad is not None
+    ]
     flat = torch.cat([gradient.flatten() for gradient in gradients]).to(torch.bfloat16)
     loop.manager.allreduce(flat).wait()
-    for gradient, part in zip(gradients, torch.split(flat, [g.numel() for g in gradients]), strict=True):
+    for gradient, part in zip(
+        gradients, torch.split(flat, [g.numel() for g in gradients]), strict=True
+    ):
         gradient.copy_(part.view_as(gradient))
     norm = torch.stack([gradient.norm() for gradient in gradients]).norm()
     loop.manager.allreduce(norm).wait()
@@ -136,7 +142,9 @@ def train(plan: "Plan", pipe: Connection) -> None:
     """A process's whole life; it ends itself `die_after_s` after the beginning of a step, wherever it is by then."""
     torch.set_num_threads(1)
     torch.manual_seed(plan.group)
-    net = torch.nn.Sequential(torch.nn.Linear(INPUTS, plan.width), torch.nn.Tanh(), torch.nn.Linear(plan.width, 1))
+    net = torch.nn.Sequential(
+        torch.nn.Linear(INPUTS, plan.width), torch.nn.Tanh(), torch.nn.Linear(plan.width, 1)
+    )
     sgd = torch.optim.SGD(net.parameters(), lr=0.05, momentum=0.9)
     seen = torch.zeros(())
     stop_step = 1 << 60

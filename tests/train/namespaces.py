@@ -23,7 +23,11 @@ def why_not() -> str:
     if shutil.which("ip") is None:
         return "network namespaces need the `ip` command (iproute2)"
     probe = subprocess.run(["unshare", "--net", "true"], capture_output=True, text=True)
-    return f"this kernel gives no network namespaces: {probe.stderr.strip()}" if probe.returncode else ""
+    return (
+        f"this kernel gives no network namespaces: {probe.stderr.strip()}"
+        if probe.returncode
+        else ""
+    )
 
 
 def enter(namespace: str) -> None:
@@ -99,7 +103,17 @@ class Hosts:
     def slow(self, receiver: str, bytes_per_s: int) -> None:
         """From here on no more than that arrives at `receiver`, of everything together."""
         limit = ("tbf", "rate", f"{8 * bytes_per_s}bit", "burst", "128kb", "latency", "100ms")
-        _run("tc", "-n", self._router, "qdisc", "add", "dev", f"v{self._numbers[receiver]}", "root", *limit)
+        _run(
+            "tc",
+            "-n",
+            self._router,
+            "qdisc",
+            "add",
+            "dev",
+            f"v{self._numbers[receiver]}",
+            "root",
+            *limit,
+        )
 
     def heal(self) -> None:
         for sender, receiver in self._lost:
@@ -120,7 +134,20 @@ class Hosts:
 
     def _add(self, namespace: str, number: int) -> None:
         self._make(namespace)
-        _ip("-n", self._router, "link", "add", f"v{number}", "type", "veth", "peer", "name", "eth0", "netns", namespace)
+        _ip(
+            "-n",
+            self._router,
+            "link",
+            "add",
+            f"v{number}",
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "eth0",
+            "netns",
+            namespace,
+        )
         _ip("-n", self._router, "addr", "add", f"10.77.{number}.1/30", "dev", f"v{number}")
         _ip("-n", self._router, "link", "set", f"v{number}", "up")
         _ip("-n", namespace, "addr", "add", f"10.77.{number}.2/30", "dev", "eth0")

@@ -34,7 +34,11 @@ class OutageJob(Job):
 
     def start_lighthouse(self, state_dir: Path | None = None) -> Spawned:
         """On the same port as before."""
-        settings = {"port": self._port, "state_dir": str(state_dir or self.state_dir), **self.options}
+        settings = {
+            "port": self._port,
+            "state_dir": str(state_dir or self.state_dir),
+            **self.options,
+        }
         self.lighthouse = self._spawn(["-m", "tests.train.doomed", json.dumps(settings)])
         self.address = self.lighthouse.expect_line("listening on").rpartition(" ")[2]
         return self.lighthouse
@@ -59,7 +63,9 @@ class OutageJob(Job):
 
     def status(self) -> dict[str, Any]:
         """Of the job, as the lighthouse tells it; empty when it knows no such job."""
-        with urllib.request.urlopen(f"http://{self.address}/api/v1/status", timeout=10.0) as response:
+        with urllib.request.urlopen(
+            f"http://{self.address}/api/v1/status", timeout=10.0
+        ) as response:
             jobs: dict[str, dict[str, Any]] = json.load(response)["jobs"]
         return jobs.get("default", {})
 

@@ -54,7 +54,8 @@ def groups_of(count: int, script: Callable[[es.Manager, int], T], min_replicas: 
 
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
         threads = [
-            threading.Thread(target=run, args=(group, lighthouse.address), daemon=True) for group in range(count)
+            threading.Thread(target=run, args=(group, lighthouse.address), daemon=True)
+            for group in range(count)
         ]
         for thread in threads:
             thread.start()

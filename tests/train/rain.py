@@ -25,7 +25,15 @@ from tests.train.job import Job, Running
 from tests.train.recording import HistoryFile
 
 # How often each kind is drawn.
-KINDS = {"kill": 7, "double kill": 2, "stop": 4, "SIGTERM": 2, "operator's drain": 1, "join": 2, "lighthouse": 3}
+KINDS = {
+    "kill": 7,
+    "double kill": 2,
+    "stop": 4,
+    "SIGTERM": 2,
+    "operator's drain": 1,
+    "join": 2,
+    "lighthouse": 3,
+}
 HEALTHY_AFTER_S = 0.5  # of commits without an interruption by us
 STEPS_MIN = 15  # of a process before it is hurt: one that always dies earlier is in a crash loop
 STOP_S = (0.05, 2.0)
@@ -60,7 +68,9 @@ class Standing:
             signal_to(self.running, signal.SIGCONT)
         if len(self.running.steps) > self.seen:
             self.seen = len(self.running.steps)
-            is_quiet = self.stopped_until is None and self.healthy_since is None and not self.is_leaving
+            is_quiet = (
+                self.stopped_until is None and self.healthy_since is None and not self.is_leaving
+            )
             # not so the step in which it was evicted
             if is_quiet and self.running.steps[-1]["committed"]:
                 self.healthy_since = now
@@ -101,10 +111,17 @@ class Rain(Job):
 
     def open_lighthouse(self) -> str:
         command = [sys.executable, "-m", "everstep.cli", "lighthouse", "--log-format", "json"]
-        command += ["--heartbeat-timeout", str(HEARTBEAT_TIMEOUT_S), "--state-dir", str(self._folder / "state")]
+        command += [
+            "--heartbeat-timeout",
+            str(HEARTBEAT_TIMEOUT_S),
+            "--state-dir",
+            str(self._folder / "state"),
+        ]
         command += ["--port", self.address.rpartition(":")[2] or "0"]
         with (self._folder / f"lighthouse{self._lives:03}.log").open("wb") as log:
-            self._lighthouse = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True)
+            self._lighthouse = subprocess.Popen(
+                command, stdout=subprocess.PIPE, stderr=log, text=True
+            )
         self._lives += 1
         self._lighthouse_back_at, self._is_serving = None, False
         if self.address:
@@ -147,7 +164,11 @@ class Rain(Job):
                 standing.look(now)
                 if standing.running.step > self._step:
                     self._step, self._step_at = standing.running.step, now
-        for group in [group for group, at in self._returns.items() if now >= at and group not in self._standing]:
+        for group in [
+            group
+            for group, at in self._returns.items()
+            if now >= at and group not in self._standing
+        ]:
             self._launch(group)
         self._look_at_lighthouse(now)
         if now - self._step_at > PROGRESS_S:
@@ -157,8 +178,12 @@ class Rain(Job):
         standing = self._standing.pop(group)
         process = standing.running.process
         process.join(10)
-        if process.exitcode != -signal.SIGKILL and not (standing.was_asked and process.exitcode == 0):
-            raise AssertionError(f"group {group} ended by itself: {standing.running.error}\n{self.describe()}")
+        if process.exitcode != -signal.SIGKILL and not (
+            standing.was_asked and process.exitcode == 0
+        ):
+            raise AssertionError(
+                f"group {group} ended by itself: {standing.running.error}\n{self.describe()}"
+            )
         self._returns.setdefault(group, now + self._random.uniform(*RETURN_S))
 
     def _look_at_lighthouse(self, now: float) -> None:
@@ -167,7 +192,9 @@ class Rain(Job):
             if self._lighthouse_back_at is not None and now >= self._lighthouse_back_at:
                 self.open_lighthouse()
         elif self._lighthouse.poll() is not None:
-            raise AssertionError(f"the lighthouse ended by itself with {self._lighthouse.returncode}")
+            raise AssertionError(
+                f"the lighthouse ended by itself with {self._lighthouse.returncode}"
+            )
         elif not self._is_serving:
             assert self._lighthouse.stdout is not None
             if select.select([self._lighthouse.stdout], [], [], 0.0)[0]:
@@ -225,7 +252,9 @@ class Rain(Job):
         needed = {"double kill": 3, "lighthouse": 1, "join": 0}.get(kind, 2)
         if len(healthy) < needed:
             return False
-        victims = self._random.sample(healthy, k={"double kill": 2, "lighthouse": 0, "join": 0}.get(kind, 1))
+        victims = self._random.sample(
+            healthy, k={"double kill": 2, "lighthouse": 0, "join": 0}.get(kind, 1)
+        )
         standings = [self._standing[victim] for victim in victims]
         members = [_member(standing.running) for standing in standings]
         match kind:
@@ -248,7 +277,10 @@ class Rain(Job):
             case "lighthouse":
                 if self._lighthouse is None or not self._is_serving:
                     return False
-                if self._step_at <= self._served_at or time.monotonic() < self._served_at + SERVES_S:
+                if (
+                    self._step_at <= self._served_at
+                    or time.monotonic() < self._served_at + SERVES_S
+                ):
                     return False
                 self._kill_lighthouse()
                 for standing in self._drained:  # what the operator asked may be forgotten with it
@@ -278,18 +310,26 @@ class Rain(Job):
 
     def _note(self, kind: str, members: list[str]) -> None:
         self.done[kind] += 1
-        self._faults.write({"kind": kind, "members": members, "step": self._step, "at": time.monotonic()})
+        self._faults.write(
+            {"kind": kind, "members": members, "step": self._step, "at": time.monotonic()}
+        )
 
     def clear_up(self) -> None:
         """No more faults: all groups train together again, and end."""
         self._wait(self._is_whole, 60.0, "all are back")
         last = [standing.running for standing in self._standing.values()]
-        self._wait(lambda: all(r.participants == len(last) for r in last), 60.0, "all train together")
+        self._wait(
+            lambda: all(r.participants == len(last) for r in last), 60.0, "all train together"
+        )
         self.stop(last)
 
     def _is_whole(self) -> bool:
         is_complete = len(self._standing) >= self.groups and not self._returns
-        return self._lighthouse is not None and is_complete and len(self._healthy()) == len(self._standing)
+        return (
+            self._lighthouse is not None
+            and is_complete
+            and len(self._healthy()) == len(self._standing)
+        )
 
 
 def _member(running: Running) -> str:
@@ -312,7 +352,9 @@ def rain(folder: Path, seed: int, faults: int, seconds: float) -> dict[str, int]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("folder", type=Path)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--faults", type=int, default=200)

@@ -23,22 +23,31 @@ class RankedJob(Job):
         super().__enter__()
         return self
 
-    def start_team(self, group: int, plans: dict[int, dict[str, Any]] | None = None, **plan: Any) -> list[Running]:
+    def start_team(
+        self, group: int, plans: dict[int, dict[str, Any]] | None = None, **plan: Any
+    ) -> list[Running]:
         """`plans` are by rank; `plan` is everybody's."""
         if group not in self._stores:
             with self._at(str(group)):
-                self._stores[group] = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+                self._stores[group] = TCPStore(
+                    "127.0.0.1", 0, is_master=True, wait_for_workers=False
+                )
         place = {"ranks": self.ranks, "store_port": self._stores[group].port, **plan}
         self.team[group] = [
-            self.start(group, rank=rank, **(place | (plans or {}).get(rank, {}))) for rank in range(self.ranks)
+            self.start(group, rank=rank, **(place | (plans or {}).get(rank, {})))
+            for rank in range(self.ranks)
         ]
         self.running.pop(group)
         self.started += self.team[group]
         return self.team[group]
 
-    def start_teams(self, plans: dict[tuple[int, int], dict[str, Any]] | None = None, **plan: Any) -> None:
+    def start_teams(
+        self, plans: dict[tuple[int, int], dict[str, Any]] | None = None, **plan: Any
+    ) -> None:
         for group in range(self.groups):
-            self.start_team(group, {r: p for (g, r), p in (plans or {}).items() if g == group}, **plan)
+            self.start_team(
+                group, {r: p for (g, r), p in (plans or {}).items() if g == group}, **plan
+            )
 
     def kill(self, member: Running) -> None:
         assert member.process.pid is not None
@@ -49,14 +58,21 @@ class RankedJob(Job):
 
     def until_all_recover(self, team: list[Running]) -> None:
         size = self.groups
-        self.until(lambda: all(m.step > 0 and m.participants == size for m in team), "the team trains with the others")
+        self.until(
+            lambda: all(m.step > 0 and m.participants == size for m in team),
+            "the team trains with the others",
+        )
         for member in team:
             assert any(line.startswith("recovered step=") for line in member.logs), member.logs
 
     def until_team_fails(self, group: int) -> None:
         """One of its ranks is killed, which may first have to come to that point; then the others end soon."""
-        self.until(lambda: any(m.has_ended for m in self.team[group]), f"a rank of group {group} ends")
-        self.until(lambda: all(m.has_ended for m in self.team[group]), f"group {group} ends", deadline_s=15)
+        self.until(
+            lambda: any(m.has_ended for m in self.team[group]), f"a rank of group {group} ends"
+        )
+        self.until(
+            lambda: all(m.has_ended for m in self.team[group]), f"group {group} ends", deadline_s=15
+        )
         for member in self.team[group]:
             member.process.join(10)
             assert member.process.exitcode not in (0, None), self.describe()
@@ -67,7 +83,10 @@ def assert_ranks_agree(job: RankedJob) -> None:
     for rank in range(job.ranks):
         assert_same_bits([member for member in job.started if member.plan.rank == rank])
     for team in (job.started[i : i + job.ranks] for i in range(0, len(job.started), job.ranks)):
-        outcomes = [[(s["step"], s["committed"], s["participants"], s["why"]) for s in m.steps] for m in team]
+        outcomes = [
+            [(s["step"], s["committed"], s["participants"], s["why"]) for s in m.steps]
+            for m in team
+        ]
         for each in outcomes[1:]:
             both = min(len(each), len(outcomes[0]))
             assert each[:both] == outcomes[0][:both]

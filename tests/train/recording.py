@@ -32,7 +32,14 @@ class HistoryFile:
 class RecordingSampler(es.DistributedSampler):
     """Tells what it drew when the step's first reduction is about to carry it to the others, and not later."""
 
-    def __init__(self, manager: es.Manager, dataset: Any, *, batch_size: int, report: Callable[[Record], None]) -> None:
+    def __init__(
+        self,
+        manager: es.Manager,
+        dataset: Any,
+        *,
+        batch_size: int,
+        report: Callable[[Record], None],
+    ) -> None:
         super().__init__(manager, dataset, batch_size=batch_size)
         self._report = report
 
@@ -51,8 +58,16 @@ class RecordingSampler(es.DistributedSampler):
         # else it is nobody's: that member is out already
         if batch is not None and batch.evictions == evictions:
             positions = self.positions()
-            draw = {"event": "draw", "member": member, "step": batch.step + 1, "attempt": batch.attempt}
-            draw |= {"positions": positions, "ids": [self._index(position) for position in positions]}
+            draw = {
+                "event": "draw",
+                "member": member,
+                "step": batch.step + 1,
+                "attempt": batch.attempt,
+            }
+            draw |= {
+                "positions": positions,
+                "ids": [self._index(position) for position in positions],
+            }
             self._report(draw | {"columns": list(contribution.columns)})
         return contribution
 
@@ -75,7 +90,9 @@ class Commits:
         self._units = [str(unit.issued_in) for unit in stepper._journal.units]
         with presence.changed:
             self._tag, lineage = presence.replica.tag, presence.replica.lineage
-        self._lineage = lineage.extended(self._tag) if lineage is not None and self._tag is not None else None
+        self._lineage = (
+            lineage.extended(self._tag) if lineage is not None and self._tag is not None else None
+        )
 
     def record(self, step: int) -> Record:
         """After that step has committed: what this member holds now, unless it was evicted a moment ago."""
@@ -107,7 +124,9 @@ def digest_of(net: torch.nn.Module, optimizer: torch.optim.Optimizer) -> str:
     """Of parameters, buffers, gradients and the optimizer's state, all bits of them."""
     digest = xxhash.xxh3_64()
     parameters = list(net.parameters())
-    momenta = [optimizer.state[p].get("momentum_buffer") for p in parameters if p in optimizer.state]
+    momenta = [
+        optimizer.state[p].get("momentum_buffer") for p in parameters if p in optimizer.state
+    ]
     gradients = [p.grad for p in parameters]
     for tensor in [*net.state_dict().values(), *gradients, *momenta]:
         if tensor is not None:

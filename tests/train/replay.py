@@ -62,12 +62,19 @@ class Course:
 
 def read_course(folder: Path) -> Course:
     """Raises StopIteration or KeyError where the recorded histories do not hold what they must."""
-    histories = [load(path) for path in sorted((folder / "histories").glob("*.jsonl")) if path.stat().st_size]
+    histories = [
+        load(path) for path in sorted((folder / "histories").glob("*.jsonl")) if path.stat().st_size
+    ]
     members, draws = members_of(histories), draws_of(histories)
-    units = {record["step"]: record["units"] for history in histories for record in history.committed}
+    units = {
+        record["step"]: record["units"] for history in histories for record in history.committed
+    }
 
     def quorum_of(name: str) -> Quorum:
-        return Quorum(QuorumId(*map(int, name.split("."))), tuple(Member(_member_id(m)) for m in members[name]))
+        return Quorum(
+            QuorumId(*map(int, name.split("."))),
+            tuple(Member(_member_id(m)) for m in members[name]),
+        )
 
     steps = []
     for record in entries_of(histories).values():
@@ -168,7 +175,9 @@ class Rank:
         self._rank = rank
         self._course = course
         self._net = make_net(plan.width, True, course.seed)
-        self._optimizer = torch.optim.SGD(self._net.parameters(), lr=LEARNING_RATE, momentum=MOMENTUM)
+        self._optimizer = torch.optim.SGD(
+            self._net.parameters(), lr=LEARNING_RATE, momentum=MOMENTUM
+        )
         self._dataset = make_dataset()
         self._is_current = True
         self._lineage: Lineage = genesis(course.history)
@@ -178,7 +187,9 @@ class Rank:
         with group:
             conductor = Conductor(group)
             model = es.DistributedDataParallel(conductor, self._net)
-            for quorum, steps in itertools.groupby(self._course.steps, key=lambda step: step.quorum):
+            for quorum, steps in itertools.groupby(
+                self._course.steps, key=lambda step: step.quorum
+            ):
                 if self._rank >= len(quorum.members):
                     self._is_current = False
                     continue
@@ -193,9 +204,13 @@ class Rank:
         group.configure(Membership(quorum_id=quorum.id, rank=self._rank, size=size, store=store))
         if quorum != self._course.steps[0].quorum:
             tensors = self._state()
-            rows = group.allgather(torch.cat([tensor.reshape(-1).view(torch.uint8) for tensor in tensors]))
+            rows = group.allgather(
+                torch.cat([tensor.reshape(-1).view(torch.uint8) for tensor in tensors])
+            )
             if not self._is_current:
-                for tensor, part in zip(tensors, torch.split(rows[0], [t.nbytes for t in tensors]), strict=True):
+                for tensor, part in zip(
+                    tensors, torch.split(rows[0], [t.nbytes for t in tensors]), strict=True
+                ):
                     tensor.copy_(part.clone().view(tensor.dtype).view(tensor.shape))
         self._is_current = True
         group.release_previous()
@@ -203,7 +218,9 @@ class Rank:
     def _state(self) -> list[torch.Tensor]:
         parameters = list(self._net.parameters())
         for parameter in parameters:
-            self._optimizer.state[parameter].setdefault("momentum_buffer", torch.zeros_like(parameter))
+            self._optimizer.state[parameter].setdefault(
+                "momentum_buffer", torch.zeros_like(parameter)
+            )
         momenta = [self._optimizer.state[parameter]["momentum_buffer"] for parameter in parameters]
         return [tensor.detach() for tensor in [*self._net.state_dict().values(), *momenta]]
 
@@ -219,7 +236,11 @@ class Rank:
         entry = conductor.end()
         clip(self._net)
         self._optimizer.step()
-        record = {"step": entry.step, "digest": digest_of(self._net, self._optimizer), "loss": mean.item()}
+        record = {
+            "step": entry.step,
+            "digest": digest_of(self._net, self._optimizer),
+            "loss": mean.item(),
+        }
         if self._rank == 0:  # which has a part in every quorum
             self._lineage = self._lineage.extended(entry)
             record["lineage"] = lineage_text(self._lineage)
@@ -243,7 +264,9 @@ def replay(folder: Path) -> int:
     context.set_forkserver_preload(["tests.train.preloaded"])
     with HostedStore(HOST) as store:
         ranks = range(max(len(step.quorum.members) for step in steps))
-        processes = [context.Process(target=run_rank, args=(rank, folder, store.address)) for rank in ranks]
+        processes = [
+            context.Process(target=run_rank, args=(rank, folder, store.address)) for rank in ranks
+        ]
         try:
             for process in processes:
                 process.start()
@@ -257,7 +280,9 @@ def replay(folder: Path) -> int:
             for process in processes:
                 process.kill()
                 process.join()
-    assert [process.exitcode for process in processes] == [0] * len(processes), "the reference run failed"
+    assert [process.exitcode for process in processes] == [0] * len(processes), (
+        "the reference run failed"
+    )
     return len(steps)
 
 

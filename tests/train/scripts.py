@@ -124,7 +124,9 @@ class FaultyGroup(ProcessGroupWithVotes):
         self._strike("offer")
         self._real.release_previous()
 
-    def allreduce(self, tensor: torch.Tensor, op: ReduceOp = ReduceOp.SUM, what: str | None = "") -> Work:
+    def allreduce(
+        self, tensor: torch.Tensor, op: ReduceOp = ReduceOp.SUM, what: str | None = ""
+    ) -> Work:
         work = self._real.allreduce(tensor, op, what)
         self._strike("rereduce")
         if self._loses(self._worker.plan.lose_reduction_at_step):
@@ -132,7 +134,9 @@ class FaultyGroup(ProcessGroupWithVotes):
         self._worker.strike("reduction")
         return work
 
-    def least(self, what: str, numbers: Sequence[int], *, is_patient: bool = False) -> Sequence[int]:
+    def least(
+        self, what: str, numbers: Sequence[int], *, is_patient: bool = False
+    ) -> Sequence[int]:
         self._worker.note_vote()
         if self._worker.step == self._worker.plan.tells_vote_at_step:
             self._worker.pipe.send({"event": "holding"})
@@ -243,7 +247,9 @@ class BulkState:
         first, second = int(self.content[0]), int(self.content[1])
         for at in range(0, len(self.content), BULK_PART):
             part = self.content[at : at + BULK_PART]
-            if not torch.equal(part, torch.arange(at, at + len(part)).mul_(second - first).add_(first)):
+            if not torch.equal(
+                part, torch.arange(at, at + len(part)).mul_(second - first).add_(first)
+            ):
                 return None
         return (second - first) // 2
 
@@ -261,7 +267,9 @@ class Reports(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()  # the link's lines have no such beginning
-        self._report({"event": "log", "text": text.partition("] ")[2] or text, "at": time.monotonic()})
+        self._report(
+            {"event": "log", "text": text.partition("] ")[2] or text, "at": time.monotonic()}
+        )
 
 
 class Worker:
@@ -293,7 +301,9 @@ class Worker:
         if self.plan.forward_file:  # as that of FSDP, it needs the other ranks
             if not dist.is_initialized():
                 meeting = f"file://{self.plan.forward_file}"
-                dist.init_process_group("gloo", meeting, rank=self.plan.rank, world_size=self.plan.ranks)
+                dist.init_process_group(
+                    "gloo", meeting, rank=self.plan.rank, world_size=self.plan.ranks
+                )
             dist.all_reduce(torch.zeros(1))
         if self.plan.holds_first_pass and self.step == self.first_step:
             self._hold()
@@ -302,7 +312,11 @@ class Worker:
         self.has_stalled = True
         self.pipe.send({"event": "holding"})
         assert self.manager is not None
-        with self.manager.section(self.plan.stall_section) if self.plan.stall_section else contextlib.nullcontext():
+        with (
+            self.manager.section(self.plan.stall_section)
+            if self.plan.stall_section
+            else contextlib.nullcontext()
+        ):
             if self.plan.stall_holds_gil:
                 ctypes.PyDLL(None).usleep(int(self.plan.stall_s * 1e6))
             else:
@@ -329,7 +343,11 @@ class Worker:
         inner = StrikingSGD(net.parameters(), lr=LEARNING_RATE, momentum=MOMENTUM)
         inner.worker = self
         dataset = make_dataset()
-        start = {"event": "start", "group": self.plan.name or str(self.plan.group), "number": self.plan.number}
+        start = {
+            "event": "start",
+            "group": self.plan.name or str(self.plan.group),
+            "number": self.plan.number,
+        }
         self.report({**start, "net_seed": self.plan.net_seed, "initial": digest_of(net, inner)})
         with es.Manager(
             lighthouse=self.plan.lighthouse,
@@ -347,11 +365,16 @@ class Worker:
             model = es.DistributedDataParallel(manager, net)
             commits = self.commits = Commits(manager)
             optimizer = es.Optimizer(manager, inner)
-            sampler = RecordingSampler(manager, dataset, batch_size=self.plan.batch_size, report=self.report)
+            sampler = RecordingSampler(
+                manager, dataset, batch_size=self.plan.batch_size, report=self.report
+            )
             # Forked, as a script's are on Linux: a child of a forkserver would start a forkserver of its own for them.
             context = "fork" if self.plan.workers else None
             loader = DataLoader(
-                dataset, batch_sampler=sampler, num_workers=self.plan.workers, multiprocessing_context=context
+                dataset,
+                batch_sampler=sampler,
+                num_workers=self.plan.workers,
+                multiprocessing_context=context,
             )
             manager.register("striking", StrikingState(self))
             bulk = BulkState(self)
@@ -385,7 +408,11 @@ class Worker:
                         manager.report_error(ValueError("the test objects"))
                     drawn = {"ids": ids.tolist(), "positions": sampler.positions()}
                     result = optimizer.step()
-                    self._report(result, {**drawn, "digest": digest_of(net, inner), "loss": mean.item()}, commits)
+                    self._report(
+                        result,
+                        {**drawn, "digest": digest_of(net, inner), "loss": mean.item()},
+                        commits,
+                    )
                     if self.step == self.plan.flip_at_step and result.committed:
                         flip_a_bit(next(net.parameters()))
                     if result.step >= self.stop_step:
@@ -409,13 +436,20 @@ class Worker:
             before = presence.replica.quorum
             assert before is not None
             presence.feed(CollectiveFailed(before.id, None, "the test says so"))
-            decided = presence.changed.wait_for(lambda: presence.replica.quorum != before, HOLD_DEADLINE_S)
+            decided = presence.changed.wait_for(
+                lambda: presence.replica.quorum != before, HOLD_DEADLINE_S
+            )
             assert decided
 
     def _report(self, result: es.StepResult, found: dict[str, Any], commits: Commits) -> None:
         while self.pipe.poll():
             self.stop_step = self.pipe.recv()
-        ended = {"event": "step", "step": result.step, "committed": result.committed, "why": result.why}
+        ended = {
+            "event": "step",
+            "step": result.step,
+            "committed": result.committed,
+            "why": result.why,
+        }
         lineage = commits.record(result.step) if result.committed else {}
         self.report({**ended, "participants": result.participants, **found, **lineage})
 

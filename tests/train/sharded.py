@@ -44,7 +44,9 @@ def main(folder: str, steps: int) -> None:
             model(torch.randn(6, 4, generator=generator)).square().mean().backward()
             optimizer.step()
             own.value += 1
-    tensors: list[Any] = [tensor for p in net.parameters() for tensor in (p, adamw.state[p]["exp_avg"])]
+    tensors: list[Any] = [
+        tensor for p in net.parameters() for tensor in (p, adamw.state[p]["exp_avg"])
+    ]
     shards = [tensor.to_local().tolist() for tensor in tensors]
     # in one piece
     sys.stdout.write(json.dumps({"rank": rank, "own": own.value.tolist(), "shards": shards}) + "\n")

@@ -19,7 +19,12 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
-from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel, MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import (
+    FSDPModule,
+    FullyShardedDataParallel,
+    MixedPrecisionPolicy,
+    fully_shard,
+)
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 from torch.distributed.tensor import DTensor, Replicate, Shard
@@ -55,7 +60,11 @@ class Block(nn.Module):
         return out
 
     def forward(self, x: Tensor) -> Tensor:
-        change: Tensor = checkpoint(self._change, x, use_reentrant=False) if self.has_checkpoint else self._change(x)
+        change: Tensor = (
+            checkpoint(self._change, x, use_reentrant=False)
+            if self.has_checkpoint
+            else self._change(x)
+        )
         return x + change
 
 
@@ -115,7 +124,9 @@ def experts(mesh: DeviceMesh) -> nn.Module:
     """Experts are sharded along another dimension than the rest, and apart from it."""
     net = Net()
     net.blocks[1] = Experts()
-    fully_shard(net.blocks[1], mesh=mesh, shard_placement_fn=lambda p: Shard(1) if p.dim() == 3 else None)
+    fully_shard(
+        net.blocks[1], mesh=mesh, shard_placement_fn=lambda p: Shard(1) if p.dim() == 3 else None
+    )
     for block in (net.blocks[0], net.blocks[2]):
         fully_shard(block, mesh=mesh)
     fully_shard(net, mesh=mesh)
@@ -215,11 +226,15 @@ def everywhere(make: Callable[[DeviceMesh], nn.Module]) -> Callable[[DeviceMesh]
 
 KINDS = {
     "fsdp2": Kind(spread=fsdp2, like=fsdp2),
-    "fsdp2 with everything": Kind(spread=fsdp2_with_everything, like=fsdp2_with_everything, accumulates=True),
+    "fsdp2 with everything": Kind(
+        spread=fsdp2_with_everything, like=fsdp2_with_everything, accumulates=True
+    ),
     "mixture of experts": Kind(spread=experts, like=experts),
     "fsdp2 with a hook": Kind(spread=fsdp2, like=fsdp2, wrap=reduce_by_hook),
     "fsdp2 over the members": Kind(spread=whole, like=fsdp2, wrap=fsdp2_over_the_members),
-    "ddp over the members": Kind(spread=whole, like=everywhere(ddp), same_words=True, wrap=ddp_over_the_members),
+    "ddp over the members": Kind(
+        spread=whole, like=everywhere(ddp), same_words=True, wrap=ddp_over_the_members
+    ),
     "tensor parallel": Kind(spread=tensor_parallel, like=everywhere(ddp), same_words=True),
     "ddp": Kind(spread=ddp, like=everywhere(ddp)),
     "fsdp1": Kind(spread=fsdp1, like=everywhere(fsdp1)),
@@ -228,10 +243,14 @@ KINDS = {
 
 def loss_of(model: nn.Module, seed: int) -> Tensor:
     words = torch.randint(0, WORDS, (2, LENGTH), generator=torch.Generator().manual_seed(seed))
-    return nn.functional.cross_entropy(model(words).flatten(0, 1).float(), words.roll(1, 1).flatten())
+    return nn.functional.cross_entropy(
+        model(words).flatten(0, 1).float(), words.roll(1, 1).flatten()
+    )
 
 
-def make_step(kind: Kind, model: nn.Module, net: nn.Module, optimizer: torch.optim.Optimizer, seed: int) -> Any:
+def make_step(
+    kind: Kind, model: nn.Module, net: nn.Module, optimizer: torch.optim.Optimizer, seed: int
+) -> Any:
     """`net` is what torch has made, `model` what the script calls."""
     optimizer.zero_grad()
     if kind.accumulates:
@@ -258,7 +277,11 @@ def whole_values(net: nn.Module) -> Iterator[Tensor]:
             yield from [parameter.detach().clone() for parameter in net.parameters()]
         return
     for parameter in net.parameters():
-        yield parameter.full_tensor().detach() if isinstance(parameter, DTensor) else parameter.detach()
+        yield (
+            parameter.full_tensor().detach()
+            if isinstance(parameter, DTensor)
+            else parameter.detach()
+        )
 
 
 def compare(plan: "Plan", pipe: Connection) -> None:
@@ -268,7 +291,9 @@ def compare(plan: "Plan", pipe: Connection) -> None:
     """
     torch.set_num_threads(1)
     place = plan.group * plan.ranks + plan.rank
-    dist.init_process_group("gloo", f"file://{plan.forward_file}", rank=place, world_size=plan.groups * plan.ranks)
+    dist.init_process_group(
+        "gloo", f"file://{plan.forward_file}", rank=place, world_size=plan.groups * plan.ranks
+    )
     mesh = init_device_mesh("cpu", (plan.groups, plan.ranks), mesh_dim_names=("groups", "ranks"))
     for name in plan.loop.partition(":")[2].split(","):
         kind = KINDS[name]
@@ -291,7 +316,9 @@ def compare(plan: "Plan", pipe: Connection) -> None:
 def train(plan: "Plan", pipe: Connection) -> None:
     """`die_in`: where this rank ends itself, in the `at_step`th step."""
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", f"file://{plan.forward_file}", rank=plan.rank, world_size=plan.ranks)
+    dist.init_process_group(
+        "gloo", f"file://{plan.forward_file}", rank=plan.rank, world_size=plan.ranks
+    )
     kind, stop_step = KINDS[plan.loop], 1 << 60
     net = kind.spread(init_device_mesh("cpu", (plan.ranks,)))
     with make_manager(plan) as manager:
@@ -310,7 +337,11 @@ def train(plan: "Plan", pipe: Connection) -> None:
         result = None
         while result is None or result.step < stop_step:
             manager.start_step()
-            seed = 1000 * manager.current_step() + 100 * plan.group + (0 if kind.same_words else plan.rank)
+            seed = (
+                1000 * manager.current_step()
+                + 100 * plan.group
+                + (0 if kind.same_words else plan.rank)
+            )
             result = make_step(kind, model, net, optimizer, seed)
             while pipe.poll():
                 stop_step = pipe.recv()
@@ -323,12 +354,16 @@ def train(plan: "Plan", pipe: Connection) -> None:
 def pipeline(plan: "Plan", pipe: Connection) -> None:
     """Each rank holds a stage; compared with the whole model in one process, on the batches of all groups."""
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", f"file://{plan.forward_file}", rank=plan.rank, world_size=plan.ranks)
+    dist.init_process_group(
+        "gloo", f"file://{plan.forward_file}", rank=plan.rank, world_size=plan.ranks
+    )
     torch.manual_seed(0)
     whole = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 1))
     part = copy.deepcopy(whole[:2] if plan.rank == 0 else whole[2:])
     loss_fn = nn.functional.mse_loss
-    schedule = Schedule1F1B(PipelineStage(part, plan.rank, plan.ranks, torch.device("cpu")), 4, loss_fn=loss_fn)
+    schedule = Schedule1F1B(
+        PipelineStage(part, plan.rank, plan.ranks, torch.device("cpu")), 4, loss_fn=loss_fn
+    )
     plain = torch.optim.SGD(whole.parameters(), lr=0.1)
     with make_manager(plan) as manager:
         model = es.DistributedDataParallel(manager, part)
@@ -341,9 +376,13 @@ def pipeline(plan: "Plan", pipe: Connection) -> None:
                 schedule.step(x) if plan.rank == 0 else schedule.step(target=x.sum(1, keepdim=True))
             assert optimizer.step().committed
             plain.zero_grad()
-            loss_fn(whole(batches.flatten(0, 1)), batches.flatten(0, 1).sum(1, keepdim=True)).backward()  # type: ignore[no-untyped-call]
+            loss_fn(
+                whole(batches.flatten(0, 1)), batches.flatten(0, 1).sum(1, keepdim=True)
+            ).backward()  # type: ignore[no-untyped-call]
             plain.step()
-    pairs = zip(part.parameters(), (whole[:2] if plan.rank == 0 else whole[2:]).parameters(), strict=True)
+    pairs = zip(
+        part.parameters(), (whole[:2] if plan.rank == 0 else whole[2:]).parameters(), strict=True
+    )
     apart = max(float((own - other).abs().max()) for own, other in pairs)
     pipe.send({"event": "compared", "kind": "pipeline", "apart": apart})
     dist.destroy_process_group()
@@ -353,7 +392,9 @@ def checkpoint_and_go_on(plan: "Plan", pipe: Connection) -> None:
     """Loads what is in the folder that `plan.loop` names after a colon, if anything; trains; the first group saves."""
     torch.set_num_threads(1)
     folder = plan.loop.partition(":")[2]
-    dist.init_process_group("gloo", f"file://{plan.forward_file}", rank=plan.rank, world_size=plan.ranks)
+    dist.init_process_group(
+        "gloo", f"file://{plan.forward_file}", rank=plan.rank, world_size=plan.ranks
+    )
     net = fsdp2(init_device_mesh("cpu", (plan.ranks,)))
     inner, manager = adamw(net), make_manager(plan)
 
@@ -368,13 +409,19 @@ def checkpoint_and_go_on(plan: "Plan", pipe: Connection) -> None:
                 whole = value.full_tensor() if isinstance(value, DTensor) else value
                 digest.update(whole.detach().contiguous().numpy().tobytes())
         pipe.send(
-            {"event": when, "digest": digest.hexdigest(), "at": (manager.current_step(), manager.batches_committed())}
+            {
+                "event": when,
+                "digest": digest.hexdigest(),
+                "at": (manager.current_step(), manager.batches_committed()),
+            }
         )
 
     if os.path.exists(f"{folder}/.metadata"):
         saved = state()
         load(saved, checkpoint_id=folder)
-        set_state_dict(net, inner, model_state_dict=saved["model"], optim_state_dict=saved["optimizer"])
+        set_state_dict(
+            net, inner, model_state_dict=saved["model"], optim_state_dict=saved["optimizer"]
+        )
         manager.load_state_dict(saved["manager"])
         report("loaded")
     with manager:

@@ -31,7 +31,9 @@ def make_net(width: int, is_rich: bool, seed: int) -> torch.nn.Module:
     torch.manual_seed(seed)
     if is_rich:
         return Rich(width)
-    return torch.nn.Sequential(torch.nn.Linear(INPUTS, width), torch.nn.Tanh(), torch.nn.Linear(width, 1))
+    return torch.nn.Sequential(
+        torch.nn.Linear(INPUTS, width), torch.nn.Tanh(), torch.nn.Linear(width, 1)
+    )
 
 
 def make_dataset() -> TensorDataset:

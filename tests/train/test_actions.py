@@ -17,7 +17,10 @@ def stops_in(point: str) -> dict[str, Any]:
 
 def kill_group_1(job: Job, are_others_there: Callable[[], bool]) -> None:
     """Not before the others are where the test wants them to be when it dies."""
-    job.until(lambda: job.running[1].is_holding and are_others_there(), "all are at their points of the step")
+    job.until(
+        lambda: job.running[1].is_holding and are_others_there(),
+        "all are at their points of the step",
+    )
     job.running[1].process.kill()
 
 
@@ -28,7 +31,9 @@ def test_commit_without_a_second_vote_when_every_survivor_had_voted_ok() -> None
         kill_group_1(job, lambda: all(member.is_holding for member in survivors))
         job.until_steps(survivors, STEP + 3)
         job.stop(survivors)
-        assert all(member.granted() == ["commit"] for member in survivors), [m.granted() for m in survivors]
+        assert all(member.granted() == ["commit"] for member in survivors), [
+            m.granted() for m in survivors
+        ]
         assert_nothing_lost(survivors)
         assert_same_bits(survivors)
         # the victim's gradient counts: everybody held it
@@ -41,7 +46,10 @@ def test_what_every_script_was_given_stands_when_a_group_dies_between_backward_a
         job.start_all({0: hold, 1: stops_in("clip"), 2: hold})
         survivors = [job.running[0], job.running[2]]
         kill_group_1(job, lambda: all(member.is_holding for member in survivors))
-        job.until(lambda: all(member.granted() for member in survivors), "frozen while holding the gradient")
+        job.until(
+            lambda: all(member.granted() for member in survivors),
+            "frozen while holding the gradient",
+        )
         assert all(member.granted() == ["go_on"] for member in survivors)
         for member in survivors:
             member.pipe.send("go")
@@ -59,7 +67,9 @@ def test_the_kept_gradients_are_reduced_again_when_no_script_was_given_the_avera
         kill_group_1(job, lambda: all(member.step == STEP - 1 for member in survivors))
         job.until_steps(survivors, STEP + 3)
         job.stop(survivors)
-        assert all(member.granted() == ["go_on"] for member in survivors), [m.granted() for m in survivors]
+        assert all(member.granted() == ["go_on"] for member in survivors), [
+            m.granted() for m in survivors
+        ]
         assert_nothing_lost(survivors)
         assert_same_bits(survivors)
         assert survivors[0].steps[STEP - 1]["participants"] == 2
@@ -67,12 +77,16 @@ def test_the_kept_gradients_are_reduced_again_when_no_script_was_given_the_avera
 
 def test_abort_on_every_member_when_a_survivor_had_voted_no() -> None:
     with Job(3) as job:
-        job.start_all({0: {"object_at_step": STEP, **TELLS_VOTE}, 1: stops_in("vote"), 2: TELLS_VOTE})
+        job.start_all(
+            {0: {"object_at_step": STEP, **TELLS_VOTE}, 1: stops_in("vote"), 2: TELLS_VOTE}
+        )
         survivors = [job.running[0], job.running[2]]
         kill_group_1(job, lambda: all(member.is_holding for member in survivors))
         job.until_steps(survivors, STEP + 3)
         job.stop(survivors)
-        assert all(member.granted()[:1] == ["abort"] for member in survivors), [m.granted() for m in survivors]
+        assert all(member.granted()[:1] == ["abort"] for member in survivors), [
+            m.granted() for m in survivors
+        ]
         objector, other = ([r for r in m.steps if not r["committed"]] for m in survivors)
         assert "the test objects" in objector[0]["why"]
         assert other[0]["why"] == "another member voted no"

@@ -27,7 +27,11 @@ def start_with_tokens(job: Job, plans: dict[int, dict[str, Any]] | None = None) 
 
 
 def notices(member: Running) -> list[float]:
-    return [at for line, at in zip(member.logs, member.logged_at, strict=True) if line.startswith("notice")]
+    return [
+        at
+        for line, at in zip(member.logs, member.logged_at, strict=True)
+        if line.startswith("notice")
+    ]
 
 
 def failures(job: Job) -> list[tuple[str, Cause | None, str]]:
@@ -47,7 +51,9 @@ def test_a_death_that_an_agent_reports_is_noticed_at_once_while_the_process_stil
         took_s = max(notices(m)[0] for m in survivors) - reported_at
         assert took_s < SOON_S, took_s  # 2 to 10 ms where there is a processor to run on
         victim.process.kill()
-        job.until(lambda: all(m.participants == 2 for m in survivors), "the others go on without it")
+        job.until(
+            lambda: all(m.participants == 2 for m in survivors), "the others go on without it"
+        )
         job.stop(survivors)
         assert_nothing_lost(survivors)
         assert_same_bits(survivors)
@@ -66,7 +72,9 @@ def test_a_call_that_holds_the_gil_for_longer_than_the_timeout_evicts_nobody_if_
         agent.watch(*everyone)
         job.until_steps(everyone, 40)
         job.stop()
-        assert not [line for member in everyone for line in member.logs if line.startswith("notice")]
+        assert not [
+            line for member in everyone for line in member.logs if line.startswith("notice")
+        ]
         assert not failures(job)
         assert_nothing_lost(everyone)
         # others may be slow
@@ -92,13 +100,17 @@ def test_a_stopped_process_is_left_out_in_time_and_ended_by_its_agent() -> None:
         victim.process.join(10)
         assert victim.process.exitcode == -signal.SIGKILL
         assert agent.fenced == [name_of(victim)]
-        job.until(lambda: all(m.participants == 2 for m in survivors), "the others go on without it")
+        job.until(
+            lambda: all(m.participants == 2 for m in survivors), "the others go on without it"
+        )
         job.stop(survivors)
         assert_nothing_lost(survivors)
         assert [(group, cause) for group, cause, _ in failures(job)] == [("1", Cause.SILENT)]
 
 
-def test_a_process_that_was_left_out_while_its_agent_was_away_is_ended_when_the_agent_is_back() -> None:
+def test_a_process_that_was_left_out_while_its_agent_was_away_is_ended_when_the_agent_is_back() -> (
+    None
+):
     with Job(2, heartbeat_timeout_s=1.0) as job:
         survivor, victim = start_with_tokens(job)
         job.until_steps([survivor, victim], 10)
@@ -128,7 +140,9 @@ def test_a_report_of_another_process_that_has_the_same_token_changes_nothing() -
 def test_the_death_of_any_rank_fails_its_group_at_once() -> None:
     with RankedJob(2, ranks=2, heartbeat_timeout_s=20.0) as job, StandInAgent(job.address) as agent:
         for group in range(2):
-            job.start_team(group, {rank: {"agent_token": token_of(group, rank)} for rank in range(2)})
+            job.start_team(
+                group, {rank: {"agent_token": token_of(group, rank)} for rank in range(2)}
+            )
         agent.watch(*job.everyone())
         job.until_steps(job.everyone(), 8)
         victim, others = job.team[1][1], job.team[0]
@@ -144,7 +158,9 @@ def test_the_death_of_any_rank_fails_its_group_at_once() -> None:
 
 
 @pytest.mark.soak
-def test_a_lighthouse_that_is_started_again_hears_from_the_agents_what_runs(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_lighthouse_that_is_started_again_hears_from_the_agents_what_runs(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     with OutageJob(spawn, 3, tmp_path / "state") as job, StandInAgent(job.address) as agent:
         everyone = start_with_tokens(job)
         agent.watch(*everyone)
@@ -153,13 +169,18 @@ def test_a_lighthouse_that_is_started_again_hears_from_the_agents_what_runs(spaw
         job.kill_lighthouse()
         job.start_lighthouse()
         # A link alone does not say whose it is.
-        job.until(lambda: sum(m["connected"] for m in job.status().get("members", ())) == 3, "all said Hello")
+        job.until(
+            lambda: sum(m["connected"] for m in job.status().get("members", ())) == 3,
+            "all said Hello",
+        )
         job.until(lambda: agent.client.is_open, "so did their agent")
         assert victim.process.pid is not None
         os.kill(victim.process.pid, signal.SIGSTOP)
         job.until_gone(victim)
         assert agent.fenced == [name_of(victim)]
-        job.until(lambda: all(m.participants == 2 for m in survivors), "the others go on without it")
+        job.until(
+            lambda: all(m.participants == 2 for m in survivors), "the others go on without it"
+        )
         job.stop(survivors)
         assert_nothing_lost(survivors)
         assert "state T" in failures(job)[0][2]
@@ -180,7 +201,9 @@ def test_a_process_that_stopped_while_there_was_no_lighthouse_is_ended_by_its_ag
         job.start_lighthouse()
         job.until_gone(victim)
         assert agent.fenced == [name_of(victim)]
-        job.until(lambda: all(m.participants == 2 for m in survivors), "the others go on without it")
+        job.until(
+            lambda: all(m.participants == 2 for m in survivors), "the others go on without it"
+        )
         job.stop(survivors)
         assert_nothing_lost(survivors)
 

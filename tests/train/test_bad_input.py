@@ -17,10 +17,19 @@ sgd = torch.optim.SGD(net.parameters(), lr=0.1)
 @pytest.mark.parametrize(
     ("call", "named"),
     [
-        (lambda m: es.DistributedDataParallel(net, m), r"got a Linear: write es\.DistributedDataParallel\(manager"),
+        (
+            lambda m: es.DistributedDataParallel(net, m),
+            r"got a Linear: write es\.DistributedDataParallel\(manager",
+        ),
         (lambda m: es.Optimizer(sgd, m), r"got a SGD: write es\.Optimizer\(manager"),
-        (lambda m: es.DistributedSampler([1], m, batch_size=1), r"got a list: write es\.DistributedSampler\(manager"),
-        (lambda m: es.DistributedSampler(m, [1], batch_size=1, shuffle="no"), "shuffle='no' must be True or False"),
+        (
+            lambda m: es.DistributedSampler([1], m, batch_size=1),
+            r"got a list: write es\.DistributedSampler\(manager",
+        ),
+        (
+            lambda m: es.DistributedSampler(m, [1], batch_size=1, shuffle="no"),
+            "shuffle='no' must be True or False",
+        ),
         (lambda m: es.Optimizer(m, sgd, skip_nonfinite="no"), "skip_nonfinite='no'"),
         (lambda _: es.Manager(proactive_recovery="no"), "proactive_recovery='no'"),
         (lambda _: es.Manager(init_sync=0), "init_sync=0"),
@@ -34,7 +43,12 @@ def test_a_wrong_argument_is_named(call: Callable[[Any], object], named: str) ->
 
 
 @pytest.mark.parametrize(
-    "arguments", [["lighthouse", "--state-dir="], ["run", "--lighthouse=", "train.py"], ["status", "--token-file="]]
+    "arguments",
+    [
+        ["lighthouse", "--state-dir="],
+        ["run", "--lighthouse=", "train.py"],
+        ["status", "--token-file="],
+    ],
 )
 def test_an_empty_option_is_no_value(spawn: Spawner, arguments: list[str]) -> None:
     started = spawn(["-m", "everstep.cli", *arguments])

@@ -21,7 +21,9 @@ from tests.train.pair import groups_of
 
 
 def make_net() -> torch.nn.Module:
-    return torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
+    return torch.nn.Sequential(
+        torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1)
+    )
 
 
 class Training:
@@ -61,7 +63,9 @@ def same(one: torch.nn.Module, other: torch.nn.Module) -> bool:
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
-def test_a_job_in_two_parts_ends_with_the_bits_of_one_in_a_single_part(tmp_path: Path, is_remote: bool) -> None:
+def test_a_job_in_two_parts_ends_with_the_bits_of_one_in_a_single_part(
+    tmp_path: Path, is_remote: bool
+) -> None:
     base = f"memory://{tmp_path.name}" if is_remote else str(tmp_path)
     torch.manual_seed(0)
     whole = Training(f"{base}/one").run(10)
@@ -83,7 +87,9 @@ def test_a_checkpoint_holds_exactly_the_step_that_it_is_named_after(tmp_path: Pa
     assert saved(tmp_path)[-1] == 20
 
 
-def test_the_newest_are_kept_and_one_that_was_never_completed_counts_for_nothing(tmp_path: Path) -> None:
+def test_the_newest_are_kept_and_one_that_was_never_completed_counts_for_nothing(
+    tmp_path: Path,
+) -> None:
     training = Training(tmp_path, every_steps=1, keep=2)
     training.run(6)
     assert len(saved(tmp_path)) == 2
@@ -96,7 +102,9 @@ def test_the_newest_are_kept_and_one_that_was_never_completed_counts_for_nothing
     assert all((path / ".metadata").exists() for path in tmp_path.glob("step-*"))
 
 
-def test_two_jobs_that_save_to_one_folder_are_told_so(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_two_jobs_that_save_to_one_folder_are_told_so(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     Training(tmp_path / "other").run(9)
     folder, net = tmp_path / "one", make_net()
 
@@ -105,7 +113,10 @@ def test_two_jobs_that_save_to_one_folder_are_told_so(tmp_path: Path, caplog: py
 
     net.register_forward_hook(other_job_saves)
     Training(folder, every_steps=2).run(4, net)
-    assert f"another job saves to the same folder: there is {folder}/step-9, and this job is at step 4" in caplog.text
+    assert (
+        f"another job saves to the same folder: there is {folder}/step-9, and this job is at step 4"
+        in caplog.text
+    )
 
 
 def test_one_that_cannot_be_written_is_an_error_in_the_log_and_training_goes_on(
@@ -176,9 +187,12 @@ def test_a_script_that_fails_leaves_no_last_checkpoint(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("folder", "why"), [("/dev/null/here", "cannot be written"), ("nowhere://here", "Protocol not known")]
+    ("folder", "why"),
+    [("/dev/null/here", "cannot be written"), ("nowhere://here", "Protocol not known")],
 )
-def test_a_folder_that_nothing_can_be_written_to_is_an_error_at_the_start(folder: str, why: str) -> None:
+def test_a_folder_that_nothing_can_be_written_to_is_an_error_at_the_start(
+    folder: str, why: str
+) -> None:
     with pytest.raises(es.ConfigError, match=why), es.Manager() as manager:
         es.Checkpointer(manager, folder)
 
@@ -190,8 +204,17 @@ def test_a_checkpoint_of_another_model_is_named_with_what_differs(tmp_path: Path
 
 
 TREES: Sequence[dict[str, Any]] = (
-    {"a": {1: {2: torch.ones(2)}}, "b": {"empty": {}, "list": [], "tuple": (1, (2.5, None)), "bytes": b"\0"}},
-    {"a": {"column": torch.arange(6.0).view(2, 3)[:, 1], "scalar": torch.tensor(3), "none": torch.empty(0, 2)}},
+    {
+        "a": {1: {2: torch.ones(2)}},
+        "b": {"empty": {}, "list": [], "tuple": (1, (2.5, None)), "bytes": b"\0"},
+    },
+    {
+        "a": {
+            "column": torch.arange(6.0).view(2, 3)[:, 1],
+            "scalar": torch.tensor(3),
+            "none": torch.empty(0, 2),
+        }
+    },
 )
 
 
@@ -215,16 +238,23 @@ def train_sharded(spawn: Spawner, folder: Path, steps: int, ranks: int = 2) -> l
 
 
 @pytest.mark.soak
-def test_the_ranks_of_a_group_save_their_shards_and_go_on_with_the_same_bits(spawn: Spawner, tmp_path: Path) -> None:
+def test_the_ranks_of_a_group_save_their_shards_and_go_on_with_the_same_bits(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     whole = train_sharded(spawn, tmp_path / "one", 10)
     train_sharded(spawn, tmp_path / "two", 5)
     assert train_sharded(spawn, tmp_path / "two", 10) == whole
 
 
 @pytest.mark.soak
-def test_a_group_of_more_ranks_or_fewer_goes_on_with_the_same_state(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_group_of_more_ranks_or_fewer_goes_on_with_the_same_state(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     def whole(ends: list[dict[str, Any]]) -> list[Any]:
-        return [list(itertools.chain(*shards)) for shards in zip(*(end["shards"] for end in ends), strict=True)]
+        return [
+            list(itertools.chain(*shards))
+            for shards in zip(*(end["shards"] for end in ends), strict=True)
+        ]
 
     saved = train_sharded(spawn, tmp_path, 4)
     three = train_sharded(spawn, tmp_path, 4, ranks=3)

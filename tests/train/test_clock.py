@@ -53,7 +53,9 @@ def until_step(worker: Spawned, step: int) -> None:
 def test_a_clock_that_jumps_by_an_hour_accuses_nobody(spawn: Spawner, tmp_path: Path) -> None:
     source, library, flag = tmp_path / "clock.c", tmp_path / "clock.so", tmp_path / "an hour later"
     source.write_text(SHIM)
-    subprocess.run(["gcc", "-shared", "-fPIC", "-O1", "-o", library, source, "-ldl"], check=True, timeout=60)
+    subprocess.run(
+        ["gcc", "-shared", "-fPIC", "-O1", "-o", library, source, "-ldl"], check=True, timeout=60
+    )
     env = {"LD_PRELOAD": str(library), "CLOCK_FLAG": str(flag), "TORCH_CPP_LOG_LEVEL": "ERROR"}
     lighthouse = spawn(LIGHTHOUSE, env=env)
     address = lighthouse.expect_line("listening on").rpartition(" ")[2]
@@ -68,15 +70,21 @@ def test_a_clock_that_jumps_by_an_hour_accuses_nobody(spawn: Spawner, tmp_path: 
     beyond = max(int(line.split()[1]) for line in seen) + 200
     for worker in workers:
         until_step(worker, beyond)
-    watching = spawn(["-m", "everstep.cli", "drain", "1", "--lighthouse", address], env=os.environ | env)
+    watching = spawn(
+        ["-m", "everstep.cli", "drain", "1", "--lighthouse", address], env=os.environ | env
+    )
     assert watching.wait() == 0
     assert workers[1].wait() == 0
-    shown = spawn(["-m", "everstep.cli", "events", "--json", "--lighthouse", address], env=os.environ | env)
+    shown = spawn(
+        ["-m", "everstep.cli", "events", "--json", "--lighthouse", address], env=os.environ | env
+    )
     assert shown.wait() == 0
     events = shown.stdout_path.read_text()
     assert '"kind":"member-left"' in events
     latest = max(msgspec.json.decode(line)["at"] for line in events.splitlines())
-    assert before + HOUR_S <= latest < before + 2 * HOUR_S, "the shim did not shift the lighthouse's clock"
+    assert before + HOUR_S <= latest < before + 2 * HOUR_S, (
+        "the shim did not shift the lighthouse's clock"
+    )
     assert "member-failed" not in events
     assert "round-opened" not in events
     for process in (workers[0], lighthouse):

@@ -62,14 +62,20 @@ def test_any_flipped_bit_of_any_parameter_is_found_within_the_steps_that_are_set
     since = data.draw(st.integers(0, 1000), "step")
     assert digests(ours, within, since) == digests(theirs, within, since)
     which = data.draw(st.integers(0, len(sizes) - 1), "parameter")
-    flip(list(model.parameters())[which], data.draw(st.integers(0, sizes[which] - 1)), data.draw(st.integers(0, 7)))
+    flip(
+        list(model.parameters())[which],
+        data.draw(st.integers(0, sizes[which] - 1)),
+        data.draw(st.integers(0, 7)),
+    )
     since += within + 1
     assert digests(ours, within, since)[-within:] != digests(theirs, within, since)[-within:]
 
 
 @HOSTS
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-def test_equal_values_of_any_dtype_agree_and_a_flipped_bit_does_not(dtype: torch.dtype, host: str) -> None:
+def test_equal_values_of_any_dtype_agree_and_a_flipped_bit_does_not(
+    dtype: torch.dtype, host: str
+) -> None:
     model = model_of(torch.arange(24).reshape(2, 3, 4).to(dtype))
     twin = copy.deepcopy(model)
     assert digests(comparing(model, host=host), 1) == digests(comparing(twin, host=host), 1)
@@ -88,7 +94,9 @@ def test_equal_values_of_any_dtype_agree_and_a_flipped_bit_does_not(dtype: torch
     ],
     ids=["channels_last", "permuted", "every other channel", "a part"],
 )
-def test_strided_parameters_are_compared_whole(view: Callable[[torch.Tensor], torch.Tensor], host: str) -> None:
+def test_strided_parameters_are_compared_whole(
+    view: Callable[[torch.Tensor], torch.Tensor], host: str
+) -> None:
     values = torch.arange(2.0 * 4 * 3 * 5).reshape(2, 4, 3, 5)
     ours, theirs = model_of(view(values.clone())), model_of(view(values.clone()))
     assert digests(comparing(ours, host=host), 1) == digests(comparing(theirs, host=host), 1)
@@ -164,12 +172,18 @@ def test_each_parameter_is_compared_once_and_has_a_name_for_people() -> None:
     comparison.watch("scheduler", object())
     comparison.watch("function", lambda: None)
     names = [watched.name for watched in comparison._parameters.look_again().watched]
-    assert names == ["0.weight of 'model'", "0.bias of 'model'", "parameter 2 of group 0 of 'optimizer'"]
+    assert names == [
+        "0.weight of 'model'",
+        "0.bias of 'model'",
+        "parameter 2 of group 0 of 'optimizer'",
+    ]
 
 
 def test_parameters_without_values_are_passed_over_until_they_have_some() -> None:
     lazy = nn.LazyLinear(2)
-    comparison = comparing(nn.Sequential(nn.Linear(2, 2, device="meta"), lazy, nn.ParameterList([torch.ones(0)])))
+    comparison = comparing(
+        nn.Sequential(nn.Linear(2, 2, device="meta"), lazy, nn.ParameterList([torch.ones(0)]))
+    )
     without = digests(comparison, 1)
     lazy(torch.zeros(1, 4))
     before = digests(comparison, 1)

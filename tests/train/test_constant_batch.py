@@ -75,7 +75,9 @@ def test_a_step_is_as_large_as_before_from_the_first_one_after_a_death() -> None
     assert len([size for size in sizes if size != 8]) <= 3, "one for each death"
 
 
-def curve(manager: es.Manager, begin_with: torch.nn.Module, deaths: list[int], steps: int = 25) -> list[float]:
+def curve(
+    manager: es.Manager, begin_with: torch.nn.Module, deaths: list[int], steps: int = 25
+) -> list[float]:
     """The loss on all samples after each step that this life has made."""
     net = copy.deepcopy(begin_with)
     inputs = torch.randn(512, 8, generator=torch.Generator().manual_seed(1))
@@ -125,7 +127,9 @@ def test_a_group_that_joins_after_a_step_that_a_grad_scaler_skipped_costs_no_sam
         assert lives[group] == 1 or has_skipped.wait(DEADLINE_S)
         script = Counting(manager, SAMPLES)
         dataset = TensorDataset(torch.arange(SAMPLES))
-        sampler = es.DistributedSampler(manager, dataset, batch_size=4, global_batch_size=global_batch_size)
+        sampler = es.DistributedSampler(
+            manager, dataset, batch_size=4, global_batch_size=global_batch_size
+        )
         loader = DataLoader(dataset, batch_sampler=sampler)
         trained: list[int] = []
         begun_at = -1

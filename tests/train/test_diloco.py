@@ -20,7 +20,9 @@ def test_one_group_alone_follows_the_papers_equations(kind: str) -> None:
             learn(net, optimizer, 0, batch)
             local.step()
         assert manager.current_step() == COMPARED_AT
-    for own, expected in zip(net.parameters(), reference(KINDS[kind], 1)[0].parameters(), strict=True):
+    for own, expected in zip(
+        net.parameters(), reference(KINDS[kind], 1)[0].parameters(), strict=True
+    ):
         torch.testing.assert_close(own, expected)
 
 
@@ -39,12 +41,19 @@ def test_it_begins_with_the_weights_that_the_script_loads_after_it_has_made_it()
 
 @pytest.mark.soak
 @pytest.mark.parametrize("kind", KINDS)
-def test_groups_learn_what_one_process_computes_and_one_that_returns_agrees_again(kind: str) -> None:
+def test_groups_learn_what_one_process_computes_and_one_that_returns_agrees_again(
+    kind: str,
+) -> None:
     with Job(2) as job:
         job.start_all({0: {"loop": kind}, 1: {"loop": kind}})
         first = list(job.running.values())
         job.until_steps(first, 8)
-        found = [record["apart"] for member in first for record in member.records if record["event"] == "compared"]
+        found = [
+            record["apart"]
+            for member in first
+            for record in member.records
+            if record["event"] == "compared"
+        ]
         assert len(found) == 2
         assert max(found) < APART_MAX, found
         survivor, victim = first

@@ -54,7 +54,9 @@ def test_a_group_that_joins_begins_in_the_epoch_in_which_the_job_is() -> None:
             loop.epoch()
         assert epochs == [2, 3]
         assert len(loop.seen) == 2 * SAMPLES - BATCH
-        assert list(loop.sampler.epochs(4)) == [], "a job that has trained all its epochs has none left"
+        assert list(loop.sampler.epochs(4)) == [], (
+            "a job that has trained all its epochs has none left"
+        )
 
 
 def test_the_length_of_a_loader_counts_all_groups_before_the_first_step_as_in_the_loop() -> None:
@@ -77,7 +79,9 @@ def test_an_epoch_that_the_loop_leaves_early_is_over() -> None:
         assert loop.sampler.state_dict()["cursor"] == SAMPLES + BATCH
 
 
-def test_a_group_that_was_away_goes_on_in_the_epoch_of_the_others_and_repeats_no_validation() -> None:
+def test_a_group_that_was_away_goes_on_in_the_epoch_of_the_others_and_repeats_no_validation() -> (
+    None
+):
     with es.Manager() as manager:
         loop = Loop(manager)
         validated = []
@@ -169,7 +173,9 @@ def test_the_batch_of_a_step_that_a_grad_scaler_skips_counts_once() -> None:
             for number, (samples,) in enumerate(loop.sampler.batches(loop.loader)):
                 seen += samples.tolist()
                 loop.optimizer.zero_grad()
-                loss = loop.model(samples.float().unsqueeze(1)).sum() * (float("inf") if number == 1 else 1.0)
+                loss = loop.model(samples.float().unsqueeze(1)).sum() * (
+                    float("inf") if number == 1 else 1.0
+                )
                 scaler.scale(loss).backward()
                 scaler.step(loop.optimizer)
                 scaler.update()
@@ -217,7 +223,9 @@ def test_evaluate_sums_over_all_batches_of_a_loader_or_a_list() -> None:
     dataset = TensorDataset(torch.arange(10))
     with es.Manager() as manager:
         loader = DataLoader(dataset, batch_size=3)
-        total, count = manager.evaluate(loader, lambda batch: torch.tensor([batch[0].sum(), len(batch[0])]))
+        total, count = manager.evaluate(
+            loader, lambda batch: torch.tensor([batch[0].sum(), len(batch[0])])
+        )
         assert (total, count) == (45, 10)
         assert manager.evaluate([1, 2, 3], float) == 6
         assert manager.evaluate(DataLoader(Stream(), batch_size=2), len) == 5
@@ -266,13 +274,18 @@ with es.Manager() as manager:
 
 
 @pytest.mark.soak
-def test_a_death_in_a_shared_validation_changes_no_result_and_repeats_no_epoch(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_death_in_a_shared_validation_changes_no_result_and_repeats_no_epoch(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     options = ("--standalone", "--replica-groups", "3", "--max-restarts", "1")
     agent = start_agent(spawn, tmp_path, *options, script(tmp_path, DIES_IN_A_VALIDATION))
     assert agent.wait(START_S) == 0, agent.output()
     lines = [json.loads(line) for line in agent.stdout_path.read_text().splitlines()]
     last = max(line["epoch"] for line in lines)
-    epochs = {who: [line["epoch"] for line in lines if (line["group"], line["life"]) == who] for who in _LIVES}
+    epochs = {
+        who: [line["epoch"] for line in lines if (line["group"], line["life"]) == who]
+        for who in _LIVES
+    }
     assert epochs["0", "0"] == epochs["2", "0"] == list(range(last + 1))
     assert epochs["1", "0"] == [0]
     returned = epochs["1", "1"]
@@ -282,7 +295,9 @@ def test_a_death_in_a_shared_validation_changes_no_result_and_repeats_no_epoch(s
     for epoch in range(last + 1):
         found = [line for line in lines if line["epoch"] == epoch]
         assert len({line["shared"] for line in found}) == 1, "all groups have the same bits"
-        assert found[0]["shared"] == pytest.approx(found[0]["alone"], rel=1e-5), "every sample counts once"
+        assert found[0]["shared"] == pytest.approx(found[0]["alone"], rel=1e-5), (
+            "every sample counts once"
+        )
 
 
 _LIVES = (("0", "0"), ("1", "0"), ("1", "1"), ("2", "0"))
@@ -317,7 +332,9 @@ with es.Manager() as manager:
 
 
 @pytest.mark.soak
-def test_a_group_may_validate_for_25_s_while_the_others_wait_on_another_node(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_group_may_validate_for_25_s_while_the_others_wait_on_another_node(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     source = script(tmp_path, VALIDATES_FOR_LONG)
     with es.Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
         job = ("--lighthouse", lighthouse.address, "--rdzv-id", "job", "--num-replica-groups", "2")

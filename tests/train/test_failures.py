@@ -24,7 +24,9 @@ def kinds(job: Job, kind: EventKind) -> list[str]:
 
 def spent_ms(job: Job, group: str) -> dict[str, int]:
     """By account."""
-    found: dict[str, int] = next(m["spent_ms"] for m in job.status()["members"] if m["replica_id"] == group)
+    found: dict[str, int] = next(
+        m["spent_ms"] for m in job.status()["members"] if m["replica_id"] == group
+    )
     return found
 
 
@@ -47,13 +49,21 @@ def test_a_stopped_group_is_left_out_in_time_and_comes_back_when_it_is_continued
         stopped_at = time.monotonic()
         os.kill(pid, signal.SIGSTOP)
         try:
-            job.until(lambda: all(m.participants == 2 for m in survivors), "the others go on without it", 10)
+            job.until(
+                lambda: all(m.participants == 2 for m in survivors),
+                "the others go on without it",
+                10,
+            )
             took_s = time.monotonic() - stopped_at
         finally:
             os.kill(pid, signal.SIGCONT)
         assert took_s < SOON_S, took_s
-        job.until(lambda: all(m.participants == 3 for m in everyone), "it trains with the others again")
-        job.until(lambda: is_accounted_for(job), "the lighthouse has heard from all where the time went")
+        job.until(
+            lambda: all(m.participants == 3 for m in everyone), "it trains with the others again"
+        )
+        job.until(
+            lambda: is_accounted_for(job), "the lighthouse has heard from all where the time went"
+        )
         spent = [spent_ms(job, group) for group in ("0", "2")]
         job.stop()
         assert victim.logs
@@ -78,13 +88,19 @@ def test_a_call_that_holds_the_gil_for_a_while_evicts_nobody() -> None:
         assert_nothing_lost(everyone)
 
 
-def test_a_call_that_holds_the_gil_for_longer_than_the_timeout_costs_its_group_a_recovery_and_no_more() -> None:
+def test_a_call_that_holds_the_gil_for_longer_than_the_timeout_costs_its_group_a_recovery_and_no_more() -> (
+    None
+):
     with Job(3, heartbeat_timeout_s=1.0) as job:
         job.start_all({1: {"stall_at_step": 8, "stall_s": 3.0, "stall_holds_gil": True}})
         everyone = list(job.running.values())
         survivors = [job.running[0], job.running[2]]
-        job.until(lambda: all(m.participants == 2 for m in survivors), "the others go on without it", 20)
-        job.until(lambda: all(m.participants == 3 for m in everyone), "it trains with the others again")
+        job.until(
+            lambda: all(m.participants == 2 for m in survivors), "the others go on without it", 20
+        )
+        job.until(
+            lambda: all(m.participants == 3 for m in everyone), "it trains with the others again"
+        )
         job.stop()
         assert_nothing_lost(survivors)
         assert_same_bits(everyone)
@@ -96,7 +112,9 @@ def test_a_hung_training_thread_is_found_shown_and_ended() -> None:
         victim, survivors = job.running[1], [job.running[0], job.running[2]]
         job.until(lambda: victim.is_holding, "it hangs")
         hung_at = time.monotonic()
-        job.until(lambda: all(m.participants == 2 for m in survivors), "the others go on without it", 10)
+        job.until(
+            lambda: all(m.participants == 2 for m in survivors), "the others go on without it", 10
+        )
         took_s = time.monotonic() - hung_at
         job.until_gone(victim)
         victim.process.join(10)
@@ -109,7 +127,9 @@ def test_a_hung_training_thread_is_found_shown_and_ended() -> None:
         assert "no progress for" in failed[0].evidence
 
 
-@pytest.mark.parametrize("plan", [{"stall_at_step": 16, "stall_section": "validation"}, {"stall_at_step": 1}])
+@pytest.mark.parametrize(
+    "plan", [{"stall_at_step": 16, "stall_section": "validation"}, {"stall_at_step": 1}]
+)
 def test_an_open_section_or_a_first_step_may_take_its_time(plan: dict[str, object]) -> None:
     with Job(2, stuck_timeout_s=1.0) as job:
         job.start_all({1: {"stall_s": 2.0, **plan}})
@@ -131,7 +151,9 @@ def test_the_others_go_on_while_a_group_that_returns_compiles_its_first_forward_
         job.until(lambda: returned.is_holding, "it has joined, and compiles")
         job.until_steps([survivor], survivor.step + 50)
         returned.pipe.send("go")
-        job.until(lambda: survivor.participants == 2 == returned.participants, "they train together")
+        job.until(
+            lambda: survivor.participants == 2 == returned.participants, "they train together"
+        )
         job.stop()
         assert_nothing_lost([survivor])
         assert_same_bits([survivor, returned])

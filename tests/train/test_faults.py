@@ -44,7 +44,9 @@ def test_two_groups_killed_a_millisecond_apart(apart_s: float) -> None:
 def test_a_second_death_while_the_first_is_resolved(second: str) -> None:
     """Before the new group is built, when it has just been built, and in the repeated reduction."""
     with Job(4) as job:
-        job.start_all({1: {"die_in": "backward", "at_step": 6}, 2: {"die_in": second, "at_configure": 2}})
+        job.start_all(
+            {1: {"die_in": "backward", "at_step": 6}, 2: {"die_in": second, "at_configure": 2}}
+        )
         for group in (1, 2):
             job.until_gone(job.running[group])
         survivors = survivors_of(job, 1, 2)
@@ -62,7 +64,9 @@ def test_a_joiner_killed_before_it_has_the_state() -> None:
         job.until_steps(everyone, 6)
         joiner = job.start(2, die_in="rebuilt", at_configure=1)
         job.until_gone(joiner)
-        job.until(lambda: all(m.participants == 2 and m.step > 10 for m in everyone), "the others go on")
+        job.until(
+            lambda: all(m.participants == 2 and m.step > 10 for m in everyone), "the others go on"
+        )
         again = job.start(2)
         job.until(lambda: again.step > 0 and again.participants == 3, "the next one gets in")
         job.stop()
@@ -91,8 +95,14 @@ def test_a_gil_held_for_half_a_minute_costs_its_group_a_recovery() -> None:
         job.start_all({1: {"stall_at_step": 8, "stall_s": 30.0, "stall_holds_gil": True}})
         everyone = list(job.running.values())
         survivors = survivors_of(job, 1)
-        job.until(lambda: all(m.participants == 2 for m in survivors), "the others go on without it", 20)
-        job.until(lambda: all(m.participants == 3 for m in everyone), "it trains with the others again", 60)
+        job.until(
+            lambda: all(m.participants == 2 for m in survivors), "the others go on without it", 20
+        )
+        job.until(
+            lambda: all(m.participants == 3 for m in everyone),
+            "it trains with the others again",
+            60,
+        )
         job.stop()
         assert_nothing_lost(survivors)
         assert_well(job, ["1"])
@@ -102,7 +112,10 @@ def test_a_gil_held_for_half_a_minute_costs_its_group_a_recovery() -> None:
 def test_a_slow_first_step_and_a_long_validation_evict_nobody() -> None:
     with Job(2) as job:
         job.start_all(
-            {0: {"stall_at_step": 1, "stall_s": 20.0}, 1: {"stall_at_step": 30, "stall_s": 10.5, "stall_section": "v"}}
+            {
+                0: {"stall_at_step": 1, "stall_s": 20.0},
+                1: {"stall_at_step": 30, "stall_s": 10.5, "stall_section": "v"},
+            }
         )
         everyone = list(job.running.values())
         job.until_steps(everyone, 40)
@@ -122,7 +135,11 @@ def test_a_group_that_is_stopped_again_and_again_comes_back_each_time() -> None:
             assert pid is not None
             os.kill(pid, signal.SIGSTOP)
             try:
-                job.until(lambda: all(m.participants == 2 for m in survivors_of(job, 1)), "the others go on", 10)
+                job.until(
+                    lambda: all(m.participants == 2 for m in survivors_of(job, 1)),
+                    "the others go on",
+                    10,
+                )
             finally:
                 os.kill(pid, signal.SIGCONT)
             job.until(lambda: all(m.participants == 3 for m in everyone), "it is back")

@@ -11,13 +11,18 @@ STEPS_BEFORE = 3
 def sweep(loop: str, moments_s: list[float]) -> None:
     """One job; its third group is ended at each of these moments of a step, and started again."""
     with Job(3) as job:
-        job.start_all({group: {"loop": loop} for group in range(2)} | {2: victim(loop, moments_s[0])})
+        job.start_all(
+            {group: {"loop": loop} for group in range(2)} | {2: victim(loop, moments_s[0])}
+        )
         survivors = [job.running[0], job.running[1]]
         victims: list[Running] = [job.running[2]]
         for moment_s in [*moments_s[1:], 0.0]:
             job.until_gone(victims[-1])
             victims.append(job.start(2, **victim(loop, moment_s)))
-        job.until(lambda: all(m.participants == 3 for m in [*survivors, victims[-1]]), "the last one is back")
+        job.until(
+            lambda: all(m.participants == 3 for m in [*survivors, victims[-1]]),
+            "the last one is back",
+        )
         job.stop([*survivors, victims[-1]])
         assert_nothing_lost(survivors)
         assert_same_bits([*survivors, *victims])

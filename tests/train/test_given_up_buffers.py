@@ -82,7 +82,9 @@ def test_a_bucket_is_reduced_again_out_of_reach_of_an_operation_that_was_given_u
     assert gradient_of(parameter) == [2.0] * 3
 
 
-def test_an_operation_that_is_given_up_keeps_its_buffer_in_later_steps(parameter: torch.nn.Parameter) -> None:
+def test_an_operation_that_is_given_up_keeps_its_buffer_in_later_steps(
+    parameter: torch.nn.Parameter,
+) -> None:
     bucket, group = Bucket([parameter]), TransportOfOne()
     aborted = reduction_of(bucket, 2.0)
     aborted.issue(group, ALONE)
@@ -96,7 +98,9 @@ def test_an_operation_that_is_given_up_keeps_its_buffer_in_later_steps(parameter
     assert gradient_of(parameter) == [3.0] * 3
 
 
-def test_a_result_that_was_received_from_peers_leaves_no_buffer_behind(parameter: torch.nn.Parameter) -> None:
+def test_a_result_that_was_received_from_peers_leaves_no_buffer_behind(
+    parameter: torch.nn.Parameter,
+) -> None:
     bucket, group = Bucket([parameter]), TransportOfOne()
     lacking = reduction_of(bucket, 2.0)
     lacking.issue(group, ALONE)
@@ -109,7 +113,9 @@ def test_a_result_that_was_received_from_peers_leaves_no_buffer_behind(parameter
     assert group.operations[1].tensor[:3].tolist() == [3.0] * 3
 
 
-def test_a_bucket_keeps_its_buffers_from_pass_to_pass_and_step_to_step(parameter: torch.nn.Parameter) -> None:
+def test_a_bucket_keeps_its_buffers_from_pass_to_pass_and_step_to_step(
+    parameter: torch.nn.Parameter,
+) -> None:
     bucket, group = Bucket([parameter]), TransportOfOne()
     for _ in range(3):
         passes = []

@@ -34,13 +34,18 @@ assert job._context is not None, "it has told the forkserver what to import"
 def presences() -> Iterator[list[Presence]]:
     """Of the ranks of one group without a lighthouse, none of them started."""
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    places = [GroupSettings(rank=rank, size=RANKS, store=("127.0.0.1", store.port)) for rank in range(RANKS)]
+    places = [
+        GroupSettings(rank=rank, size=RANKS, store=("127.0.0.1", store.port))
+        for rank in range(RANKS)
+    ]
     config = ReplicaConfig(replica_id="0", nonce="n")
     yield [make_presence(ManagerSettings(group=place), config, "127.0.0.1") for place in places]
 
 
 @pytest.mark.parametrize("rank", range(RANKS))
-def test_a_rank_that_is_to_leave_before_its_leader_has_begun_takes_its_group_along(rank: int) -> None:
+def test_a_rank_that_is_to_leave_before_its_leader_has_begun_takes_its_group_along(
+    rank: int,
+) -> None:
     with presences() as team, ThreadPoolExecutor(RANKS) as threads:
         asked = team[rank]
         asked.ask_to_leave(20.0)
@@ -61,7 +66,11 @@ def test_a_rank_that_is_to_leave_before_its_leader_has_begun_takes_its_group_alo
 
 def obstinate(rank: int, port: int, pipe: Connection) -> None:
     """A script that takes no notice: rank 1 never comes back to Everstep, the others go on whatever is raised."""
-    os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "TORCHELASTIC_USE_AGENT_STORE": "True"}
+    os.environ |= {
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(port),
+        "TORCHELASTIC_USE_AGENT_STORE": "True",
+    }
     with es.Manager(lighthouse=None, group_rank=rank, group_size=RANKS) as manager:
         manager.start_step()
         pipe.send("in")
@@ -93,8 +102,12 @@ def test_a_script_that_does_not_react_to_the_failure_of_its_group_is_ended(victi
         killed_at = time.monotonic()
         for rank, (process, _) in enumerate(started):
             process.join(killed_at + EXIT_GRACE_S + LATE_S - time.monotonic())
-            assert process.exitcode == (-signal.SIGKILL if rank == victim else 1), f"rank {rank}: {process.exitcode}"
-        assert time.monotonic() - killed_at > EXIT_GRACE_S / 2, "the scripts had time to end by themselves"
+            assert process.exitcode == (-signal.SIGKILL if rank == victim else 1), (
+                f"rank {rank}: {process.exitcode}"
+            )
+        assert time.monotonic() - killed_at > EXIT_GRACE_S / 2, (
+            "the scripts had time to end by themselves"
+        )
     finally:
         for process, pipe in started:
             if process.is_alive():

@@ -34,7 +34,9 @@ class Pair:
     def transfer(self, rank: int) -> Transfer:
         meeting = Meeting(quorum_id=QuorumId(1, 2), store=self._store, prefix="recovery0")
         donors = (Peer(rank=1, name="1#1"), Peer(rank=2, name="2#1"))
-        return Transfer(key=KEY, rank=rank, joiner=Peer(rank=0, name="0#1"), donors=donors, meeting=meeting)
+        return Transfer(
+            key=KEY, rank=rank, joiner=Peer(rank=0, name="0#1"), donors=donors, meeting=meeting
+        )
 
     def offer(self, state: dict[str, Any]) -> Snapshot:
         snapshot = Snapshot.lend(state, CHUNK_BYTES)
@@ -59,7 +61,11 @@ def pair(joiner: bytes = b"", donor: bytes = b"") -> Iterator[Pair]:
 
 
 def _threads() -> list[str]:
-    return [thread.name for thread in threading.enumerate() if thread.name.startswith("everstep-recovery")]
+    return [
+        thread.name
+        for thread in threading.enumerate()
+        if thread.name.startswith("everstep-recovery")
+    ]
 
 
 @pytest.mark.parametrize("token", [b"", TOKEN], ids=["open", "token"])
@@ -89,7 +95,10 @@ def test_what_the_joiner_holds_already_is_not_sent() -> None:
 
 
 def test_many_tiny_tensors_and_a_state_without_payload_arrive() -> None:
-    tiny = {"model": {str(i): torch.full((i % 7,), i) for i in range(3000)}, "big": torch.arange(100_000)}
+    tiny = {
+        "model": {str(i): torch.full((i % 7,), i) for i in range(3000)},
+        "big": torch.arange(100_000),
+    }
     for state in (tiny, {"step": 3}):
         with pair() as them:
             them.offer(state)

@@ -15,7 +15,9 @@ READING_MAX_S = 1e-3  # it takes a tenth of that; as a Python loop over the rows
 
 def contributions_of(groups: int, ranks: int = 1, rank: int = 0) -> list[Contribution]:
     return [
-        Contribution(digest=2**62 + i, slot=i * ranks + rank, slots=groups * ranks, draws=2, batch_size=32)
+        Contribution(
+            digest=2**62 + i, slot=i * ranks + rank, slots=groups * ranks, draws=2, batch_size=32
+        )
         for i in range(groups)
     ]
 
@@ -45,7 +47,9 @@ def test_everybody_reads_what_each_has_written(dtype: torch.dtype) -> None:
     assert header.digest(b"3") != reduced([*written[:4], Contribution()], dtype).digest(b"3")
 
 
-def test_the_last_header_of_a_step_is_completed_by_what_a_member_that_died_meanwhile_said_in_the_first() -> None:
+def test_the_last_header_of_a_step_is_completed_by_what_a_member_that_died_meanwhile_said_in_the_first() -> (
+    None
+):
     first, later = contributions_of(3), contributions_of(2)
     later = [dataclasses.replace(it, draws=5) for it in later]
     found = reduced(later).contributions.after(reduced(first).contributions)
@@ -53,7 +57,9 @@ def test_the_last_header_of_a_step_is_completed_by_what_a_member_that_died_meanw
 
 
 def test_shares_are_the_same_on_all_ranks_of_a_group_that_drew_as_often() -> None:
-    one, other = (reduced(contributions_of(3, ranks=2, rank=rank)).contributions for rank in range(2))
+    one, other = (
+        reduced(contributions_of(3, ranks=2, rank=rank)).contributions for rank in range(2)
+    )
     assert one.shares() == other.shares()
     more = contributions_of(3, ranks=2, rank=1)
     more[2] = dataclasses.replace(more[2], draws=3)
@@ -67,7 +73,10 @@ def test_one_contribution_stands_for_all_where_all_drew_alike() -> None:
     first, second, *others = contributions_of(6)
     assert reduced([second, first, *others]).contributions.common(1) is None
     assert reduced(others).contributions.common(1) is None
-    assert reduced([first, dataclasses.replace(second, batch_size=7), *others]).contributions.common(1) is None
+    assert (
+        reduced([first, dataclasses.replace(second, batch_size=7), *others]).contributions.common(1)
+        is None
+    )
     assert reduced([first]).contributions.common(1) is None, "the others died after it had drawn"
     assert reduced([Contribution()] * 3).contributions.common(1) is None
 

@@ -33,7 +33,9 @@ def investigated(comparisons: Sequence[Comparison], step: int) -> Finding:
     return first
 
 
-def members(model: nn.Module, count: int, host: str = "cpu") -> tuple[list[nn.Module], list[Comparison]]:
+def members(
+    model: nn.Module, count: int, host: str = "cpu"
+) -> tuple[list[nn.Module], list[Comparison]]:
     """So many copies of a model."""
     models = [copy.deepcopy(model) for _ in range(count)]
     return models, [comparing(each, host=host) for each in models]
@@ -55,14 +57,19 @@ def test_members_that_are_equal_after_all_find_nothing(host: str) -> None:
 
 
 @HOSTS
-def test_of_three_members_the_one_that_differs_is_named_with_the_steps_and_the_parameter(host: str) -> None:
+def test_of_three_members_the_one_that_differs_is_named_with_the_steps_and_the_parameter(
+    host: str,
+) -> None:
     models, comparisons = members(nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3)), 3, host)
     assert compare(comparisons, range(100, 110))
     flip(list(models[1].parameters())[2], 3, 6)
     assert not compare(comparisons, range(110, 112))
     finding = investigated(comparisons, 111)
     assert (finding.verdict, finding.differing) == (Verdict.SOME_DIFFER, (1,))
-    assert "replica group b has other weights than the majority: 1.weight of 'model' differs" in finding.text
+    assert (
+        "replica group b has other weights than the majority: 1.weight of 'model' differs"
+        in finding.text
+    )
     assert f"between {110 if host == 'cpu' else 109} and 111" in finding.text
 
 
@@ -71,7 +78,10 @@ def test_of_two_members_that_differ_nobody_is_right() -> None:
     flip(list(models[0].parameters())[1], 3, 6)
     finding = investigated(comparisons, 1)
     assert (finding.verdict, finding.differing) == (Verdict.NO_MAJORITY, ())
-    assert "the replica groups a and b train different models: bias of 'model' differs, at step 1" in finding.text
+    assert (
+        "the replica groups a and b train different models: bias of 'model' differs, at step 1"
+        in finding.text
+    )
 
 
 def test_who_has_joined_late_learns_from_the_others_when_all_were_equal() -> None:
@@ -85,13 +95,23 @@ def test_who_has_joined_late_learns_from_the_others_when_all_were_equal() -> Non
 @pytest.mark.parametrize(
     ("ours", "theirs", "what"),
     [
-        (nn.Linear(2, 3), nn.Linear(2, 4), "a has weight of 'model', float32 [3, 2] on cpu where b has weight of"),
-        (nn.Linear(2, 3), nn.Linear(2, 3, bias=False), "a has bias of 'model', float32 [3] on cpu where b has nothing"),
+        (
+            nn.Linear(2, 3),
+            nn.Linear(2, 4),
+            "a has weight of 'model', float32 [3, 2] on cpu where b has weight of",
+        ),
+        (
+            nn.Linear(2, 3),
+            nn.Linear(2, 3, bias=False),
+            "a has bias of 'model', float32 [3] on cpu where b has nothing",
+        ),
         (nn.ReLU(), nn.Linear(1, 1), "a has nothing where b has weight of 'model'"),
     ],
     ids=["shape", "number", "none"],
 )
-def test_members_with_other_parameters_say_which(ours: nn.Module, theirs: nn.Module, what: str) -> None:
+def test_members_with_other_parameters_say_which(
+    ours: nn.Module, theirs: nn.Module, what: str
+) -> None:
     finding = investigated([comparing(ours), comparing(theirs)], 1)
     assert finding.verdict is Verdict.NO_MAJORITY
     assert what in finding.text
@@ -99,7 +119,9 @@ def test_members_with_other_parameters_say_which(ours: nn.Module, theirs: nn.Mod
 
 def test_members_that_compare_other_parts_say_so() -> None:
     model = nn.Linear(2, 2)
-    finding = investigated([comparing(model, within=100), comparing(model, within=50), comparing(model, within=100)], 1)
+    finding = investigated(
+        [comparing(model, within=100), comparing(model, within=50), comparing(model, within=100)], 1
+    )
     assert (finding.verdict, finding.differing) == (Verdict.SOME_DIFFER, (1,))
     assert "a has within=100 where b has within=50" in finding.text
 
@@ -113,10 +135,17 @@ def test_members_without_parameters_are_equal() -> None:
 # ---- rounding
 
 
-def test_cpus_that_round_differently_are_recognised_told_once_and_levelled_now_and_then(spawn: Spawner) -> None:
+def test_cpus_that_round_differently_are_recognised_told_once_and_levelled_now_and_then(
+    spawn: Spawner,
+) -> None:
     dtypes = (torch.float32, torch.bfloat16)
-    other_cpu = spawn([str(Path(__file__).with_name("rounded.py"))], env={"ATEN_CPU_CAPABILITY": "default"})
-    models = [nn.ParameterList([*map(trained, dtypes), frozen(trained(dtypes[0]).detach())]) for _ in range(2)]
+    other_cpu = spawn(
+        [str(Path(__file__).with_name("rounded.py"))], env={"ATEN_CPU_CAPABILITY": "default"}
+    )
+    models = [
+        nn.ParameterList([*map(trained, dtypes), frozen(trained(dtypes[0]).detach())])
+        for _ in range(2)
+    ]
     for parameter in list(models[1].parameters())[:2]:
         values_in_memory(parameter).copy_(torch.tensor(list(bytes.fromhex(other_cpu.read_line()))))
     models[1][2].data.copy_(models[1][0])  # a moving average is not trained, and is rounded, too
@@ -132,14 +161,18 @@ def test_cpus_that_round_differently_are_recognised_told_once_and_levelled_now_a
     joiner = comparing(models[0])
     joiner.load_state_dict(comparisons[1].state_dict())
     comparisons[0] = joiner
-    assert {comparison.digest(step) for comparison in comparisons for step in range(101, 200)} == {NOTHING}
+    assert {comparison.digest(step) for comparison in comparisons for step in range(101, 200)} == {
+        NOTHING
+    }
     assert not compare(comparisons, range(200, 201))
     assert investigated(comparisons, 200).text == ""
     together(2, lambda group: comparisons[group.rank].level(group))
     assert all(map(torch.equal, *(model.parameters() for model in models)))
 
 
-def test_a_flipped_bit_that_looks_like_rounding_is_levelled_and_comparing_goes_on_as_before() -> None:
+def test_a_flipped_bit_that_looks_like_rounding_is_levelled_and_comparing_goes_on_as_before() -> (
+    None
+):
     models, comparisons = members(nn.Linear(3, 3), 2)
     flip(next(models[0].parameters()), 0)
     assert investigated(comparisons, 10).verdict is Verdict.ROUNDING
@@ -171,7 +204,9 @@ def test_a_parameter_that_is_not_averaged_is_not_taken_for_rounding_however_smal
 ) -> None:
     parameters = [nn.Parameter(torch.full((1000,), 0.05, dtype=dtype)) for _ in range(2)]
     comparisons = [comparing(nn.ParameterList([parameter])) for parameter in parameters]
-    optimizers = [torch.optim.AdamW([parameter], lr=1e-6, weight_decay=0) for parameter in parameters]
+    optimizers = [
+        torch.optim.AdamW([parameter], lr=1e-6, weight_decay=0) for parameter in parameters
+    ]
     compare(comparisons, range(1))
     for _ in range(100):
         for parameter, optimizer in zip(parameters, optimizers, strict=True):
@@ -215,7 +250,10 @@ def test_what_is_not_finite_is_no_rounding(value: float) -> None:
 
 def test_all_take_over_the_first_members_weights_bit_for_bit() -> None:
     parameters = [torch.arange(33).to(dtype) for dtype in DTYPES]
-    parameters += [torch.randn(2, 3, 4, 5).to(memory_format=torch.channels_last), torch.randn(6, 6)[:, ::2]]
+    parameters += [
+        torch.randn(2, 3, 4, 5).to(memory_format=torch.channels_last),
+        torch.randn(6, 6)[:, ::2],
+    ]
     parameters += [torch.tensor([float("nan"), -0.0]), torch.ones(0)]
     models, comparisons = members(model_of(*parameters), 2)
     for parameter in models[1].parameters():
@@ -225,7 +263,9 @@ def test_all_take_over_the_first_members_weights_bit_for_bit() -> None:
         assert values_in_memory(ours).tolist() == values_in_memory(theirs).tolist()
 
 
-def test_a_death_while_weights_are_handed_out_leaves_each_parameter_whole_and_it_can_be_done_again() -> None:
+def test_a_death_while_weights_are_handed_out_leaves_each_parameter_whole_and_it_can_be_done_again() -> (
+    None
+):
     models, comparisons = members(model_of(*(torch.zeros(20) for _ in range(5))), 2)
     for parameter in models[0].parameters():
         parameter.data.fill_(1.0)

@@ -19,7 +19,12 @@ QUICK_POINTS = ("one grant sent",)
 
 
 def notices(members: list[Running]) -> list[str]:
-    return [line for member in members for line in member.logs if line.startswith(("notice", "granted", "evicted"))]
+    return [
+        line
+        for member in members
+        for line in member.logs
+        if line.startswith(("notice", "granted", "evicted"))
+    ]
 
 
 def said(member: Running, words: str) -> bool:
@@ -48,11 +53,16 @@ def test_training_goes_on_without_a_lighthouse_and_when_it_is_back_nobody_is_dis
         assert not notices(veterans)
         assert job.status()["failures"] == 0
         joiner = job.start(3)
-        job.until(lambda: all(m.participants == 4 for m in [*veterans, joiner]), "a fourth group joins")
+        job.until(
+            lambda: all(m.participants == 4 for m in [*veterans, joiner]), "a fourth group joins"
+        )
         assert not notices(veterans)
         job.kill_group(1)
         survivors = job.living()
-        job.until(lambda: all(m.participants == 3 for m in survivors), "they go on without the one that was killed")
+        job.until(
+            lambda: all(m.participants == 3 for m in survivors),
+            "they go on without the one that was killed",
+        )
         assert job.status()["quorum"].startswith(f"{after['epoch']}.")
         job.stop()
         assert_nothing_lost([job.running[0], job.running[2]])
@@ -60,7 +70,9 @@ def test_training_goes_on_without_a_lighthouse_and_when_it_is_back_nobody_is_dis
 
 
 @pytest.mark.soak
-def test_a_failure_during_the_outage_is_resolved_when_the_lighthouse_is_back(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_failure_during_the_outage_is_resolved_when_the_lighthouse_is_back(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     with OutageJob(spawn, 3, tmp_path / "state") as job:
         job.start_all()
         job.until_steps(list(job.running.values()), 5)
@@ -82,7 +94,11 @@ def test_a_failure_during_the_outage_is_resolved_when_the_lighthouse_is_back(spa
 
 
 @pytest.mark.parametrize(
-    "point", [point if point in QUICK_POINTS else pytest.param(point, marks=pytest.mark.soak) for point in POINTS]
+    "point",
+    [
+        point if point in QUICK_POINTS else pytest.param(point, marks=pytest.mark.soak)
+        for point in POINTS
+    ],
 )
 def test_killed_at_any_point_of_a_round_the_lighthouse_loses_nothing(
     spawn: Spawner, tmp_path: Path, point: str
@@ -97,7 +113,10 @@ def test_killed_at_any_point_of_a_round_the_lighthouse_loses_nothing(
         job.start_lighthouse()
         job.until(lambda: all(m.participants == 2 for m in survivors), "the survivors go on")
         job.start(1)
-        job.until(lambda: all(m.participants == 3 for m in job.living()), "the one that was killed comes back")
+        job.until(
+            lambda: all(m.participants == 3 for m in job.living()),
+            "the one that was killed comes back",
+        )
         job.stop()
         assert_nothing_lost(survivors)
         assert not job.violations()
@@ -105,7 +124,9 @@ def test_killed_at_any_point_of_a_round_the_lighthouse_loses_nothing(
 
 @pytest.mark.soak
 @pytest.mark.parametrize("point", ["one proposal sent", "one switch sent"])
-def test_killed_while_a_group_joins_the_lighthouse_loses_nothing(spawn: Spawner, tmp_path: Path, point: str) -> None:
+def test_killed_while_a_group_joins_the_lighthouse_loses_nothing(
+    spawn: Spawner, tmp_path: Path, point: str
+) -> None:
     with OutageJob(spawn, 2, tmp_path / "state") as job:
         job.start_all()
         veterans = job.living()
@@ -121,7 +142,9 @@ def test_killed_while_a_group_joins_the_lighthouse_loses_nothing(spawn: Spawner,
 
 
 @pytest.mark.parametrize(
-    ("stopped_s", "timeout_s"), [(1.5, 1.0), pytest.param(10.0, 2.0, marks=pytest.mark.soak)], ids=["1.5 s", "10 s"]
+    ("stopped_s", "timeout_s"),
+    [(1.5, 1.0), pytest.param(10.0, 2.0, marks=pytest.mark.soak)],
+    ids=["1.5 s", "10 s"],
 )
 def test_a_lighthouse_that_is_stopped_and_continued_evicts_nobody(
     spawn: Spawner, tmp_path: Path, stopped_s: float, timeout_s: float
@@ -147,20 +170,27 @@ def test_a_lighthouse_that_is_stopped_and_continued_evicts_nobody(
 
 
 @pytest.mark.soak
-def test_a_journal_that_cannot_be_written_holds_the_round_back_until_it_can(spawn: Spawner, tmp_path: Path) -> None:
+def test_a_journal_that_cannot_be_written_holds_the_round_back_until_it_can(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     with OutageJob(spawn, 3, tmp_path / "state") as job:
         job.start_all()
         job.until_steps(job.living(), 5)
         lighthouse = job.lighthouse
         assert lighthouse is not None
         # No file of that process may grow; its log is a pipe.
-        _, hard = resource.prlimit(lighthouse.pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
+        _, hard = resource.prlimit(
+            lighthouse.pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY)
+        )
         job.kill_group(1)
         survivors = job.living()
         line = lighthouse.expect_line("journal not written")
         assert "File too large" in line
         assert "remedy='make it writable; the job waits meanwhile'" in line
-        job.until(lambda: all(said(m, "cannot write its journal") for m in survivors), "the members are told")
+        job.until(
+            lambda: all(said(m, "cannot write its journal") for m in survivors),
+            "the members are told",
+        )
         assert not any(m.participants == 2 for m in survivors)
         assert not any(said(m, "granted") for m in survivors)
         resource.prlimit(lighthouse.pid, resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, hard))
@@ -190,8 +220,12 @@ def test_a_lighthouse_and_a_group_die_and_an_old_journal_is_put_back_and_no_trai
         job.start_lighthouse()
         fresh = job.start(0, seed=99)
         job.until(lambda: all(m.participants == 3 for m in job.living()), "all train together")
-        assert any(line.startswith("recovered") for line in fresh.logs), "it has the others' weights"
-        assert not any(line.startswith(("recovered", "evicted")) for m in survivors for line in m.logs[30:])
+        assert any(line.startswith("recovered") for line in fresh.logs), (
+            "it has the others' weights"
+        )
+        assert not any(
+            line.startswith(("recovered", "evicted")) for m in survivors for line in m.logs[30:]
+        )
         assert fresh.steps[0]["step"] > at
         job.stop()
         assert_nothing_lost(survivors)
@@ -219,14 +253,19 @@ def test_whatever_becomes_of_the_state_directory_the_groups_that_train_are_taken
             journal.write_bytes(content)
         job.start_lighthouse(tmp_path / "another" if harm.startswith("of") else None)
         joiner = job.start(3)
-        job.until(lambda: all(m.participants == 4 for m in [*veterans, joiner]), "a fourth group joins them")
+        job.until(
+            lambda: all(m.participants == 4 for m in [*veterans, joiner]),
+            "a fourth group joins them",
+        )
         job.stop()
         assert_nothing_lost(veterans)
         assert not job.violations()
 
 
 @pytest.mark.soak
-def test_while_one_of_them_is_missing_nothing_begins_beside_the_others(spawn: Spawner, tmp_path: Path) -> None:
+def test_while_one_of_them_is_missing_nothing_begins_beside_the_others(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     """It may have gone on alone, for all that the lighthouse knows; until the operator says that it is gone."""
     with OutageJob(spawn, 3, tmp_path / "state", join_timeout_s=1.0) as job:
         job.start_all()
@@ -235,19 +274,28 @@ def test_while_one_of_them_is_missing_nothing_begins_beside_the_others(spawn: Sp
         job.kill_group(2)
         waiting = job.living()
         job.start_lighthouse(tmp_path / "another")
-        job.until(lambda: all(said(m, "missing: 2") for m in waiting), "they are told who is missing")
+        job.until(
+            lambda: all(said(m, "missing: 2") for m in waiting), "they are told who is missing"
+        )
         joiner = job.start(3)
-        job.until(lambda: said(joiner, "Nothing begins beside them"), "a fresh group waits and is told why")
+        job.until(
+            lambda: said(joiner, "Nothing begins beside them"),
+            "a fresh group waits and is told why",
+        )
         asking = spawn(["-m", "everstep.cli", "drain", "2", "--lighthouse", job.address])
         assert asking.wait() == 0, asking.output()
-        job.until(lambda: all(m.participants == 3 for m in [*waiting, joiner]), "they go on without it")
+        job.until(
+            lambda: all(m.participants == 3 for m in [*waiting, joiner]), "they go on without it"
+        )
         job.stop([*waiting, joiner])
         assert_nothing_lost(waiting)
         assert not job.violations()
 
 
 @pytest.mark.soak
-def test_after_a_lost_journal_the_operator_may_begin_a_new_history(spawn: Spawner, tmp_path: Path) -> None:
+def test_after_a_lost_journal_the_operator_may_begin_a_new_history(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     with OutageJob(spawn, 2, tmp_path / "state") as job:
         job.start_all()
         veterans = job.living()
@@ -257,7 +305,9 @@ def test_after_a_lost_journal_the_operator_may_begin_a_new_history(spawn: Spawne
         job.kill_group(1)
         veterans = job.living()
         job.start_lighthouse(tmp_path / "another")
-        job.until(lambda: all(said(m, "refused code=stranger") for m in veterans), "it refuses them")
+        job.until(
+            lambda: all(said(m, "refused code=stranger") for m in veterans), "it refuses them"
+        )
         asking = spawn(["-m", "everstep.cli", "new-history", "--lighthouse", job.address])
         assert asking.wait() == 0
         job.until(lambda: all(m.has_ended for m in veterans), "whoever holds state ends")
@@ -281,7 +331,9 @@ def test_members_that_are_pointed_at_another_lighthouse_are_refused_there_and_co
             moved = [job.start(group, lighthouse=relay.address) for group in (2, 3)]
             job.until_steps([*near, *moved], 5)
             relay.point_at(another.address)
-            job.until(lambda: all(said(m, "refused code=stranger") for m in moved), "they are refused")
+            job.until(
+                lambda: all(said(m, "refused code=stranger") for m in moved), "they are refused"
+            )
             job.until(lambda: all(m.participants == 2 for m in near), "the others go on")
             fresh = job.start(4, lighthouse=another.address)
             job.until(lambda: said(fresh, "Nothing begins beside them"), "nothing is founded there")

@@ -41,8 +41,15 @@ def _assert_seen(events: list[JobEvent], joiners: list[Running]) -> None:
     """One event at the start of each recovery, and one at its end that says what it took."""
     for joiner in joiners:
         group = str(joiner.plan.group)
-        told = [event for event in events if event.replica_id == group and event.kind.value.startswith("recovery")]
-        assert [event.kind for event in told] == [EventKind.RECOVERY_STARTED, EventKind.RECOVERY_ENDED]
+        told = [
+            event
+            for event in events
+            if event.replica_id == group and event.kind.value.startswith("recovery")
+        ]
+        assert [event.kind for event in told] == [
+            EventKind.RECOVERY_STARTED,
+            EventKind.RECOVERY_ENDED,
+        ]
         start, end = told
         assert len(start.donors) >= 2
         assert (end.outcome, end.done_bytes) == ("done", end.total_bytes)
@@ -50,11 +57,17 @@ def _assert_seen(events: list[JobEvent], joiners: list[Running]) -> None:
         assert f"bytes={end.done_bytes} " in _recoveries(joiner)[0]
 
 
-def test_a_donor_that_is_killed_while_its_state_is_read_costs_the_joiner_a_new_try_and_nobody_else_anything() -> None:
+def test_a_donor_that_is_killed_while_its_state_is_read_costs_the_joiner_a_new_try_and_nobody_else_anything() -> (
+    None
+):
     with Job(3) as job:
         # The founding quorum is the first group of each; the one with the joiner is the second.
         job.start_all(
-            {0: {"width": WIDTH, "die_in": "meet", "at_configure": 2}, 1: {"width": WIDTH}, 2: {"width": WIDTH}}
+            {
+                0: {"width": WIDTH, "die_in": "meet", "at_configure": 2},
+                1: {"width": WIDTH},
+                2: {"width": WIDTH},
+            }
         )
         victim, *survivors = job.running.values()
         job.until_steps(survivors, 3)
@@ -63,7 +76,9 @@ def test_a_donor_that_is_killed_while_its_state_is_read_costs_the_joiner_a_new_t
         _until_joined(job, [*survivors, joiner], 3)
         job.stop([*survivors, joiner])
         assert_same_bits([*survivors, joiner])
-        assert not [report for member in survivors for report in member.steps if not report["committed"]]
+        assert not [
+            report for member in survivors for report in member.steps if not report["committed"]
+        ]
 
 
 @pytest.mark.soak
@@ -92,7 +107,9 @@ def test_a_joiner_that_is_killed_when_it_has_just_read_the_state_comes_back() ->
         _until_joined(job, [*survivors, returned], 3)
         job.stop()
         assert_same_bits([*survivors, returned])
-        assert not [report for member in survivors for report in member.steps if not report["committed"]]
+        assert not [
+            report for member in survivors for report in member.steps if not report["committed"]
+        ]
 
 
 @pytest.mark.soak

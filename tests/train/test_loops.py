@@ -42,12 +42,16 @@ class Loop:
         """One for each backward pass of a step."""
         return [mean_square]
 
-    def steps(self, net: torch.nn.Module, model: torch.nn.Module, optimizer: Any, groups: Sequence[int]) -> None:
+    def steps(
+        self, net: torch.nn.Module, model: torch.nn.Module, optimizer: Any, groups: Sequence[int]
+    ) -> None:
         """Each loss is the mean over what it is on the groups' batches."""
         for step in range(STEPS):
             optimizer.zero_grad()
             for loss_of in self.losses():
-                loss = sum(loss_of(model, self.batch(step, group)) for group in groups) / len(groups)
+                loss = sum(loss_of(model, self.batch(step, group)) for group in groups) / len(
+                    groups
+                )
                 assert isinstance(loss, torch.Tensor)
                 if loss.requires_grad:
                     loss.backward()  # type: ignore[no-untyped-call]
@@ -122,13 +126,17 @@ class AnEmbeddingThatIsTheHeadToo(Loop):
         return torch.optim.SGD(net.parameters(), lr=0.1)
 
     def batch(self, step: int, group: int) -> torch.Tensor:
-        return torch.randint(0, 10, (5,), generator=random(step, group)) * (1 if step * group % 2 else -1)
+        return torch.randint(0, 10, (5,), generator=random(step, group)) * (
+            1 if step * group % 2 else -1
+        )
 
     def losses(self) -> Sequence[Loss]:
         def loss(model: Any, x: torch.Tensor) -> torch.Tensor:
             found = model(x.abs())
             head = getattr(model, "module", model).weight
-            result: torch.Tensor = found.square().sum() if bool((x > 0).any()) else (found @ head.T).square().mean()
+            result: torch.Tensor = (
+                found.square().sum() if bool((x > 0).any()) else (found @ head.T).square().mean()
+            )
             return result
 
         return [loss]
@@ -151,7 +159,9 @@ class SeveralBucketsOfWhichOneGroupDoesNotFillAll(Loop):
 
     def net(self) -> torch.nn.Module:
         wide = [torch.nn.Linear(600, 600) for _ in range(3)]  # 1.4 MB each
-        return torch.nn.Sequential(torch.nn.Linear(4, 600), *wide, Experts(600), torch.nn.Linear(1, 1))
+        return torch.nn.Sequential(
+            torch.nn.Linear(4, 600), *wide, Experts(600), torch.nn.Linear(1, 1)
+        )
 
 
 LOOPS: list[type[Loop]] = [
@@ -215,7 +225,9 @@ def test_a_module_wrapped_while_the_job_runs_begins_with_the_first_groups_weight
             wrapped_with = next(layers[-1].parameters()).detach().clone()
             models.append(es.DistributedDataParallel(manager, layers[-1], name=f"layer {phase}"))
             weights = [parameter for layer in layers for parameter in layer.parameters()]
-            optimizer = es.Optimizer(manager, torch.optim.SGD(weights, lr=0.01), name=f"optimizer {phase}")
+            optimizer = es.Optimizer(
+                manager, torch.optim.SGD(weights, lr=0.01), name=f"optimizer {phase}"
+            )
             for step in range(STEPS):
                 x = torch.randn(6, 4, generator=random(step, group))
                 for model in models:
@@ -223,7 +235,9 @@ def test_a_module_wrapped_while_the_job_runs_begins_with_the_first_groups_weight
                 optimizer.zero_grad()
                 (x - 1).square().mean().backward()  # type: ignore[no-untyped-call]
                 assert optimizer.step()
-        return [value.detach() for layer in layers for value in layer.state_dict().values()], wrapped_with
+        return [
+            value.detach() for layer in layers for value in layer.state_dict().values()
+        ], wrapped_with
 
     (one, first_wrapped), (other, _) = pair(train)
     for of_one, of_other in zip(one, other, strict=True):
@@ -231,7 +245,9 @@ def test_a_module_wrapped_while_the_job_runs_begins_with_the_first_groups_weight
     assert (one[7] - first_wrapped).abs().max() < 0.2, "not the first group's"
 
 
-def test_one_group_asks_torchs_checkpoint_functions_for_the_optimizers_state_and_votes_on_nothing() -> None:
+def test_one_group_asks_torchs_checkpoint_functions_for_the_optimizers_state_and_votes_on_nothing() -> (
+    None
+):
     def train(manager: es.Manager, group: int) -> torch.Tensor:
         net = torch.nn.Linear(4, 1)
         model = es.DistributedDataParallel(manager, net)

@@ -24,7 +24,12 @@ def test_each_sample_counts_once_an_epoch_while_a_group_comes_and_another_dies()
         assert_same_bits(everyone)
     counted: Counter[int] = Counter()
     for step in range(1, last + 1):
-        entries = [report for r in everyone for report in r.steps if report["committed"] and report["step"] == step]
+        entries = [
+            report
+            for r in everyone
+            for report in r.steps
+            if report["committed"] and report["step"] == step
+        ]
         # A victim's batch may count although it died before it could report: then one batch is not seen here.
         assert len(entries) >= entries[0]["participants"] - 1
         counted.update(sample for report in entries for sample in report["ids"])
@@ -47,11 +52,18 @@ def test_an_aborted_steps_samples_are_drawn_again() -> None:
         assert_same_bits(members)
 
 
-def test_who_lacks_a_gradient_that_another_script_has_clipped_receives_it_and_no_step_is_lost() -> None:
+def test_who_lacks_a_gradient_that_another_script_has_clipped_receives_it_and_no_step_is_lost() -> (
+    None
+):
     with Job(3) as job:
-        job.start_all({0: {"hold_at_step": 5}, 1: {"hold_at_step": 5}, 2: {"lose_reduction_at_step": 5}})
+        job.start_all(
+            {0: {"hold_at_step": 5}, 1: {"hold_at_step": 5}, 2: {"lose_reduction_at_step": 5}}
+        )
         given, victim, lacking = (job.running[group] for group in range(3))
-        job.until(lambda: given.is_holding and victim.is_holding, "one has clipped its gradient, one may die")
+        job.until(
+            lambda: given.is_holding and victim.is_holding,
+            "one has clipped its gradient, one may die",
+        )
         victim.process.kill()
         job.until(lambda: given.granted() == ["go_on"], "somebody lacks the average")
         given.pipe.send("go")
@@ -59,7 +71,9 @@ def test_who_lacks_a_gradient_that_another_script_has_clipped_receives_it_and_no
         job.stop([given, lacking])
         assert_nothing_lost([given, lacking])
         assert_same_bits([given, lacking])
-        assert given.steps[4]["participants"] == lacking.steps[4]["participants"] == 3, "the victim's samples count"
+        assert given.steps[4]["participants"] == lacking.steps[4]["participants"] == 3, (
+            "the victim's samples count"
+        )
 
 
 def test_a_failure_between_backward_and_step_costs_nothing_when_all_hold_the_average() -> None:
@@ -79,7 +93,10 @@ def test_a_quorum_below_min_replicas_waits_and_says_so_until_another_group_joins
         job.start_all({0: options, 1: {**options, "die_in": "forward", "at_step": 5}})
         survivor = job.running[0]
         job.until_gone(job.running[1])
-        job.until(lambda: any("fewer than min_replicas=2" in line for line in survivor.logs), "it says that it waits")
+        job.until(
+            lambda: any("fewer than min_replicas=2" in line for line in survivor.logs),
+            "it says that it waits",
+        )
         at = survivor.step
         returned = job.start(1, **options)
         job.until(lambda: returned.step > 0, "the group is back")
@@ -93,7 +110,9 @@ def test_min_replicas_above_the_number_of_groups_is_refused_before_anything_star
     with Job(2) as job:
         worker = job.start(0, options={"min_replicas": 3})
         job.until_gone(worker)
-        assert worker.error.startswith("ConfigError: min_replicas=3 is above the number of replica groups, 2")
+        assert worker.error.startswith(
+            "ConfigError: min_replicas=3 is above the number of replica groups, 2"
+        )
 
 
 def test_a_second_live_process_with_the_same_name_is_refused_and_the_first_goes_on() -> None:

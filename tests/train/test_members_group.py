@@ -12,7 +12,9 @@ import everstep as es
 from tests.train.pair import Crash, groups_of, pair
 
 
-def test_who_fails_is_left_out_of_a_reduction_replaced_in_an_all_gather_and_missed_as_the_root_of_a_broadcast() -> None:
+def test_who_fails_is_left_out_of_a_reduction_replaced_in_an_all_gather_and_missed_as_the_root_of_a_broadcast() -> (
+    None
+):
     has_crashed = threading.Event()
 
     def script(manager: es.Manager, _: int) -> tuple[int, int, object, float, bool]:
@@ -25,7 +27,9 @@ def test_who_fails_is_left_out_of_a_reduction_replaced_in_an_all_gather_and_miss
         rows = [torch.full((2,), 9.0).bfloat16() for _ in range(size)]
         dist.all_gather(rows, torch.tensor([rank + 1.0, -0.0]).bfloat16(), group=group)
         output = torch.zeros(1)
-        dist.reduce_scatter(output, [torch.tensor([float(column)]) for column in range(size)], group=group)
+        dist.reduce_scatter(
+            output, [torch.tensor([float(column)]) for column in range(size)], group=group
+        )
         dist.broadcast(torch.zeros(1), min(1, size - 1), group=group)
         return size, rank, torch.stack(rows).tolist(), output.item(), manager.should_commit()
 
@@ -37,7 +41,11 @@ def test_who_fails_is_left_out_of_a_reduction_replaced_in_an_all_gather_and_miss
 def test_a_broadcast_is_the_roots_bits() -> None:
     def script(manager: es.Manager, _: int) -> object:
         manager.start_step()
-        tensor = torch.tensor([-0.0, float("nan")]) if manager.process_group.rank() == 0 else torch.ones(2)
+        tensor = (
+            torch.tensor([-0.0, float("nan")])
+            if manager.process_group.rank() == 0
+            else torch.ones(2)
+        )
         dist.broadcast(tensor, 0, group=manager.process_group)
         assert manager.should_commit()
         return tensor.view(torch.int32).tolist()

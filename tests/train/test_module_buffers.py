@@ -80,7 +80,11 @@ def test_a_cache_that_grows_is_each_members_own() -> None:
             return super().forward(x)
 
     nets = [Growing(cache=torch.zeros(1, 4)) for _ in range(2)]
-    pair(lambda manager, group: train(manager, nets[group], [torch.randn(8 + group, 4) for _ in range(3)]))
+    pair(
+        lambda manager, group: train(
+            manager, nets[group], [torch.randn(8 + group, 4) for _ in range(3)]
+        )
+    )
     assert [len(net.cache) for net in nets] == [1 + 3 * 8, 1 + 3 * 9]
 
 
@@ -89,7 +93,9 @@ def test_a_graph_that_is_kept_outlives_a_commit() -> None:
     with es.Manager() as manager:
         net = Net().eval()  # then the statistics are part of the graph
         model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(torch.nn.Linear(1, 1).parameters(), lr=0.1))
+        optimizer = es.Optimizer(
+            manager, torch.optim.SGD(torch.nn.Linear(1, 1).parameters(), lr=0.1)
+        )
         loss = model(torch.randn(8, 4)).sum()
         manager.start_step()
         assert optimizer.step()

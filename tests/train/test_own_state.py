@@ -14,7 +14,9 @@ def drawn() -> tuple[float, float]:
     return random.random(), torch.rand(1).item()
 
 
-def test_a_group_that_takes_over_anothers_random_numbers_draws_its_own_and_the_same_each_time() -> None:
+def test_a_group_that_takes_over_anothers_random_numbers_draws_its_own_and_the_same_each_time() -> (
+    None
+):
     torch.manual_seed(0)
     random.seed(0)
     with es.Manager(replica_group_id="a") as manager:

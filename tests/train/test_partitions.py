@@ -58,7 +58,11 @@ def assert_stands_still(job: Job, members: list[Running], seconds: float) -> Non
     """Nothing is committed by these from now on, but for what their pipes still hold."""
     before = [m.step for m in members]
     with pytest.raises(AssertionError, match="not within"):
-        job.until(lambda: any(m.step > b + 1 for m, b in zip(members, before, strict=True)), "a step", seconds)
+        job.until(
+            lambda: any(m.step > b + 1 for m, b in zip(members, before, strict=True)),
+            "a step",
+            seconds,
+        )
 
 
 def of_kind(events: list[JobEvent], kind: EventKind) -> list[JobEvent]:
@@ -83,7 +87,11 @@ def assert_one_side_went_on(job: Job, left_out: list[Running], others: list[Runn
 
 
 def run_partition(
-    network: Network, groups: int, left_out: list[int], partition: Callable[[], None], lasts_s: float = 4.0
+    network: Network,
+    groups: int,
+    left_out: list[int],
+    partition: Callable[[], None],
+    lasts_s: float = 4.0,
 ) -> None:
     """Let these groups be left out by `partition`, which then lasts; the others go on; then heal it."""
     with Job(groups, network=network, heartbeat_timeout_s=HEARTBEAT_TIMEOUT_S) as job:
@@ -92,7 +100,11 @@ def run_partition(
         others = [m for m in everyone if m not in out]
         partition()
         cut_at = time.monotonic()
-        job.until(lambda: all(m.participants == len(others) for m in others), "the others go on", DETECTION_S)
+        job.until(
+            lambda: all(m.participants == len(others) for m in others),
+            "the others go on",
+            DETECTION_S,
+        )
         noticed_s = time.monotonic() - cut_at
         at = max(m.step for m in others)
         assert_stands_still(job, out, lasts_s)
@@ -104,7 +116,9 @@ def run_partition(
         assert_one_side_went_on(job, out, others)
 
 
-def test_a_group_that_is_cut_off_from_everything_commits_nothing_and_comes_back(network: Network) -> None:
+def test_a_group_that_is_cut_off_from_everything_commits_nothing_and_comes_back(
+    network: Network,
+) -> None:
     run_partition(network, 3, [1], lambda: network.hosts.cut_off("1"))
 
 
@@ -118,7 +132,9 @@ def test_a_majority_without_the_lighthouse_commits_nothing(network: Network) -> 
 
 @pytest.mark.parametrize("to", ["lighthouse", "all"])
 @pytest.mark.parametrize("way", ["out", "in"])
-def test_a_group_whose_packets_are_lost_one_way_is_left_out_once(network: Network, way: str, to: str) -> None:
+def test_a_group_whose_packets_are_lost_one_way_is_left_out_once(
+    network: Network, way: str, to: str
+) -> None:
     hosts = network.hosts
 
     def partition() -> None:
@@ -128,7 +144,9 @@ def test_a_group_whose_packets_are_lost_one_way_is_left_out_once(network: Networ
     run_partition(network, 3, [1], partition)
 
 
-def test_a_group_that_reaches_its_peers_but_not_the_lighthouse_is_left_out_once(network: Network) -> None:
+def test_a_group_that_reaches_its_peers_but_not_the_lighthouse_is_left_out_once(
+    network: Network,
+) -> None:
     run_partition(network, 3, [1], lambda: network.hosts.cut(["1"], ["lighthouse"]))
 
 
@@ -141,12 +159,19 @@ def test_training_goes_on_while_nobody_reaches_the_lighthouse(network: Network) 
         everyone = started(job)
         network.hosts.cut_off("lighthouse")
         cut_at = time.monotonic()
-        job.until(lambda: time.monotonic() - cut_at > 4 * HEARTBEAT_TIMEOUT_S, "the lighthouse suspects all of them")
+        job.until(
+            lambda: time.monotonic() - cut_at > 4 * HEARTBEAT_TIMEOUT_S,
+            "the lighthouse suspects all of them",
+        )
         at = max(m.step for m in everyone)
         job.until_steps(everyone, at + 20)
         network.hosts.heal()
         healed_at = time.monotonic()
-        job.until(lambda: any(m.granted() for m in everyone), "the lighthouse decides the round", HEALING_S)
+        job.until(
+            lambda: any(m.granted() for m in everyone),
+            "the lighthouse decides the round",
+            HEALING_S,
+        )
         until_together(job, everyone)
         print(f"together {time.monotonic() - healed_at:.2f} s after healing")
         job.stop()
@@ -154,7 +179,9 @@ def test_training_goes_on_while_nobody_reaches_the_lighthouse(network: Network) 
 
 
 @pytest.mark.parametrize("way", ["both", "one"])
-def test_of_two_groups_that_reach_the_lighthouse_but_not_each_other_one_makes_way(network: Network, way: str) -> None:
+def test_of_two_groups_that_reach_the_lighthouse_but_not_each_other_one_makes_way(
+    network: Network, way: str
+) -> None:
     with Job(3, network=network) as job:
         everyone = started(job)
         if way == "both":
@@ -162,14 +189,22 @@ def test_of_two_groups_that_reach_the_lighthouse_but_not_each_other_one_makes_wa
         else:
             network.hosts.lose("2", "0")
         cut_at = time.monotonic()
-        job.until(lambda: sum(m.participants == 2 for m in everyone) == 2, "two of them go on", BROKEN_PATH_S)
+        job.until(
+            lambda: sum(m.participants == 2 for m in everyone) == 2,
+            "two of them go on",
+            BROKEN_PATH_S,
+        )
         noticed_s = time.monotonic() - cut_at
         (out,) = (m for m in everyone if any(line.startswith("evicted") for line in m.logs))
         others = [m for m in everyone if m is not out]
         assert everyone[1] in others
         at = max(m.step for m in others)
         # It is tried again, once, and left out again, for longer.
-        job.until(lambda: sum(line.startswith("evicted") for line in out.logs) == 2, "it is tried again", 40.0)
+        job.until(
+            lambda: sum(line.startswith("evicted") for line in out.logs) == 2,
+            "it is tried again",
+            40.0,
+        )
         job.until_steps(others, at + 20)
         network.hosts.heal()
         healed_s = until_together(job, everyone, PAUSE_S + HEALING_S)
@@ -179,17 +214,25 @@ def test_of_two_groups_that_reach_the_lighthouse_but_not_each_other_one_makes_wa
         events = job.events()
         assert job.violations() == []
         failed = of_kind(events, EventKind.MEMBER_FAILED)
-        assert [(int(e.replica_id), e.cause) for e in failed] == [(out.plan.group, Cause.BROKEN_PATH)] * 2
+        assert [(int(e.replica_id), e.cause) for e in failed] == [
+            (out.plan.group, Cause.BROKEN_PATH)
+        ] * 2
         assert len(of_kind(events, EventKind.ROUND_OPENED)) == 3
-        assert any("could not reach each other" in line for line in out.logs if line.startswith("waiting"))
+        assert any(
+            "could not reach each other" in line for line in out.logs if line.startswith("waiting")
+        )
 
 
-def test_a_group_that_reaches_the_lighthouse_but_none_of_its_peers_makes_way_for_all_of_them(network: Network) -> None:
+def test_a_group_that_reaches_the_lighthouse_but_none_of_its_peers_makes_way_for_all_of_them(
+    network: Network,
+) -> None:
     with Job(4, network=network) as job:
         everyone = started(job)
         network.hosts.cut(["0"], ["1", "2", "3"])
         others = everyone[1:]
-        job.until(lambda: all(m.participants == 3 for m in others), "the others go on", BROKEN_PATH_S)
+        job.until(
+            lambda: all(m.participants == 3 for m in others), "the others go on", BROKEN_PATH_S
+        )
         network.hosts.heal()
         until_together(job, everyone, PAUSE_S + HEALING_S)
         job.stop()
@@ -203,7 +246,11 @@ def test_a_path_that_is_broken_for_a_moment_costs_nobody_its_place(network: Netw
     with Job(3, network=network) as job:
         everyone = started(job)
         network.hosts.cut(["0"], ["2"])
-        job.until(lambda: any("broken-path" in line for m in everyone for line in m.logs), "a round", BROKEN_PATH_S)
+        job.until(
+            lambda: any("broken-path" in line for m in everyone for line in m.logs),
+            "a round",
+            BROKEN_PATH_S,
+        )
         network.hosts.heal()
         healed_s = until_together(job, everyone)
         print(f"together {healed_s:.2f} s after healing")

@@ -27,7 +27,9 @@ def test_two_groups_of_two_ranks_hold_two_shards_and_draw_each_sample_once() -> 
         assert_ranks_agree(job)
         assert_nothing_lost(members)
         first, second = job.team[0]
-        assert first.steps[-1]["digest"] != second.steps[-1]["digest"], "the ranks hold different parameters"
+        assert first.steps[-1]["digest"] != second.steps[-1]["digest"], (
+            "the ranks hold different parameters"
+        )
         drawn = samples_by_step(members)
         for step in range(1, 21):
             assert len(drawn[step]) == 16, "four ranks of four samples"
@@ -51,10 +53,14 @@ def test_a_rank_killed_anywhere_ends_its_group_alone_and_the_group_comes_back() 
             assert other.error.startswith("GroupFailed: this replica group has failed"), other.error
             if index + 1 < len(kills):
                 rank, point = kills[index + 1]
-                team = job.start_team(1, {rank: {"die_in": point, "after_steps": 5}}, seed=7 * index)
+                team = job.start_team(
+                    1, {rank: {"die_in": point, "after_steps": 5}}, seed=7 * index
+                )
                 job.until_all_recover(team)
         job.stop(survivors)
-        notices = [line for member in survivors for line in member.logs if line.startswith("notice")]
+        notices = [
+            line for member in survivors for line in member.logs if line.startswith("notice")
+        ]
         assert not any("silent" in line or "no-ready" in line for line in notices), notices
         assert_nothing_lost(survivors)
         assert_ranks_agree(job)
@@ -75,22 +81,37 @@ def test_a_rank_killed_while_its_group_recovers_costs_nobody_a_step() -> None:
             team = job.start_team(1, {rank: {"die_in": point, "at_configure": 1}})
             job.until_team_fails(1)
             assert team[rank].process.exitcode == -signal.SIGKILL
-            has_applied = [any(line.startswith("recovered step=") for line in member.logs) for member in team]
+            has_applied = [
+                any(line.startswith("recovered step=") for line in member.logs) for member in team
+            ]
             assert not any(has_applied) or point != "fetch"
         job.until_all_recover(job.start_team(1))
         job.stop([*survivors, *job.team[1]])
-        applied = [line for member in job.team[1] for line in member.logs if line.startswith("recovered step=")]
+        applied = [
+            line
+            for member in job.team[1]
+            for line in member.logs
+            if line.startswith("recovered step=")
+        ]
         parts = [int(line.partition(" bytes=")[2].split()[0]) for line in applied]
-        ends = [event for event in job.events() if event.kind is EventKind.RECOVERY_ENDED and event.replica_id == "1"]
+        ends = [
+            event
+            for event in job.events()
+            if event.kind is EventKind.RECOVERY_ENDED and event.replica_id == "1"
+        ]
         assert (ends[-1].outcome, ends[-1].done_bytes) == ("done", sum(parts))
         assert len(parts) == 2
-        assert all(any(line.startswith("sent step=") for line in member.logs) for member in survivors), "it was lent"
+        assert all(
+            any(line.startswith("sent step=") for line in member.logs) for member in survivors
+        ), "it was lent"
         assert_nothing_lost(survivors)
         assert_ranks_agree(job)
 
 
 @pytest.mark.soak
-def test_a_donors_ranks_whose_forward_passes_need_each_other_are_let_go_together_or_not(tmp_path: Path) -> None:
+def test_a_donors_ranks_whose_forward_passes_need_each_other_are_let_go_together_or_not(
+    tmp_path: Path,
+) -> None:
     """A joiner dies when one has been let go: it waits in its forward pass for the other, whose quorum is gone."""
     files = (str(tmp_path / str(number)) for number in itertools.count())
     with RankedJob(2, heartbeat_timeout_s=10.0) as job:
@@ -119,7 +140,10 @@ def test_a_group_founds_no_history_with_the_state_that_only_one_of_its_ranks_had
         job.until_team_fails(0)
         leader, follower = job.start_team(0, {0: {"die_in": "fetch", "signal": signal.SIGSTOP}})
         has_fetched = "rank 1 has its part, and rank 0 stopped itself before it had"
-        job.until(lambda: leader.is_holding and any("rank recovered" in line for line in follower.logs), has_fetched)
+        job.until(
+            lambda: leader.is_holding and any("rank recovered" in line for line in follower.logs),
+            has_fetched,
+        )
         for member in job.team[1]:
             job.kill(member)
         job.until_team_fails(1)
@@ -127,10 +151,17 @@ def test_a_group_founds_no_history_with_the_state_that_only_one_of_its_ranks_had
         os.kill(leader.process.pid, signal.SIGCONT)
         job.start_team(1)
         members = job.everyone()
-        job.until(lambda: all(m.participants == 2 for m in members), "they train together, with a new history")
+        job.until(
+            lambda: all(m.participants == 2 for m in members),
+            "they train together, with a new history",
+        )
         job.stop(members)
-        assert leader.steps[0]["step"] == follower.steps[0]["step"] == 1, "it is they who founded it"
-        assert not [line for line in follower.logs if line.startswith("recovered step=")], "with their initial state"
+        assert leader.steps[0]["step"] == follower.steps[0]["step"] == 1, (
+            "it is they who founded it"
+        )
+        assert not [line for line in follower.logs if line.startswith("recovered step=")], (
+            "with their initial state"
+        )
         assert_ranks_agree(job)
 
 
@@ -157,7 +188,10 @@ def test_a_notice_frees_followers_from_a_reduction_that_would_never_end() -> Non
         job.start_teams({(1, 1): {"die_in": "backward", "at_step": 6, "signal": signal.SIGSTOP}})
         survivors = job.everyone(1)
         leader, stopped = job.team[1]
-        job.until(lambda: stopped.is_holding and leader.step == 5, "rank 1 of group 1 stops itself before it reduces")
+        job.until(
+            lambda: stopped.is_holding and leader.step == 5,
+            "rank 1 of group 1 stops itself before it reduces",
+        )
         assert leader.process.pid is not None
         killed_at = time.monotonic()
         os.kill(leader.process.pid, signal.SIGKILL)
@@ -181,7 +215,10 @@ def test_a_stopped_follower_gets_its_group_evicted_and_it_returns_with_its_peers
         os.kill(stopped.process.pid, signal.SIGSTOP)
         step = survivors[0].step
         try:
-            job.until(lambda: all(m.step > step and m.participants == 2 for m in survivors), "the others go on")
+            job.until(
+                lambda: all(m.step > step and m.participants == 2 for m in survivors),
+                "the others go on",
+            )
             job.until_steps(survivors, survivors[0].step + 50)
         finally:
             os.kill(stopped.process.pid, signal.SIGCONT)
@@ -229,12 +266,25 @@ def test_two_torchruns_of_two_ranks_train_one_model(tmp_path: Path, spawn: Spawn
     """The ranks meet in torchrun's own store, and average within their group by torch.distributed beside Everstep."""
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
-    with contextlib.ExitStack() as ports, Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
+    with (
+        contextlib.ExitStack() as ports,
+        Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse,
+    ):
         runs = []
         for group in range(2):
             endpoint = f"127.0.0.1:{ports.enter_context(reserved_port())}"
-            rendezvous = ["--rdzv-backend=c10d", f"--rdzv-endpoint={endpoint}", f"--rdzv-id={group}"]
-            command = ["-m", "torch.distributed.run", *rendezvous, "--nproc-per-node=2", "--local-addr=127.0.0.1"]
+            rendezvous = [
+                "--rdzv-backend=c10d",
+                f"--rdzv-endpoint={endpoint}",
+                f"--rdzv-id={group}",
+            ]
+            command = [
+                "-m",
+                "torch.distributed.run",
+                *rendezvous,
+                "--nproc-per-node=2",
+                "--local-addr=127.0.0.1",
+            ]
             env = {
                 "EVERSTEP_LIGHTHOUSE": lighthouse.address,
                 "REPLICA_GROUP_ID": str(group),
@@ -245,7 +295,9 @@ def test_two_torchruns_of_two_ranks_train_one_model(tmp_path: Path, spawn: Spawn
             runs.append(spawn([*command, str(script)], env=env))
         for run in runs:
             assert run.wait(60) == 0, run.output()
-        said = [line for run in runs for line in run.output().splitlines() if line.startswith("WEIGHTS")]
+        said = [
+            line for run in runs for line in run.output().splitlines() if line.startswith("WEIGHTS")
+        ]
         assert len(said) == 4, said
         assert len(set(said)) == 1, said
 
@@ -257,7 +309,9 @@ def test_sigterm_to_one_rank_lets_its_whole_group_leave_and_no_step_fails(rank: 
         stayers, leavers = job.team[0], job.team[1]
         job.until_steps(job.everyone(), 5)
         leavers[rank].process.terminate()
-        job.until(lambda: all(member.has_ended for member in leavers), "the group leaves", deadline_s=30)
+        job.until(
+            lambda: all(member.has_ended for member in leavers), "the group leaves", deadline_s=30
+        )
         for member in leavers:
             member.process.join(10)
             assert member.process.exitcode == 0, job.describe()
@@ -265,7 +319,11 @@ def test_sigterm_to_one_rank_lets_its_whole_group_leave_and_no_step_fails(rank: 
         job.stop(stayers)
         assert_nothing_lost(job.everyone())
         assert_ranks_agree(job)
-        assert not [event for event in job.events() if event.kind in (EventKind.MEMBER_FAILED, EventKind.ROUND_OPENED)]
+        assert not [
+            event
+            for event in job.events()
+            if event.kind in (EventKind.MEMBER_FAILED, EventKind.ROUND_OPENED)
+        ]
 
 
 @pytest.mark.soak

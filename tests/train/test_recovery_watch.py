@@ -16,7 +16,9 @@ from tests.recovery.wires import DEADLINE_S, Proxy, Running, fetching, serving, 
 FIRST = RecoveryReport(quorum_id=QuorumId(1, 2), step=3, transport="http")
 
 
-def watched(fetch: Fetch, url: str, show: Callable[[RecoveryReport], object]) -> Callable[[], dict[str, object]]:
+def watched(
+    fetch: Fetch, url: str, show: Callable[[RecoveryReport], object]
+) -> Callable[[], dict[str, object]]:
     """`fetch.run`, with a watch on it."""
 
     def run() -> dict[str, object]:
@@ -48,7 +50,11 @@ def test_a_fetch_is_told_at_its_start_while_it_lasts_and_at_its_end() -> None:
     assert told[0] == RecoveryReport(quorum_id=FIRST.quorum_id, step=3, donors=("0#1",))
     assert {report.outcome for report in told[:-1]} == {RecoveryOutcome.FETCHING}
     end = told[-1]
-    assert (end.outcome, end.done_bytes, end.total_bytes) == (RecoveryOutcome.DONE, 1 << 20, 1 << 20)
+    assert (end.outcome, end.done_bytes, end.total_bytes) == (
+        RecoveryOutcome.DONE,
+        1 << 20,
+        1 << 20,
+    )
     assert (end.digest_errors, end.transport, end.donors) == (1, "http", ("0#1",))
     assert end.bytes_per_s == round(end.done_bytes / end.seconds)
 
@@ -78,14 +84,23 @@ class _Watched:
 
 def test_the_ranks_of_a_group_are_told_as_one_that_ends_with_the_last() -> None:
     done = RecoveryReport(
-        quorum_id=QuorumId(1, 2), step=3, outcome=RecoveryOutcome.DONE, done_bytes=8, total_bytes=8, transport="http"
+        quorum_id=QuorumId(1, 2),
+        step=3,
+        outcome=RecoveryOutcome.DONE,
+        done_bytes=8,
+        total_bytes=8,
+        transport="http",
     )
-    half = RecoveryReport(quorum_id=QuorumId(1, 2), step=3, done_bytes=4, total_bytes=8, transport="http", retries=1)
+    half = RecoveryReport(
+        quorum_id=QuorumId(1, 2), step=3, done_bytes=4, total_bytes=8, transport="http", retries=1
+    )
     stale = RecoveryReport(quorum_id=QuorumId(1, 1), step=1, outcome=RecoveryOutcome.FAILED)
     assert merged([None], 2) is None
     early = merged([None, done, stale], 2)
     assert early is not None
-    assert (early.outcome, early.done_bytes) == (RecoveryOutcome.FETCHING, 8), "the other rank is only late"
+    assert (early.outcome, early.done_bytes) == (RecoveryOutcome.FETCHING, 8), (
+        "the other rank is only late"
+    )
     assert merged([done, done], 2) == msgspec.structs.replace(done, done_bytes=16, total_bytes=16)
     both = merged([done, half], 2)
     assert both is not None

@@ -12,7 +12,9 @@ from tests.train.pair import pair
 from tests.train.scripts import refusal_of_a_rank
 
 
-def step_once(manager: es.Manager, optimizer: es.Optimizer, loss: Callable[[], torch.Tensor]) -> None:
+def step_once(
+    manager: es.Manager, optimizer: es.Optimizer, loss: Callable[[], torch.Tensor]
+) -> None:
     optimizer.zero_grad()
     loss().backward()  # type: ignore[no-untyped-call]
     optimizer.step()
@@ -31,7 +33,9 @@ def test_a_loss_whose_weights_nobody_averages() -> None:
     with es.Manager() as manager:
         model = es.DistributedDataParallel(manager, net)
         optimizer = es.Optimizer(manager, torch.optim.SGD([*net.parameters(), scale], lr=0.1))
-        with pytest.raises(es.ConfigError, match=r"shape \(3,\) that no DistributedDataParallel averages"):
+        with pytest.raises(
+            es.ConfigError, match=r"shape \(3,\) that no DistributedDataParallel averages"
+        ):
             step_once(manager, optimizer, lambda: (model(torch.ones(2, 4)) * scale).sum())
 
 
@@ -72,11 +76,16 @@ def test_an_optimizer_that_steps_within_the_backward_pass() -> None:
     net = torch.nn.Linear(4, 1, bias=False)
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
     net.weight.register_post_accumulate_grad_hook(lambda _: optimizer.step())  # type: ignore[no-untyped-call]
-    with es.Manager() as manager, pytest.raises(es.ConfigError, match=r"step it after backward\(\)"):
+    with (
+        es.Manager() as manager,
+        pytest.raises(es.ConfigError, match=r"step it after backward\(\)"),
+    ):
         es.DistributedDataParallel(manager, net)(torch.ones(2, 4)).sum().backward()
 
 
-def test_a_loop_that_changes_the_weights_itself_is_told_to_ask(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_loop_that_changes_the_weights_itself_is_told_to_ask(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """Else no step ever commits, and no group can join."""
     net = torch.nn.Linear(4, 1, bias=False)
     with es.Manager() as manager:
@@ -84,7 +93,9 @@ def test_a_loop_that_changes_the_weights_itself_is_told_to_ask(caplog: pytest.Lo
         for _ in range(200):
             model(torch.ones(2, 4)).sum().backward()
             net.weight.data -= 0.1
-    (said,) = [record.getMessage() for record in caplog.records if "should_commit()" in record.getMessage()]
+    (said,) = [
+        record.getMessage() for record in caplog.records if "should_commit()" in record.getMessage()
+    ]
     assert "100 backward passes since the last step" in said
 
 
@@ -111,16 +122,24 @@ def test_a_buffer_whose_size_differs_between_groups() -> None:
         optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
         step_once(manager, optimizer, lambda: model(torch.ones(2, 4)).square().sum())
 
-    with pytest.raises(es.ConfigError, match=r"'positions' is int64 \[[56]\] in this replica group, and int64"):
+    with pytest.raises(
+        es.ConfigError, match=r"'positions' is int64 \[[56]\] in this replica group, and int64"
+    ):
         pair(train)
 
 
 @pytest.mark.parametrize(
     ("what", "said"),
     [
-        ("freezes", r"0\.weight of 'model' (trained|frozen) where 1 has 0\.weight of 'model' (trained|frozen)"),
+        (
+            "freezes",
+            r"0\.weight of 'model' (trained|frozen) where 1 has 0\.weight of 'model' (trained|frozen)",
+        ),
         ("reduces", r"gradients .* next where 1 has a reduction of"),
-        ("accumulates", r"the end of the step next|gradients .* next where 1 has the end of the step"),
+        (
+            "accumulates",
+            r"the end of the step next|gradients .* next where 1 has the end of the step",
+        ),
     ],
 )
 # gradients that travel with the comparison, and over Gloo
@@ -150,13 +169,19 @@ def test_a_script_that_does_something_in_one_group_only(what: str, said: str, wi
 def test_several_processes_without_replica_groups() -> None:
     """As torchrun starts them: each would train a model of its own."""
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(store.port), "TORCHELASTIC_USE_AGENT_STORE": "True"}
+    place = {
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(store.port),
+        "TORCHELASTIC_USE_AGENT_STORE": "True",
+    }
     places = [{"RANK": str(rank), "WORLD_SIZE": "2", **place} for rank in range(2)]
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["tests.train.preloaded"])
     with context.Pool(2) as ranks:
         for said in ranks.map_async(refusal_of_a_rank, places, chunksize=1).get(timeout=60.0):
-            assert said.startswith("2 processes were started (WORLD_SIZE), and each would train a model of its own")
+            assert said.startswith(
+                "2 processes were started (WORLD_SIZE), and each would train a model of its own"
+            )
 
 
 def test_other_settings_in_one_group_give_way_to_those_of_the_first_and_that_is_said_once(
@@ -166,14 +191,18 @@ def test_other_settings_in_one_group_give_way_to_those_of_the_first_and_that_is_
         first = torch.nn.Linear(4, 2).requires_grad_(group == 0)
         net = torch.nn.Sequential(first, torch.nn.Linear(2, 1))
         model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1 if group == 0 else 0.2))
+        optimizer = es.Optimizer(
+            manager, torch.optim.SGD(net.parameters(), lr=0.1 if group == 0 else 0.2)
+        )
         for _ in range(3):
             step_once(manager, optimizer, lambda: model(torch.ones(2, 4)).square().sum())
         return first.weight.requires_grad, float(optimizer.param_groups[0]["lr"])
 
     one, other = pair(train)
     assert one == other
-    said = [record.getMessage() for record in caplog.records if "other settings" in record.getMessage()]
+    said = [
+        record.getMessage() for record in caplog.records if "other settings" in record.getMessage()
+    ]
     assert len(said) == 2
     assert any("lr=" in text for text in said)
     assert any("2 parameters are frozen" in text for text in said)
@@ -193,8 +222,12 @@ def test_a_learning_rate_that_the_script_sets_in_one_group_only_gives_way_and_th
 
     one, other = pair(train)
     assert torch.equal(one, other)
-    (said,) = [record.getMessage() for record in caplog.records if "would step with" in record.getMessage()]
-    assert "lr=0.05 of 'optimizer' (0.1 there)" in said or "lr=0.1 of 'optimizer' (0.05 there)" in said
+    (said,) = [
+        record.getMessage() for record in caplog.records if "would step with" in record.getMessage()
+    ]
+    assert (
+        "lr=0.05 of 'optimizer' (0.1 there)" in said or "lr=0.1 of 'optimizer' (0.05 there)" in said
+    )
 
 
 @pytest.mark.parametrize("seeds", [(0, 0), (0, 1)])
@@ -212,12 +245,16 @@ def test_groups_that_train_on_the_same_batches_are_told_so(
 
     pair(train)
     said = [
-        record for record in caplog.records if "all replica groups train on the same batches" in record.getMessage()
+        record
+        for record in caplog.records
+        if "all replica groups train on the same batches" in record.getMessage()
     ]
     assert len(said) == (seeds == (0, 0))
 
 
-def test_batch_norm_that_is_not_synchronised_over_the_groups_is_said(caplog: pytest.LogCaptureFixture) -> None:
+def test_batch_norm_that_is_not_synchronised_over_the_groups_is_said(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     net = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.SyncBatchNorm(4))
     with es.Manager() as manager:
         es.DistributedDataParallel(manager, net)

@@ -62,7 +62,9 @@ def test_gradients_of_any_kind(dtype: torch.dtype) -> None:
     there = parameters(dtype, [dense, dense, None, None, dense])
     has, lacks = GradientReduction(Bucket(here)), GradientReduction(Bucket(there))
     headers = [StepHeader(Contribution(digest=7 + rank)) for rank in range(2)]
-    carries = [reduction.carry(header) for reduction, header in zip((has, lacks), headers, strict=True)]
+    carries = [
+        reduction.carry(header) for reduction, header in zip((has, lacks), headers, strict=True)
+    ]
     one_has_it_and_gives_it_to_the_other(has, lacks)
     for one, other in zip(here, there, strict=True):
         assert (one.grad is None) == (other.grad is None)
@@ -73,8 +75,13 @@ def test_gradients_of_any_kind(dtype: torch.dtype) -> None:
 
 
 def test_sparse_gradients_stay_sparse_where_nobody_has_a_dense_one() -> None:
-    here, there = parameters(torch.float32, [sparse, sparse]), parameters(torch.float32, [None, dense])
-    one_has_it_and_gives_it_to_the_other(GradientReduction(Bucket(here)), GradientReduction(Bucket(there)))
+    here, there = (
+        parameters(torch.float32, [sparse, sparse]),
+        parameters(torch.float32, [None, dense]),
+    )
+    one_has_it_and_gives_it_to_the_other(
+        GradientReduction(Bucket(here)), GradientReduction(Bucket(there))
+    )
     for one, other, is_sparse in zip(here, there, (True, False), strict=True):
         assert one.grad is not None
         assert other.grad is not None

@@ -26,7 +26,9 @@ _end_script("of " + "x" * 200_000)
 
 
 def test_sigterm_asks_to_leave_though_stderr_is_closed() -> None:
-    asked = subprocess.run([sys.executable, "-c", ASKED], stdout=subprocess.PIPE, timeout=LIMIT_S, check=True)
+    asked = subprocess.run(
+        [sys.executable, "-c", ASKED], stdout=subprocess.PIPE, timeout=LIMIT_S, check=True
+    )
     assert asked.stdout == b"asked and goes on"
 
 
@@ -34,7 +36,9 @@ def test_sigterm_asks_to_leave_though_stderr_is_closed() -> None:
 def test_a_stuck_process_ends_though_nobody_reads_its_stderr() -> None:
     reading, writing = os.pipe()
     try:
-        ended = subprocess.run([sys.executable, "-c", STUCK], stderr=writing, timeout=LIMIT_S, check=False)
+        ended = subprocess.run(
+            [sys.executable, "-c", STUCK], stderr=writing, timeout=LIMIT_S, check=False
+        )
     finally:
         os.close(reading)
         os.close(writing)

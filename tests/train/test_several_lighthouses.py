@@ -43,7 +43,10 @@ with es.Manager() as manager:
 
 
 def start_lighthouse(spawn: Spawner, port: int, state: str) -> Spawned:
-    return spawn(["-m", "tests.train.doomed", json.dumps({"port": port, "state": state})], until_teardown=True)
+    return spawn(
+        ["-m", "tests.train.doomed", json.dumps({"port": port, "state": state})],
+        until_teardown=True,
+    )
 
 
 class SharedJob(Job):
@@ -79,7 +82,10 @@ class SharedJob(Job):
     def until_they_are(self, count: int) -> float:
         """How long it took until all that live train together."""
         since = time.monotonic()
-        self.until(lambda: all(m.participants == count for m in self.living()), f"{count} groups train together")
+        self.until(
+            lambda: all(m.participants == count for m in self.living()),
+            f"{count} groups train together",
+        )
         return time.monotonic() - since
 
     def end(self, survivors: list[Running]) -> None:
@@ -114,7 +120,9 @@ def test_the_leader_dies_at_any_point_of_a_round_and_the_next_one_ends_it(
         job.end(survivors)
 
 
-def test_a_leader_that_was_stopped_in_a_round_wakes_up_and_decides_nothing(spawn: Spawner, etcd: EtcdCluster) -> None:
+def test_a_leader_that_was_stopped_in_a_round_wakes_up_and_decides_nothing(
+    spawn: Spawner, etcd: EtcdCluster
+) -> None:
     with SharedJob(spawn, 3, etcd.state("stopped")) as job:
         job.leader.kill(signal.SIGSTOP)
         job.kill_group(1)
@@ -125,7 +133,11 @@ def test_a_leader_that_was_stopped_in_a_round_wakes_up_and_decides_nothing(spawn
         job.leader.expect_line("deposed:")
         job.start(1)
         job.until_they_are(3)
-        later = [line for member, count in zip(survivors, heard, strict=True) for line in member.logs[count:]]
+        later = [
+            line
+            for member, count in zip(survivors, heard, strict=True)
+            for line in member.logs[count:]
+        ]
         assert not [line for line in later if line.startswith(("notice", "granted", "evicted"))]
         job.end(survivors)
 
@@ -173,8 +185,18 @@ def test_a_worker_that_dies_after_the_leader_is_started_again_by_its_agent_throu
     other = start_lighthouse(spawn, ports[1], state)
     other.expect_line("stands by")
     where = ("--lighthouse", ",".join(f"127.0.0.1:{port}" for port in ports), "--rdzv-id", "job")
-    options = (*where, "--no-standby", "--num-replica-groups", "2", "--max-restarts", "1", "--replica-group-id")
-    agents = [start_agent(spawn, tmp_path, *options, group, script(tmp_path, TRAINS)) for group in "01"]
+    options = (
+        *where,
+        "--no-standby",
+        "--num-replica-groups",
+        "2",
+        "--max-restarts",
+        "1",
+        "--replica-group-id",
+    )
+    agents = [
+        start_agent(spawn, tmp_path, *options, group, script(tmp_path, TRAINS)) for group in "01"
+    ]
     victim, survivor = (int(agent.expect_line("trains with 2").split()[1]) for agent in agents)
     leader.kill()
     os.kill(victim, signal.SIGKILL)

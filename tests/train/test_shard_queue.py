@@ -24,20 +24,28 @@ def test_each_batch_is_read_once_while_groups_come_and_go(seed: int) -> None:
             break
         slots = slots_of([*queue.readers], [*queues])
         paths = queue.paths(len(slots))
-        assert len({shard for path in paths for shard in path}) == sum(map(len, paths)), "no shard has two readers"
+        assert len({shard for path in paths for shard in path}) == sum(map(len, paths)), (
+            "no shard has two readers"
+        )
         dead = {name for name in queues if len(queues) > 1 and chance.random() < 0.1}
-        queues = {name: it for name, it in queues.items() if name not in dead} or dict([queues.popitem()])
+        queues = {name: it for name, it in queues.items() if name not in dead} or dict(
+            [queues.popitem()]
+        )
         readings = {}
         for name in queues:
             slot = slots.index(name)
             ended, drawn, batches = draw(paths[slot], queue, lengths, share)
-            readings[name] = Contribution(slot=slot, slots=len(slots), draws=sum(drawn), ended=ended, further=drawn[1])
+            readings[name] = Contribution(
+                slot=slot, slots=len(slots), draws=sum(drawn), ended=ended, further=drawn[1]
+            )
             read += batches
         for each in queues.values():
             each.commit(readings)
         if chance.random() < 0.2:
             queues[f"{step}#2"] = copy.deepcopy(next(iter(queues.values())))
-    assert sorted(read) == [(shard, batch) for shard, length in enumerate(lengths) for batch in range(length)]
+    assert sorted(read) == [
+        (shard, batch) for shard, length in enumerate(lengths) for batch in range(length)
+    ]
 
 
 def draw(

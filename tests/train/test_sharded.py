@@ -24,7 +24,9 @@ KILLS = list(itertools.product(KINDS, ("forward", "backward"), (0, 1)))
 
 
 @pytest.mark.parametrize("kinds", [QUICK, pytest.param(SLOW, marks=pytest.mark.soak)], ids=",".join)
-def test_a_sharded_model_learns_what_torch_alone_learns_on_the_same_ranks(kinds: list[str], tmp_path: Path) -> None:
+def test_a_sharded_model_learns_what_torch_alone_learns_on_the_same_ranks(
+    kinds: list[str], tmp_path: Path
+) -> None:
     with RankedJob(2) as job:
         job.start_teams(loop=f"compare:{','.join(kinds)}", forward_file=str(tmp_path / "world"))
         members = job.everyone()
@@ -39,16 +41,25 @@ def test_a_sharded_model_learns_what_torch_alone_learns_on_the_same_ranks(kinds:
 
 def until_compared(job: RankedJob, kind: str) -> None:
     """Each has its own deadline, however many there are."""
-    job.until(lambda: all(kind in compared(member) for member in job.everyone()), f"{kind} is compared")
+    job.until(
+        lambda: all(kind in compared(member) for member in job.everyone()), f"{kind} is compared"
+    )
 
 
 def compared(member: Running) -> dict[str, float]:
-    return {record["kind"]: record["apart"] for record in member.records if record["event"] == "compared"}
+    return {
+        record["kind"]: record["apart"]
+        for record in member.records
+        if record["event"] == "compared"
+    }
 
 
 @pytest.mark.parametrize(
     ("kind", "point", "rank"),
-    [kill if kill == ("fsdp2", "backward", 1) else pytest.param(*kill, marks=pytest.mark.soak) for kill in KILLS],
+    [
+        kill if kill == ("fsdp2", "backward", 1) else pytest.param(*kill, marks=pytest.mark.soak)
+        for kill in KILLS
+    ],
 )
 def test_a_group_that_comes_back_has_the_same_bits_shard_by_shard(
     kind: str, point: str, rank: int, tmp_path: Path
@@ -61,7 +72,9 @@ def test_a_group_that_comes_back_has_the_same_bits_shard_by_shard(
         job.until_team_fails(1)
         assert job.team[1][rank].process.exitcode == -signal.SIGKILL
         team = job.start_team(1, loop=kind, forward_file=str(tmp_path / "again"))
-        job.until(lambda: all(member.participants == 2 for member in team), "they train together again")
+        job.until(
+            lambda: all(member.participants == 2 for member in team), "they train together again"
+        )
         job.stop([*survivors, *team])
         assert_nothing_lost(survivors)
         assert_ranks_agree(job)
@@ -75,13 +88,20 @@ def test_pipeline_stages_learn_as_the_whole_model_in_one_process(tmp_path: Path)
             job.start_team(group, loop="pipeline", forward_file=str(tmp_path / str(group)))
         members = job.everyone()
         job.until(lambda: all(member.has_ended for member in members), "all are compared")
-        found = [record["apart"] for member in members for record in member.records if record["event"] == "compared"]
+        found = [
+            record["apart"]
+            for member in members
+            for record in member.records
+            if record["event"] == "compared"
+        ]
         assert len(found) == 4, job.describe()
         assert max(found) < APART_MAX
 
 
 @pytest.mark.soak
-def test_a_checkpoint_of_two_groups_of_two_ranks_resumes_as_three_groups_of_one(tmp_path: Path) -> None:
+def test_a_checkpoint_of_two_groups_of_two_ranks_resumes_as_three_groups_of_one(
+    tmp_path: Path,
+) -> None:
     found = {}
     for groups, ranks, when in ((2, 2, "saved"), (3, 1, "loaded")):
         with RankedJob(groups, ranks) as job:
@@ -90,13 +110,17 @@ def test_a_checkpoint_of_two_groups_of_two_ranks_resumes_as_three_groups_of_one(
                 job.start_team(group, loop=f"checkpoint:{tmp_path / 'folder'}", forward_file=place)
             members = job.everyone()
             job.until(lambda: all(member.has_ended for member in job.started), "all have trained")
-            records = [record for member in members for record in member.records if record["event"] == when]
+            records = [
+                record for member in members for record in member.records if record["event"] == when
+            ]
             assert len(records) == groups * ranks, job.describe()
             found[when] = [(record["digest"], record["at"]) for record in records]
     assert all(each == found["saved"][0] for each in found["saved"] + found["loaded"])
 
 
-def test_what_is_sharded_too_late_or_has_no_values_is_refused_with_the_remedy(mesh: DeviceMesh) -> None:  # noqa: F811
+def test_what_is_sharded_too_late_or_has_no_values_is_refused_with_the_remedy(
+    mesh: DeviceMesh,  # noqa: F811
+) -> None:
     with es.Manager(group_rank=0, group_size=1) as manager:
         net = torch.nn.Linear(4, 4)
         model = es.DistributedDataParallel(manager, net)

@@ -94,14 +94,22 @@ def test_a_script_alone_gets_every_batch_once_and_those_of_an_aborted_step_again
                 manager.report_error(ValueError("a bad batch"))
             script.step([batch])
         assert script.counts == [1.0] * SAMPLES
-        assert manager.current_step() == sum(-(-len(shard) // 2) for shard in SHARDS), "no step without a batch"
+        assert manager.current_step() == sum(-(-len(shard) // 2) for shard in SHARDS), (
+            "no step without a batch"
+        )
 
 
-@pytest.mark.parametrize(("groups", "batches_per_step"), [soak(2, None), (5, 3), soak(3, 4), soak(7, None), soak(7, 4)])
-def test_groups_share_the_shards_and_end_after_the_same_step(groups: int, batches_per_step: int | None) -> None:
+@pytest.mark.parametrize(
+    ("groups", "batches_per_step"), [soak(2, None), (5, 3), soak(3, 4), soak(7, None), soak(7, 4)]
+)
+def test_groups_share_the_shards_and_end_after_the_same_step(
+    groups: int, batches_per_step: int | None
+) -> None:
     def run(manager: es.Manager, _: int) -> tuple[int, list[float]]:
         script = Counting(manager, SAMPLES)
-        for batches in es.ShardedLoader(manager, SHARDS, data_loader, batches_per_step=batches_per_step).steps():
+        for batches in es.ShardedLoader(
+            manager, SHARDS, data_loader, batches_per_step=batches_per_step
+        ).steps():
             script.step(batches)
         return manager.current_step(), script.counts
 
@@ -122,7 +130,9 @@ def test_groups_share_the_shards_and_end_after_the_same_step(groups: int, batche
         soak(data_loader, None),
     ],
 )
-def test_every_sample_counts_once_while_groups_die_and_return(kind: Any, batches_per_step: int | None) -> None:
+def test_every_sample_counts_once_while_groups_die_and_return(
+    kind: Any, batches_per_step: int | None
+) -> None:
     deaths = {1: [4, 9], 2: [6]}  # of each group, in the step after
 
     def run(manager: es.Manager, group: int) -> list[float]:
@@ -156,11 +166,15 @@ def test_a_job_that_goes_on_reads_again_only_what_came_after_the_last_state(tmp_
     assert second.read <= 8 + 2 * OftenKept.STATE_EVERY < first.read
 
 
-def test_whoever_goes_on_from_a_checkpoint_reads_the_shards_of_the_dead_from_the_first_step_on() -> None:
+def test_whoever_goes_on_from_a_checkpoint_reads_the_shards_of_the_dead_from_the_first_step_on() -> (
+    None
+):
     with es.Manager() as manager:
         script = Counting(manager, 8)
         loader = es.ShardedLoader(manager, [range(8)], data_loader)
-        loader.load_state_dict(loader.state_dict() | {"next": 1, "begun": [[0, 1]], "readers": [["0#7", 0]]})
+        loader.load_state_dict(
+            loader.state_dict() | {"next": 1, "begun": [[0, 1]], "readers": [["0#7", 0]]}
+        )
         for batch in loader:
             script.step([batch])
         assert script.sizes == [2, 2, 2]
@@ -188,7 +202,12 @@ def test_what_a_script_gets_wrong_is_said_at_once() -> None:
     with es.Manager() as manager:
         for shards, open_shard, options, named in (
             ([], data_loader, {}, "the list of shards is empty"),
-            (SHARDS, Numbers(range(2)), {}, "open_shard must be a function of a shard, not a Numbers"),
+            (
+                SHARDS,
+                Numbers(range(2)),
+                {},
+                "open_shard must be a function of a shard, not a Numbers",
+            ),
             (SHARDS, data_loader, {"batches_per_step": 0}, "batches_per_step"),
         ):
             with pytest.raises(ConfigError, match=named):
@@ -315,8 +334,18 @@ with es.Manager() as manager:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("source", ["shards", "sampler"])
-def test_every_sample_counts_once_on_one_rank_of_a_group(spawn: Spawner, tmp_path: Path, source: str) -> None:
-    options = ("--standalone", "--replica-groups", "2", "--nproc-per-node", "2", "--max-restarts", "1")
+def test_every_sample_counts_once_on_one_rank_of_a_group(
+    spawn: Spawner, tmp_path: Path, source: str
+) -> None:
+    options = (
+        "--standalone",
+        "--replica-groups",
+        "2",
+        "--nproc-per-node",
+        "2",
+        "--max-restarts",
+        "1",
+    )
     agent = start_agent(spawn, tmp_path, *options, script(tmp_path, GROUPS_OF_TWO_RANKS), source)
     assert agent.wait(90.0) == 0, agent.output()
     lines = [json.loads(line) for line in agent.stdout_path.read_text().splitlines()]

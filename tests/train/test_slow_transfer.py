@@ -40,7 +40,9 @@ def donors(job: Job, **plan: Any) -> list[Running]:
     return members
 
 
-def start_slow(job: Job, network: Network, group: int, bytes_per_s: int = BYTES_PER_S, **plan: Any) -> Running:
+def start_slow(
+    job: Job, network: Network, group: int, bytes_per_s: int = BYTES_PER_S, **plan: Any
+) -> Running:
     """A joiner whose host can receive so much, with a part of the state there, and not all."""
     network.hosts.slow(str(group), bytes_per_s)
     joiner = job.start(group, **(STATE | plan))
@@ -53,9 +55,13 @@ def until_in_the_middle(job: Job, joiner: Running) -> None:
 
     def is_reading() -> bool:
         job.hear(0.0)
-        rows = [row for row in job.status()["members"] if row["replica_id"] == str(joiner.plan.group)]
+        rows = [
+            row for row in job.status()["members"] if row["replica_id"] == str(joiner.plan.group)
+        ]
         found = [row["recovery"] for row in rows if row["recovery"] is not None]
-        return any(recovery["outcome"] == "fetching" and recovery["done_bytes"] > 0 for recovery in found)
+        return any(
+            recovery["outcome"] == "fetching" and recovery["done_bytes"] > 0 for recovery in found
+        )
 
     wait_until(is_reading, DEADLINE_S, what="the joiner has a part of the state")
     assert not has_recovered(joiner)
@@ -66,7 +72,10 @@ def has_recovered(joiner: Running) -> bool:
 
 
 def until_joined(job: Job, members: list[Running]) -> None:
-    job.until(lambda: all(m.step > 0 and m.participants == len(members) for m in members), "all train together")
+    job.until(
+        lambda: all(m.step > 0 and m.participants == len(members) for m in members),
+        "all train together",
+    )
 
 
 def end_well(job: Job, members: list[Running], left_out: int = 0, *, histories: int = 1) -> None:
@@ -75,7 +84,12 @@ def end_well(job: Job, members: list[Running], left_out: int = 0, *, histories: 
     assert_same_bits(members)
     # of one history, each step of which there is once
     assert histories > 1 or job.violations() == []
-    loaded = [record["is_from"] for member in members for record in member.records if record["event"] == "bulk"]
+    loaded = [
+        record["is_from"]
+        for member in members
+        for record in member.records
+        if record["event"] == "bulk"
+    ]
     assert len(set(loaded)) == 1
     assert loaded[0] is not None
     evicted = [event for event in job.events() if event.kind is EventKind.MEMBER_EVICTED]
@@ -84,7 +98,11 @@ def end_well(job: Job, members: list[Running], left_out: int = 0, *, histories: 
 
 def test_a_transfer_longer_than_every_timeout_costs_nobody_his_place(network: Network) -> None:
     options = {"collective_timeout_s": 4.0, "connect_timeout_s": 4.0}
-    lighthouse: dict[str, Any] = {"heartbeat_timeout_s": 1.0, "join_timeout_s": 2.0, "stuck_timeout_s": 4.0}
+    lighthouse: dict[str, Any] = {
+        "heartbeat_timeout_s": 1.0,
+        "join_timeout_s": 2.0,
+        "stuck_timeout_s": 4.0,
+    }
     with Job(2, network=network, **lighthouse) as job:
         members = donors(job, options=options)
         joiner = start_slow(job, network, 2, 5 * MIB // 4, options=options)
@@ -93,12 +111,18 @@ def test_a_transfer_longer_than_every_timeout_costs_nobody_his_place(network: Ne
         assert float(recovered.partition("fetch_ms=")[2].split()[0]) > 15_000
         assert job.failures() == []
         events = {event.kind for event in job.events()}
-        assert not events & {EventKind.ROUND_OPENED, EventKind.MEMBER_EVICTED, EventKind.MEMBER_FAILED}
+        assert not events & {
+            EventKind.ROUND_OPENED,
+            EventKind.MEMBER_EVICTED,
+            EventKind.MEMBER_FAILED,
+        }
         assert_nothing_lost(members)
         end_well(job, [*members, joiner])
 
 
-def test_a_donor_killed_in_the_middle_costs_the_joiner_a_new_try_and_the_others_nothing(network: Network) -> None:
+def test_a_donor_killed_in_the_middle_costs_the_joiner_a_new_try_and_the_others_nothing(
+    network: Network,
+) -> None:
     with Job(3, network=network) as job:
         victim, *survivors = donors(job)
         joiner = start_slow(job, network, 3)
@@ -108,7 +132,9 @@ def test_a_donor_killed_in_the_middle_costs_the_joiner_a_new_try_and_the_others_
         end_well(job, [*survivors, joiner])
 
 
-def test_with_all_donors_but_one_killed_in_the_middle_the_last_one_gives_the_state(network: Network) -> None:
+def test_with_all_donors_but_one_killed_in_the_middle_the_last_one_gives_the_state(
+    network: Network,
+) -> None:
     with Job(3, network=network) as job:
         *victims, survivor = donors(job)
         joiner = start_slow(job, network, 3)
@@ -144,7 +170,9 @@ def test_a_joiner_killed_in_the_middle_costs_nobody_a_step_and_comes_back(networ
         end_well(job, [*members, returned])
 
 
-def test_of_two_joiners_one_killed_in_the_middle_leaves_the_other_its_state(network: Network) -> None:
+def test_of_two_joiners_one_killed_in_the_middle_leaves_the_other_its_state(
+    network: Network,
+) -> None:
     with Job(2, network=network) as job:
         members = donors(job)
         network.hosts.slow("3", BYTES_PER_S)
@@ -179,7 +207,9 @@ def until_ranks_are_in_the_middle(job: RankedJob, network: Network, group: int) 
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_rank_of_a_joiner_killed_in_the_middle_costs_no_rank_a_step(network: Network, rank: int) -> None:
+def test_a_rank_of_a_joiner_killed_in_the_middle_costs_no_rank_a_step(
+    network: Network, rank: int
+) -> None:
     with RankedJob(3, network=network) as job:
         job.start_teams(**RANKS_STATE)
         survivors = job.everyone(2)
@@ -209,7 +239,10 @@ def test_a_donors_rank_killed_in_the_middle_costs_the_other_ranks_no_step(networ
         job.kill(job.team[1][1])
         job.until_team_fails(1)
         survivors = job.team[0]
-        job.until(lambda: all(m.step > 0 and m.participants == 2 for m in [*survivors, *team]), "they train together")
+        job.until(
+            lambda: all(m.step > 0 and m.participants == 2 for m in [*survivors, *team]),
+            "they train together",
+        )
         job.stop([*survivors, *team])
         assert_nothing_lost(survivors)
         assert_ranks_agree(job)

@@ -137,7 +137,9 @@ def test_schedulers_have_the_same_names_in_every_group_whenever_the_garbage_coll
     def names(collects_before: int) -> list[str]:
         optimizer = torch.optim.SGD(net().parameters(), lr=1.0)
         made: list[lr_scheduler.LRScheduler] = []
-        for number, make in enumerate((lr_scheduler.LinearLR, lr_scheduler.ConstantLR, lr_scheduler.ExponentialLR)):
+        for number, make in enumerate(
+            (lr_scheduler.LinearLR, lr_scheduler.ConstantLR, lr_scheduler.ExponentialLR)
+        ):
             if number == collects_before:
                 gc.collect()
             made.append(make(optimizer, 0.5))
@@ -149,7 +151,9 @@ def test_schedulers_have_the_same_names_in_every_group_whenever_the_garbage_coll
     assert names(0) == names(1) == names(2)
 
 
-def test_gradients_clipped_between_backward_and_step_are_what_the_optimizer_applies(manager: es.Manager) -> None:
+def test_gradients_clipped_between_backward_and_step_are_what_the_optimizer_applies(
+    manager: es.Manager,
+) -> None:
     module = net()
     model = es.DistributedDataParallel(manager, module)
     optimizer = es.Optimizer(manager, torch.optim.SGD(module.parameters(), lr=1.0))
@@ -158,7 +162,9 @@ def test_gradients_clipped_between_backward_and_step_are_what_the_optimizer_appl
     backward(model(batch()).square().sum() * 100)
     torch.nn.utils.clip_grad_norm_(module.parameters(), 1e-3)
     assert optimizer.step()
-    moved = torch.sqrt(sum(((a - b) ** 2).sum() for a, b in zip(before, parameters(module), strict=True)))  # type: ignore[arg-type]
+    moved = torch.sqrt(
+        sum(((a - b) ** 2).sum() for a, b in zip(before, parameters(module), strict=True))
+    )  # type: ignore[arg-type]
     assert float(moved) == pytest.approx(1e-3, rel=1e-3)
 
 
@@ -198,7 +204,9 @@ def test_buffers_of_an_aborted_step_return_to_what_was_committed(manager: es.Man
 def test_not_finite_gradients_abort_the_step_where_that_is_asked_for(manager: es.Manager) -> None:
     module = net()
     model = es.DistributedDataParallel(manager, module)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(module.parameters(), lr=0.1), skip_nonfinite=True)
+    optimizer = es.Optimizer(
+        manager, torch.optim.SGD(module.parameters(), lr=0.1), skip_nonfinite=True
+    )
     optimizer.zero_grad()
     backward(model(batch()).square().mean() * float("nan"))
     result = optimizer.step()
@@ -308,7 +316,9 @@ def test_steps_per_second_are_known_from_the_second_step_on(manager: es.Manager)
     assert all(rate > 1 / (time.monotonic() - began) for rate in rates[1:])
 
 
-def test_the_goodput_goes_on_from_a_checkpoint_and_counts_the_time_without_a_job(manager: es.Manager) -> None:
+def test_the_goodput_goes_on_from_a_checkpoint_and_counts_the_time_without_a_job(
+    manager: es.Manager,
+) -> None:
     assert manager.should_commit()
     state = manager.state_dict()
     state["time"][0] -= 1000.0  # the job began so much earlier

@@ -38,6 +38,9 @@ with es.Manager() as manager:
 @pytest.mark.soak
 def test_no_optimizer_imports_dynamo_and_all_go_on_when_something_else_does() -> None:
     done = subprocess.run(
-        [sys.executable, "-W", "error::UserWarning", "-c", SCRIPT], capture_output=True, text=True, timeout=60
+        [sys.executable, "-W", "error::UserWarning", "-c", SCRIPT],
+        capture_output=True,
+        text=True,
+        timeout=60,
     )
     assert done.returncode == 0, done.stderr

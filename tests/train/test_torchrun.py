@@ -77,7 +77,9 @@ class Rank:
 class Cluster:
     """Starts torchruns with the script; each of a group's runs is a node."""
 
-    def __init__(self, spawn: Spawner, folder: Path, lighthouse: str, ports: contextlib.ExitStack) -> None:
+    def __init__(
+        self, spawn: Spawner, folder: Path, lighthouse: str, ports: contextlib.ExitStack
+    ) -> None:
         self.spawn = spawn
         self.folder = folder
         self.lighthouse = lighthouse
@@ -85,11 +87,28 @@ class Cluster:
         self.runs: list[Spawned] = []
         (folder / "script.py").write_text(SCRIPT)
 
-    def start(self, group: int, *, nodes: int = 1, ranks_per_node: int, restarts: int = 0) -> list[Spawned]:
+    def start(
+        self, group: int, *, nodes: int = 1, ranks_per_node: int, restarts: int = 0
+    ) -> list[Spawned]:
         endpoint = f"127.0.0.1:{self.ports.enter_context(reserved_port())}"
-        options = ["--rdzv-backend=c10d", f"--rdzv-endpoint={endpoint}", f"--rdzv-id={group}", f"--nnodes={nodes}"]
-        options += [f"--nproc-per-node={ranks_per_node}", "--local-addr=127.0.0.1", f"--max-restarts={restarts}"]
-        command = ["-m", "torch.distributed.run", *options, str(self.folder / "script.py"), str(self.folder)]
+        options = [
+            "--rdzv-backend=c10d",
+            f"--rdzv-endpoint={endpoint}",
+            f"--rdzv-id={group}",
+            f"--nnodes={nodes}",
+        ]
+        options += [
+            f"--nproc-per-node={ranks_per_node}",
+            "--local-addr=127.0.0.1",
+            f"--max-restarts={restarts}",
+        ]
+        command = [
+            "-m",
+            "torch.distributed.run",
+            *options,
+            str(self.folder / "script.py"),
+            str(self.folder),
+        ]
         env = {
             "EVERSTEP_LIGHTHOUSE": self.lighthouse,
             "REPLICA_GROUP_ID": str(group),
@@ -107,7 +126,9 @@ class Cluster:
         try:
             wait_until(is_reached, DEADLINE_S, what=what)
         except AssertionError as error:
-            raise AssertionError(f"{error}\n" + "\n".join(run.output() for run in self.runs)) from None
+            raise AssertionError(
+                f"{error}\n" + "\n".join(run.output() for run in self.runs)
+            ) from None
 
     def stop(self, ranks: list[Rank], runs: list[Spawned]) -> None:
         """All end after the same step."""
@@ -116,14 +137,19 @@ class Cluster:
         partial.rename(self.folder / "stop")
         for run in runs:
             assert run.wait(DEADLINE_S) == 0, run.output()
-        said = {tuple(rank.lines("WEIGHTS")[-1]) for rank in ranks if rank.path.name.endswith(".0.log")}
+        said = {
+            tuple(rank.lines("WEIGHTS")[-1]) for rank in ranks if rank.path.name.endswith(".0.log")
+        }
         assert len(said) == 1, said
         assert all(rank.lines("WEIGHTS") for rank in ranks)
 
 
 @pytest.fixture
 def cluster(spawn: Spawner, tmp_path: Path) -> Iterator[Cluster]:
-    with contextlib.ExitStack() as ports, Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
+    with (
+        contextlib.ExitStack() as ports,
+        Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse,
+    ):
         yield Cluster(spawn, tmp_path, lighthouse.address, ports)
 
 
@@ -136,18 +162,24 @@ def test_a_group_over_two_nodes_trains_through_the_kill_of_a_rank_that_torchrun_
     cluster.start(0, ranks_per_node=2)
     cluster.start(1, nodes=2, ranks_per_node=1, restarts=3)
     ranks = [cluster.rank(group, rank) for group in range(2) for rank in range(2)]
-    cluster.until(lambda: all(r.participants == 2 and r.step >= 5 for r in ranks), "the two groups train together")
+    cluster.until(
+        lambda: all(r.participants == 2 and r.step >= 5 for r in ranks),
+        "the two groups train together",
+    )
     stayers, returners = ranks[:2], ranks[2:]
     starts = [len(rank.pids) for rank in returners]
     os.kill(returners[victim].pids[-1], signal.SIGKILL)
     cluster.until(lambda: all(r.participants == 1 for r in stayers), "the other group goes on")
     cluster.until(
-        lambda: all(len(r.pids) > n for r, n in zip(returners, starts, strict=True)), "both ranks start again"
+        lambda: all(len(r.pids) > n for r, n in zip(returners, starts, strict=True)),
+        "both ranks start again",
     )
     cluster.until(lambda: all(r.participants == 2 for r in ranks), "the group is back")
     cluster.stop(ranks, cluster.runs)
     for rank in stayers:
-        assert all(committed == "1" for _, _, committed, _ in rank.lines("STEP")), "no step was lost"
+        assert all(committed == "1" for _, _, committed, _ in rank.lines("STEP")), (
+            "no step was lost"
+        )
 
 
 @pytest.mark.soak
@@ -159,10 +191,17 @@ def test_a_group_of_another_size_is_refused_and_the_others_go_on(cluster: Cluste
     assert other.wait(DEADLINE_S) != 0
     assert "this replica group has 1 ranks, the others have 2: start every group" in other.output()
     step = max(rank.step for rank in stayers)
-    cluster.until(lambda: all(r.step > step + 10 and r.participants == 1 for r in stayers), "the first group goes on")
+    cluster.until(
+        lambda: all(r.step > step + 10 and r.participants == 1 for r in stayers),
+        "the first group goes on",
+    )
     cluster.start(2, ranks_per_node=2)
     ranks = [*stayers, *(cluster.rank(2, rank) for rank in range(2))]
-    cluster.until(lambda: all(rank.participants == 2 for rank in ranks), "one of the right size is let in")
+    cluster.until(
+        lambda: all(rank.participants == 2 for rank in ranks), "one of the right size is let in"
+    )
     cluster.stop(ranks, [*first, cluster.runs[-1]])
     for rank in stayers:
-        assert all(committed == "1" for _, _, committed, _ in rank.lines("STEP")), "no step was lost"
+        assert all(committed == "1" for _, _, committed, _ in rank.lines("STEP")), (
+            "no step was lost"
+        )

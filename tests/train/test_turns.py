@@ -132,7 +132,9 @@ def test_a_group_that_is_left_out_within_an_iteration_comes_back_at_the_next() -
         assert all(first[step] == number for step, number in taken.items())
 
 
-def test_a_group_returns_at_once_to_a_loop_that_votes_by_should_commit(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_group_returns_at_once_to_a_loop_that_votes_by_should_commit(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """Although it has made an `es.Optimizer`, which never steps. Nobody joins before the others have made 200 steps."""
     has_died, last_step = False, sys.maxsize
 
@@ -140,7 +142,10 @@ def test_a_group_returns_at_once_to_a_loop_that_votes_by_should_commit(caplog: p
         nonlocal has_died, last_step
         torch.manual_seed(0)
         net = torch.nn.Linear(4, 2)
-        model, sgd = es.DistributedDataParallel(manager, net), torch.optim.SGD(net.parameters(), lr=0.01)
+        model, sgd = (
+            es.DistributedDataParallel(manager, net),
+            torch.optim.SGD(net.parameters(), lr=0.01),
+        )
         optimizer = es.Optimizer(manager, sgd)
         while manager.current_step() < last_step:
             optimizer.zero_grad()

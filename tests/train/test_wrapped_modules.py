@@ -30,7 +30,9 @@ def make_net() -> torch.nn.Sequential:
 def train(model: torch.nn.Module, optimizer: Any, steps: int = 3) -> None:
     for step in range(steps):
         optimizer.zero_grad()
-        model(torch.randn(8, 4, generator=torch.Generator().manual_seed(step))).square().mean().backward()
+        model(
+            torch.randn(8, 4, generator=torch.Generator().manual_seed(step))
+        ).square().mean().backward()
         result = optimizer.step()
         assert result is None or result.committed, result.why
 
@@ -56,7 +58,13 @@ def test_copies_and_pickles_train_by_themselves(manager: es.Manager) -> None:
     average = torch.optim.swa_utils.AveragedModel(model)
     average.update_parameters(model)
     step, weight = manager.current_step(), next(net.parameters())
-    for other in [copy.deepcopy(model), copy.deepcopy(net), average.module, pickled(model), pickled(net)]:
+    for other in [
+        copy.deepcopy(model),
+        copy.deepcopy(net),
+        average.module,
+        pickled(model),
+        pickled(net),
+    ]:
         assert torch.equal(next(other.parameters()), weight)
         train(other, sgd(other))
         assert not torch.equal(next(other.parameters()), weight)
@@ -92,7 +100,9 @@ torch.distributed.destroy_process_group()
 """
 
 
-def test_torchs_ddp_and_fsdp_inside_learn_as_the_module_alone(spawn: Spawner, tmp_path: Path) -> None:
+def test_torchs_ddp_and_fsdp_inside_learn_as_the_module_alone(
+    spawn: Spawner, tmp_path: Path
+) -> None:
     child = spawn(["-c", TORCHS_WRAPPERS, str(tmp_path / "store")])
     assert child.wait(60.0) == 0, child.output()
 
@@ -139,7 +149,10 @@ def test_gradients_keep_their_identity(manager: es.Manager) -> None:
         optimizer.zero_grad(set_to_none=False)
         model(torch.ones(3, 4)).sum().backward()
         assert optimizer.step()
-    assert all(parameter.grad is gradient for parameter, gradient in zip(net.parameters(), before, strict=True))
+    assert all(
+        parameter.grad is gradient
+        for parameter, gradient in zip(net.parameters(), before, strict=True)
+    )
 
 
 def test_a_module_that_is_cast_after_it_was_wrapped_goes_on(manager: es.Manager) -> None:
@@ -166,11 +179,17 @@ class MaybeCheckpointed(torch.nn.Module):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         x = x.requires_grad_()
         for _ in range(3):
-            x = checkpoint(self.layer, x, use_reentrant=True) if self.has_checkpoints else self.layer(x)
+            x = (
+                checkpoint(self.layer, x, use_reentrant=True)
+                if self.has_checkpoints
+                else self.layer(x)
+            )
         return x
 
 
-def test_gradients_that_begin_to_come_in_parts_cost_one_step_and_never_a_wrong_one(manager: es.Manager) -> None:
+def test_gradients_that_begin_to_come_in_parts_cost_one_step_and_never_a_wrong_one(
+    manager: es.Manager,
+) -> None:
     net, plain = MaybeCheckpointed(), MaybeCheckpointed()
     plain.load_state_dict(net.state_dict())
     model = es.DistributedDataParallel(manager, net)

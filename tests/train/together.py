@@ -23,7 +23,11 @@ def together(size: int, work: Callable[[ProcessGroupWithVotes], T]) -> list[T]:
         group = ProcessGroupWithVotes(GlooProcessGroup())
         with group:
             place = Membership(
-                quorum_id=QuorumId(1, 1), rank=rank, size=size, store=hosted.address, timeout_s=DEADLINE_S
+                quorum_id=QuorumId(1, 1),
+                rank=rank,
+                size=size,
+                store=hosted.address,
+                timeout_s=DEADLINE_S,
             )
             try:
                 group.configure(place)
@@ -32,4 +36,7 @@ def together(size: int, work: Callable[[ProcessGroupWithVotes], T]) -> list[T]:
                 have_ended.wait(DEADLINE_S)
 
     with HostedStore() as hosted, ThreadPoolExecutor(size) as threads:
-        return [future.result(DEADLINE_S) for future in [threads.submit(member, rank) for rank in range(size)]]
+        return [
+            future.result(DEADLINE_S)
+            for future in [threads.submit(member, rank) for rank in range(size)]
+        ]

@@ -221,9 +221,13 @@ class GlooGroup(QuorumGroup[GlooWork]):
         return self._issue(lambda gloo: gloo.allreduce([tensor], _OPTIONS[op]))
 
     def broadcast(self, tensor: Tensor, root: int) -> GlooWork:
-        return self._issue(lambda gloo: gloo.broadcast([tensor], torch_private.broadcast_options(root)))
+        return self._issue(
+            lambda gloo: gloo.broadcast([tensor], torch_private.broadcast_options(root))
+        )
 
-    def _issue(self, start: Callable[[torch_private.TorchGloo], torch_private.TorchWork]) -> GlooWork:
+    def _issue(
+        self, start: Callable[[torch_private.TorchGloo], torch_private.TorchWork]
+    ) -> GlooWork:
         if self._gloo is None or self._failure is not None:
             raise self.failure()
         return self._note(GlooWork(self, start(self._gloo)))
@@ -276,14 +280,19 @@ class GlooGroup(QuorumGroup[GlooWork]):
         closed = next((c for c in self._connections if not is_open(c)), None)
         grace_s = CLOSED_GRACE_S
         if closed is None:
-            closed, grace_s = next((c for c in self._connections if has_peer_gone(c)), None), GONE_GRACE_S
+            closed, grace_s = (
+                next((c for c in self._connections if has_peer_gone(c)), None),
+                GONE_GRACE_S,
+            )
         now = time.monotonic()
         if closed is None or self._closed_at is None:
             self._closed_at = None if closed is None else now
         elif now - self._closed_at >= grace_s:
             rank = self.wires.who_left()
             who = "a member" if rank is None else f"rank {rank}"
-            self.condemn(PeerLost(f"quorum {self.membership.quorum_id}: {who} closed its connection", rank))
+            self.condemn(
+                PeerLost(f"quorum {self.membership.quorum_id}: {who} closed its connection", rank)
+            )
             self.cut()
 
     def fds(self) -> list[int]:
@@ -294,7 +303,9 @@ class GlooGroup(QuorumGroup[GlooWork]):
         pythons += self.wires.fds() if self.wires is not None else []
         if self._client is not None:
             pythons.append(self._client.fileno())
-        return [opened.fd for opened in known if is_open(opened)] + [fd for fd in pythons if fd >= 0]
+        return [opened.fd for opened in known if is_open(opened)] + [
+            fd for fd in pythons if fd >= 0
+        ]
 
     def keep(self) -> None:
         """In a forked child: never free torch's group, which would join threads that are the parent's alone."""
@@ -308,7 +319,11 @@ class GlooGroup(QuorumGroup[GlooWork]):
 
     def is_given_up(self) -> bool:
         """Whether it was severed so long ago that what has not ended is not waited for any more."""
-        return self.is_severed and self._cut_at is not None and time.monotonic() >= self._cut_at + GIVE_UP_AFTER_S
+        return (
+            self.is_severed
+            and self._cut_at is not None
+            and time.monotonic() >= self._cut_at + GIVE_UP_AFTER_S
+        )
 
     def take_down(self) -> None:
         """Free its threads and descriptors. Takes up to 20 ms, without the GIL; more while an operation is stuck."""
@@ -362,7 +377,9 @@ class GlooGroup(QuorumGroup[GlooWork]):
             return ends.is_listening and ends.local[0] == host
 
         try:
-            self._device, self._listening = open_recognised(lambda: torch_private.gloo_device(host), is_listener)
+            self._device, self._listening = open_recognised(
+                lambda: torch_private.gloo_device(host), is_listener
+            )
         except RuntimeError as error:
             raise ConfigError(
                 f"cannot listen on {host}; pass as bind_host an address of this machine: {error}"
@@ -375,14 +392,23 @@ class GlooGroup(QuorumGroup[GlooWork]):
         """Wait until every member has come; what Gloo says of each. Nobody connects before `cut` could tell by whom."""
         assert self._listener is not None
         assert self.wires is not None
-        own = _Arrival(joined(self._listener), mine, self.wires.open(self._listener[0]), self.said[0])
+        own = _Arrival(
+            joined(self._listener), mine, self.wires.open(self._listener[0]), self.said[0]
+        )
         members = list(map(_decode, self._gather("members", _encode(own))))
         self._peers = {
-            host_and_port(it.address): rank for rank, it in enumerate(members) if rank != self.membership.rank
+            host_and_port(it.address): rank
+            for rank, it in enumerate(members)
+            if rank != self.membership.rank
         }
         self._meetings, self.said = [it.votes for it in members], [it.said for it in members]
         return [it.gloo for it in members]
 
     def _translated(self, error: str) -> PeerLost:
-        text = re.sub(r"^\[[^\]]*\.cc:\d+\] ", "", error.partition("\n")[0]).split(". This is typically")[0]
-        return PeerLost(f"quorum {self.membership.quorum_id}: {text}", self.wires.who_left() if self.wires else None)
+        text = re.sub(r"^\[[^\]]*\.cc:\d+\] ", "", error.partition("\n")[0]).split(
+            ". This is typically"
+        )[0]
+        return PeerLost(
+            f"quorum {self.membership.quorum_id}: {text}",
+            self.wires.who_left() if self.wires else None,
+        )

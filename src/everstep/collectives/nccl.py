@@ -31,7 +31,13 @@ from torch import Tensor
 
 from everstep.collectives import torch_private
 from everstep.collectives.gloo import Alone
-from everstep.collectives.process_group import Membership, ReconfigurableProcessGroup, ReduceOp, Work, nothing
+from everstep.collectives.process_group import (
+    Membership,
+    ReconfigurableProcessGroup,
+    ReduceOp,
+    Work,
+    nothing,
+)
 from everstep.collectives.rebuilt import QuorumGroup, RebuiltProcessGroup
 from everstep.collectives.votes import Wires
 from everstep.core.types import LocalProtocolError, QuorumId
@@ -44,7 +50,11 @@ ERROR_AFTER_S = 1.0  # what has ended for torch has ended on the GPU microsecond
 _PAUSES_S = (*(30e-6,) * 20, *(100e-6,) * 50)
 _LONGEST_PAUSE_S = 500e-6
 _YES = ("1", "true", "t", "y", "yes")
-_REFUSED = {"TORCH_NCCL_DESYNC_DEBUG": _YES, "TORCH_NCCL_BLOCKING_WAIT": _YES, "TORCH_DISTRIBUTED_DEBUG": ("detail",)}
+_REFUSED = {
+    "TORCH_NCCL_DESYNC_DEBUG": _YES,
+    "TORCH_NCCL_BLOCKING_WAIT": _YES,
+    "TORCH_DISTRIBUTED_DEBUG": ("detail",),
+}
 _OPTIONS = {op: torch_private.allreduce_options(op) for op in ReduceOp}
 
 _log = logging.getLogger(__name__)
@@ -59,7 +69,9 @@ class NcclProcessGroup(RebuiltProcessGroup):
     `abort` returns at once as it must; what waits for an operation raises when no kernel writes to its tensor any more.
     """
 
-    def __init__(self, device: torch.device, *, environ: Mapping[str, str], even_alone: bool = False) -> None:
+    def __init__(
+        self, device: torch.device, *, environ: Mapping[str, str], even_alone: bool = False
+    ) -> None:
         check_nccl(device, environ)
         gpu = Gpu(device=device, even_alone=even_alone)
         super().__init__(lambda membership: NcclGroup(membership, gpu), HELPER_NAME)
@@ -114,7 +126,9 @@ def check_nccl(device: torch.device, environ: Mapping[str, str]) -> None:
         )
     if device.type != "cuda" or not torch.cuda.is_available():
         what = "no GPU can be used here" if device.type == "cuda" else f"{device} is no GPU"
-        raise ConfigError(f"nccl was asked for, but {what}: check nvidia-smi and CUDA_VISIBLE_DEVICES, or use gloo")
+        raise ConfigError(
+            f"nccl was asked for, but {what}: check nvidia-smi and CUDA_VISIBLE_DEVICES, or use gloo"
+        )
     check_environment(environ)
 
 
@@ -148,14 +162,18 @@ class Gpu:
 
     device: torch.device
     even_alone: bool = False
-    new_nccl: Callable[[int, int, float], tuple[torch_private.TorchNccl, torch_private.Store]] = torch_private.new_nccl
+    new_nccl: Callable[[int, int, float], tuple[torch_private.TorchNccl, torch_private.Store]] = (
+        torch_private.new_nccl
+    )
     end_of: Callable[[torch_private.TorchWork, torch.device], Callable[[], bool]] = end_on_gpu
 
 
 class NcclWork:
     """`wait` returns when the GPU has finished it: a vote is a promise that the reductions have completed."""
 
-    def __init__(self, group: "NcclGroup", work: torch_private.TorchWork, has_ended: Callable[[], bool]) -> None:
+    def __init__(
+        self, group: "NcclGroup", work: torch_private.TorchWork, has_ended: Callable[[], bool]
+    ) -> None:
         self._group = group
         self._work: torch_private.TorchWork | None = work  # holds the tensor
         self._has_ended = has_ended
@@ -187,7 +205,9 @@ class NcclWork:
         if work is None:
             return True
         was_severed = group.is_severed  # looked at before and after: an abort lets kernels end, too
-        if self._has_ended() and (group.is_aborted.is_set() or not (was_severed or group.is_severed)):
+        if self._has_ended() and (
+            group.is_aborted.is_set() or not (was_severed or group.is_severed)
+        ):
             self._work = None
             group.forget(self)
             return True
@@ -224,7 +244,9 @@ class NcclGroup(QuorumGroup[NcclWork]):
     def allreduce(self, tensor: Tensor, op: ReduceOp) -> NcclWork:
         return self._issue(lambda nccl: nccl.allreduce([tensor], _OPTIONS[op]))
 
-    def _issue(self, start: Callable[[torch_private.TorchNccl | Alone], torch_private.TorchWork]) -> NcclWork:
+    def _issue(
+        self, start: Callable[[torch_private.TorchNccl | Alone], torch_private.TorchWork]
+    ) -> NcclWork:
         if self._nccl is None or self._failure is not None:
             raise self.failure()
         try:
@@ -246,7 +268,8 @@ class NcclGroup(QuorumGroup[NcclWork]):
         """NCCL does not say which peer it was."""
         me = self.membership
         return PeerLost(
-            f"quorum {me.quorum_id}: {' '.join(error.split())[:500]}", 1 - me.rank if me.size == 2 else None
+            f"quorum {me.quorum_id}: {' '.join(error.split())[:500]}",
+            1 - me.rank if me.size == 2 else None,
         )
 
     def cut(self) -> None:
@@ -267,9 +290,13 @@ class NcclGroup(QuorumGroup[NcclWork]):
                 try:
                     nccl.abort()
                 except RuntimeError as error:  # torch's own deadline for it, or the GPU is gone
-                    _log.warning("quorum %s: NCCL's abort failed: %s", self.membership.quorum_id, error)
+                    _log.warning(
+                        "quorum %s: NCCL's abort failed: %s", self.membership.quorum_id, error
+                    )
                 took_ms = (time.monotonic() - began_at) * 1e3
-                _log.info("quorum %s: communicator aborted in %.1f ms", self.membership.quorum_id, took_ms)
+                _log.info(
+                    "quorum %s: communicator aborted in %.1f ms", self.membership.quorum_id, took_ms
+                )
             self.is_aborted.set()
 
     def drain(self, deadline: float) -> bool:
@@ -277,7 +304,9 @@ class NcclGroup(QuorumGroup[NcclWork]):
 
     def give_up(self) -> NoReturn:
         """Not here: a kernel that does not end keeps the GPU, and what else the script would run on it, waiting."""
-        raise LocalProtocolError("an operation of an aborted quorum still holds its tensor; only a restart frees it")
+        raise LocalProtocolError(
+            "an operation of an aborted quorum still holds its tensor; only a restart frees it"
+        )
 
     def take_down(self) -> None:
         self.condemn()
@@ -313,7 +342,9 @@ class NcclGroup(QuorumGroup[NcclWork]):
         if me.size > 1:
             self._meet_at_store()
         if me.size > 1 and me.rank == 0:  # it makes the id while it connects
-            self._telling = threading.Thread(target=self._tell_id, args=(store,), name=HELPER_NAME, daemon=True)
+            self._telling = threading.Thread(
+                target=self._tell_id, args=(store,), name=HELPER_NAME, daemon=True
+            )
             self._telling.start()
         elif me.size > 1:
             torch_private.put_nccl_id(store, self._gather("nccl", b"")[0])
@@ -322,7 +353,9 @@ class NcclGroup(QuorumGroup[NcclWork]):
         present = torch.ones(1, dtype=torch.int32, device=gpu.device)
         self.allreduce(present, ReduceOp.SUM).wait()  # what NCCL does late, it does here
         if int(present.item()) != me.size:
-            raise PeerLost(f"quorum {me.quorum_id}: NCCL counted {int(present.item())} members instead of {me.size}")
+            raise PeerLost(
+                f"quorum {me.quorum_id}: NCCL counted {int(present.item())} members instead of {me.size}"
+            )
         self._is_connected = True
 
     def _tell_id(self, store: torch_private.Store) -> None:

@@ -104,7 +104,9 @@ class ReconfigurableProcessGroup(ABC):
         """Close the groups before the current one. Call it when every member has used the current one."""
 
     @abstractmethod
-    def allreduce(self, tensor: Tensor, op: ReduceOp = ReduceOp.SUM, what: str | None = "a reduction") -> Work:
+    def allreduce(
+        self, tensor: Tensor, op: ReduceOp = ReduceOp.SUM, what: str | None = "a reduction"
+    ) -> Work:
         """Combine `tensor` (dense, contiguous) over all members, in place. Members issue in the same order and shape.
 
         `what` it is, which must be the same on every member; None where the one before has said so for this one, too.

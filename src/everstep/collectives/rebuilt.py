@@ -16,7 +16,12 @@ from typing import Any, Generic, Protocol, TypeVar
 from torch import Tensor
 
 from everstep import fork_guard
-from everstep.collectives.process_group import Membership, ReconfigurableProcessGroup, ReduceOp, Work
+from everstep.collectives.process_group import (
+    Membership,
+    ReconfigurableProcessGroup,
+    ReduceOp,
+    Work,
+)
 from everstep.collectives.store import MEMBERS_MAX, StoreClient, connect_store
 from everstep.collectives.votes import Wires
 from everstep.core.types import LocalProtocolError, QuorumId, host_and_port
@@ -73,14 +78,18 @@ class QuorumGroup(ABC, Generic[WorkT]):
         if isinstance(failure, PeerLost):
             return PeerLost(str(failure), failure.peer)
         if failure is None or isinstance(failure, StepInterrupted):
-            return StepInterrupted(str(failure or f"quorum {self.membership.quorum_id} is not built"))
+            return StepInterrupted(
+                str(failure or f"quorum {self.membership.quorum_id} is not built")
+            )
         return failure
 
     def condemn(self, failure: StepInterrupted | None = None) -> None:
         """Start no more operations, and stop building at the next step. Returns at once; `cut` does the rest."""
         if not self.is_severed:
             if self._failure is None:
-                self._failure = failure or StepInterrupted(f"quorum {self.membership.quorum_id} was aborted")
+                self._failure = failure or StepInterrupted(
+                    f"quorum {self.membership.quorum_id} was aborted"
+                )
             self.is_severed = True
         self.changed.set()
 
@@ -124,7 +133,9 @@ class QuorumGroup(ABC, Generic[WorkT]):
             self._failure = self._failure or error
         except RuntimeError as error:  # torch's, whatever went wrong
             self._failure = self._failure or self._translated(str(error))
-        except BaseException as error:  # boundary: it is for the thread that called configure, not for this one
+        except (
+            BaseException
+        ) as error:  # boundary: it is for the thread that called configure, not for this one
             self._failure = self._failure or error
         self.ended.set()
         self.changed.set()
@@ -143,7 +154,9 @@ class QuorumGroup(ABC, Generic[WorkT]):
 
     def _meet_at_store(self) -> None:
         me = self.membership
-        self._client = connect_store(host_and_port(me.store), lambda: self.is_severed, token=me.token, keys=me.keys)
+        self._client = connect_store(
+            host_and_port(me.store), lambda: self.is_severed, token=me.token, keys=me.keys
+        )
 
     def _gather(self, what: str, mine: bytes) -> list[bytes]:
         """Exchange a value through the store. Returns every member's, by rank."""

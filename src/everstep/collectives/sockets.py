@@ -50,7 +50,9 @@ def open_sockets() -> set[OpenSocket]:
     return set(_each_socket())
 
 
-def find_sockets(matches: Callable[[Ends], bool], among: Iterable[OpenSocket] | None = None) -> list[OpenSocket]:
+def find_sockets(
+    matches: Callable[[Ends], bool], among: Iterable[OpenSocket] | None = None
+) -> list[OpenSocket]:
     """The TCP sockets (of `among`, else of the process) whose ends match. Takes no lock: fit for a forked child."""
     found = []
     for candidate in _each_socket() if among is None else among:
@@ -143,7 +145,9 @@ def has_peer_gone(opened: OpenSocket) -> bool:
     return state in (TCP_CLOSE, TCP_CLOSE_WAIT)
 
 
-def open_recognised(open_it: Callable[[], _Opened], matches: Callable[[Ends], bool]) -> tuple[_Opened, OpenSocket]:
+def open_recognised(
+    open_it: Callable[[], _Opened], matches: Callable[[Ends], bool]
+) -> tuple[_Opened, OpenSocket]:
     """What `open_it` opens without saying which socket, and that socket: new, and matching.
 
     So may be what another thread opens at that instant; when more than one is new, nobody can tell whose they are:

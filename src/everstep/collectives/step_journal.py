@@ -41,7 +41,9 @@ class TensorReduction:
 
     def __init__(self, tensor: torch.Tensor, op: ReduceOp, is_average: bool) -> None:
         self._tensor = tensor
-        self._input: torch.Tensor | None = tensor.detach().clone(memory_format=torch.contiguous_format)
+        self._input: torch.Tensor | None = tensor.detach().clone(
+            memory_format=torch.contiguous_format
+        )
         self._buffer = torch.empty_like(self._input)
         self._work: Work | None = None
         self._op = op
@@ -117,7 +119,9 @@ class StepJournal:
 
     def has_given(self, reduction: Reduction) -> bool:
         """Also when the step was decided meanwhile."""
-        return not any(each is reduction for unit in self.units[self.given :] for each in unit.reductions)
+        return not any(
+            each is reduction for unit in self.units[self.given :] for each in unit.reductions
+        )
 
     def append(self, reduction: Reduction) -> None:
         if self.is_between_units:
@@ -158,7 +162,9 @@ class StepJournal:
 
     def _release_before(self, position: int) -> None:
         """A unit is complete here: everybody has issued it, having been given all that he waited for before."""
-        last = max((i for i, unit in enumerate(self.units[:position]) if unit.is_awaited), default=-1)
+        last = max(
+            (i for i, unit in enumerate(self.units[:position]) if unit.is_awaited), default=-1
+        )
         for unit in self.units[: last + 1]:
             unit.release()
 

@@ -204,7 +204,11 @@ class _Server:
                 self._bring(member, request)
             else:
                 meeting = self._meetings.get(request.key)
-                missing = [] if meeting is None else [r for r in range(meeting.size) if r not in meeting.values]
+                missing = (
+                    []
+                    if meeting is None
+                    else [r for r in range(meeting.size) if r not in meeting.values]
+                )
                 self._send(member, frame(Missing(missing)))
 
     def _bring(self, member: _Member, brought: Bring) -> None:
@@ -225,7 +229,9 @@ class _Server:
         meeting.members[brought.rank] = member
         member.meetings.add(brought.key)
         if len(meeting.values) == meeting.size:
-            self._conclude(brought.key, Gathered([meeting.values[rank] for rank in range(meeting.size)]))
+            self._conclude(
+                brought.key, Gathered([meeting.values[rank] for rank in range(meeting.size)])
+            )
 
     def _conclude(self, key: str, reply: Reply) -> None:
         meeting = self._meetings.pop(key)
@@ -325,7 +331,10 @@ class StoreClient:
         if not isinstance(reply, Gathered) or len(reply.values) != size:
             raise PeerLost("the store sent something else than it was asked for")
         try:
-            return [unseal(self._token, f"{key} {other}/{size}", said) for other, said in enumerate(reply.values)]
+            return [
+                unseal(self._token, f"{key} {other}/{size}", said)
+                for other, said in enumerate(reply.values)
+            ]
         except NotProven as error:
             raise PeerLost(f"the store sent what no member said: {error}") from None
 
@@ -403,12 +412,18 @@ def connect_store(
 
     badge = Badge(secret=token, purpose=PURPOSE, about=keys.encode())
     try:
-        return StoreClient(complete(Call(address, badge), time.monotonic() + CONNECT_TIMEOUT_S, check), token)
+        return StoreClient(
+            complete(Call(address, badge), time.monotonic() + CONNECT_TIMEOUT_S, check), token
+        )
     except socket.gaierror as error:
         raise PeerLost(f"the store's host {address[0]} is unknown: {error.strerror}") from None
     except TimeoutError:
-        raise PeerLost(f"the store at {joined(address)} did not answer within {CONNECT_TIMEOUT_S:g} s") from None
+        raise PeerLost(
+            f"the store at {joined(address)} did not answer within {CONNECT_TIMEOUT_S:g} s"
+        ) from None
     except NotProven as error:
         raise PeerLost(f"the store at {joined(address)} is none of this job: {error}") from None
     except OSError as error:
-        raise PeerLost(f"nothing listens at the store's address {joined(address)}: {error.strerror or error}") from None
+        raise PeerLost(
+            f"nothing listens at the store's address {joined(address)}: {error.strerror or error}"
+        ) from None

@@ -115,7 +115,9 @@ class _MeetingStore(Store):
         return False
 
 
-def connect_gloo(me: Membership, threads: int, device: object, meet: Callable[[bytes], list[bytes]]) -> TorchGloo:
+def connect_gloo(
+    me: Membership, threads: int, device: object, meet: Callable[[bytes], list[bytes]]
+) -> TorchGloo:
     """Connect to every other rank now, and return the group; blocks without the GIL, raises RuntimeError.
 
     `threads` run its operations. `meet` takes what Gloo says of this rank and returns what it said of each; what it
@@ -307,7 +309,9 @@ def _await_server(host: str, port: int, timeout_s: float) -> None:
     deadline, pause_s = time.monotonic() + timeout_s, _LOOK_S
     while True:
         try:
-            socket.create_connection((host, port), max(_LOOK_S, deadline - time.monotonic())).close()
+            socket.create_connection(
+                (host, port), max(_LOOK_S, deadline - time.monotonic())
+            ).close()
             return
         except OSError as error:
             if time.monotonic() >= deadline:
@@ -339,7 +343,9 @@ def reconnect_store(severed: OpenSocket, address: Address, timeout_s: float) -> 
 
     Raises OSError and RuntimeError where its server has gone.
     """
-    open_it = functools.partial(_c10d.TCPStore, *address, wait_for_workers=False, timeout=timedelta(seconds=timeout_s))
+    open_it = functools.partial(
+        _c10d.TCPStore, *address, wait_for_workers=False, timeout=timedelta(seconds=timeout_s)
+    )
     _store, new = open_recognised(open_it, lambda ends: ends.remote == address)
     if is_open(severed):
         os.dup2(new.fd, severed.fd, inheritable=False)
@@ -439,7 +445,9 @@ def step_optimizer(optimizer: torch.optim.Optimizer) -> None:
         step(optimizer)
 
 
-def _untraced_step(optimizer: torch.optim.Optimizer) -> Callable[[torch.optim.Optimizer], object] | None:
+def _untraced_step(
+    optimizer: torch.optim.Optimizer,
+) -> Callable[[torch.optim.Optimizer], object] | None:
     """The same but for its graph breaks, which mean nothing where nothing is traced; None where torch differs."""
     patched = vars(optimizer).get("step")
     if patched is not None and not hasattr(patched, "_wrapped_by_lr_sched"):
@@ -505,4 +513,7 @@ def cpus_near_gpus(mode: str) -> list[list[int]]:
 
     options = binding.NumaOptions(binding.AffinityMode(mode))
     near = binding._get_logical_cpus_to_bind_to
-    return [sorted(near(gpu_index=index, numa_options=options)) for index in range(torch.cuda.device_count())]
+    return [
+        sorted(near(gpu_index=index, numa_options=options))
+        for index in range(torch.cuda.device_count())
+    ]

@@ -24,7 +24,13 @@ import msgspec
 import torch
 from torch import Tensor
 
-from everstep.collectives.process_group import Membership, ReconfigurableProcessGroup, ReduceOp, Work, nothing
+from everstep.collectives.process_group import (
+    Membership,
+    ReconfigurableProcessGroup,
+    ReduceOp,
+    Work,
+    nothing,
+)
 from everstep.core.types import LocalProtocolError, QuorumId
 from everstep.errors import OperationsDiffer, PeerLost, StepInterrupted
 from everstep.peer_auth import Badge, Call, Gate, wait_for
@@ -81,7 +87,12 @@ class Wires:
     def fds(self) -> list[int]:
         """For a forked child; takes no lock."""
         known = [one for one in (*self._connecting, *self.ahead, *self.behind) if one is not None]
-        return [fd for one in known for fd in (one.fds() if isinstance(one, Gate) else [one.fileno()]) if fd >= 0]
+        return [
+            fd
+            for one in known
+            for fd in (one.fds() if isinstance(one, Gate) else [one.fileno()])
+            if fd >= 0
+        ]
 
     def sever(self) -> None:
         """Sockets are shut down, not closed: the owner may be using them, and a closed number may be reused."""
@@ -99,7 +110,11 @@ class Wires:
     def who_left(self) -> int | None:
         """The rank of a member whose process has ended, of those that this one is connected to."""
         ranks = {sock.fileno(): self.rank_ahead(k) for k, sock in enumerate(self.ahead)}
-        ranks |= {sock.fileno(): self.rank_behind(k) for k, sock in enumerate(self.behind) if sock is not None}
+        ranks |= {
+            sock.fileno(): self.rank_behind(k)
+            for k, sock in enumerate(self.behind)
+            if sock is not None
+        }
         poll = select.poll()
         for fd in ranks.keys() - {-1}:
             poll.register(fd, select.POLLRDHUP)
@@ -146,8 +161,13 @@ class Wires:
                 waiting = {k: call for k, call in waiting.items() if not self._has_arrived(k, call)}
                 if time.monotonic() >= deadline:
                     missing = [self.rank_ahead(k) for k in waiting]
-                    missing += [self.rank_behind(k) for k, sock in enumerate(self.behind) if sock is None]
-                    raise PeerLost(f"ranks {sorted(set(missing))} did not connect for votes in time", missing[0])
+                    missing += [
+                        self.rank_behind(k) for k, sock in enumerate(self.behind) if sock is None
+                    ]
+                    raise PeerLost(
+                        f"ranks {sorted(set(missing))} did not connect for votes in time",
+                        missing[0],
+                    )
         finally:
             gate.close()
         self.ahead = [calls[round_].sock for round_ in range(self.rounds)]
@@ -215,7 +235,9 @@ class Wires:
     def _receive(self, round_: int, *, is_patient: bool) -> tuple[list[int], bytes]:
         *numbers, length = _FRAME.unpack(self._read(round_, _FRAME.size, is_patient))
         if not 0 <= length <= CONTENT_MAX:
-            raise LocalProtocolError(f"rank {self.rank_behind(round_)} sends {length} bytes with a vote")
+            raise LocalProtocolError(
+                f"rank {self.rank_behind(round_)} sends {length} bytes with a vote"
+            )
         return numbers, self._read(round_, length, is_patient)
 
     def _read(self, round_: int, length: int, is_patient: bool) -> bytes:
@@ -239,7 +261,9 @@ class Wires:
 
     def _lost(self, peer: int, error: OSError) -> StepInterrupted:
         self.check()
-        return PeerLost(f"quorum {self.membership.quorum_id}: the vote's connection failed: {error}", peer)
+        return PeerLost(
+            f"quorum {self.membership.quorum_id}: the vote's connection failed: {error}", peer
+        )
 
 
 def _connection(membership: Membership, caller: int, called: int, round_: int) -> bytes:
@@ -308,7 +332,9 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
     def release_previous(self) -> None:
         self._inner.release_previous()
 
-    def allreduce(self, tensor: Tensor, op: ReduceOp = ReduceOp.SUM, what: str | None = "a reduction") -> Work:
+    def allreduce(
+        self, tensor: Tensor, op: ReduceOp = ReduceOp.SUM, what: str | None = "a reduction"
+    ) -> Work:
         """The members compare what they are about to issue; raises OperationsDiffer in all if it is not the same.
 
         Gloo would end the process that is sent more than it expects, and wait for ever, or add up nonsense, otherwise.
@@ -334,12 +360,18 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
         self._next[before] = what
         return self._inner.allreduce(tensor, op)
 
-    def least(self, what: str, numbers: Sequence[int], *, is_patient: bool = False) -> Sequence[int]:
+    def least(
+        self, what: str, numbers: Sequence[int], *, is_patient: bool = False
+    ) -> Sequence[int]:
         """The smallest of all members' first numbers, of their second ones, and so on; up to seven, 64 bits each.
 
         `what` it is for. `is_patient`: wait for the others however long it takes. Raises as `allreduce` does.
         """
-        return numbers if self.size == 1 else self._inner.wires.exchange(what, numbers, is_patient=is_patient)[0]
+        return (
+            numbers
+            if self.size == 1
+            else self._inner.wires.exchange(what, numbers, is_patient=is_patient)[0]
+        )
 
     def allgather(self, tensor: Tensor) -> Tensor:
         """Over the connections for votes: when operations differ, Gloo waits for one that some members never begin."""
@@ -347,13 +379,22 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
             return tensor.unsqueeze(0)
         content = tensor.cpu().contiguous().view(-1).view(torch.uint8)
         pieces = torch.split(content, max(1, CONTENT_MAX // self.size))
-        rows = [torch.stack(self._gather(piece, f"an all-gather of {tensor.numel()} numbers")) for piece in pieces]
+        rows = [
+            torch.stack(self._gather(piece, f"an all-gather of {tensor.numel()} numbers"))
+            for piece in pieces
+        ]
         return torch.cat(rows, dim=1).view(tensor.dtype).view(self.size, *tensor.shape)
 
     def _gather(self, tensor: Tensor, what: str) -> list[Tensor]:
         """Every member's, by rank: so they are combined in the same order, thus to the same bits, everywhere."""
-        _, content = self._inner.wires.exchange(what, (), ctypes.string_at(tensor.data_ptr(), tensor.nbytes))
-        rows = torch.frombuffer(bytearray(content), dtype=tensor.dtype).view(-1, *tensor.shape).unbind()
+        _, content = self._inner.wires.exchange(
+            what, (), ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
+        )
+        rows = (
+            torch.frombuffer(bytearray(content), dtype=tensor.dtype)
+            .view(-1, *tensor.shape)
+            .unbind()
+        )
         own, size = self.rank, len(rows)
         return [rows[(own - rank) % size] for rank in range(size)]
 

@@ -26,7 +26,13 @@ from everstep.train.optimizer import Optimizer as Optimizer
 NOT_NEEDED = {
     "Manager": frozenset(
         {
-            *("use_async_quorum", "timeout", "quorum_timeout", "quorum_retries", "heartbeat_interval"),
+            *(
+                "use_async_quorum",
+                "timeout",
+                "quorum_timeout",
+                "quorum_retries",
+                "heartbeat_interval",
+            ),
             *("store_addr", "store_port", "port", "hostname"),
         }
     ),
@@ -93,7 +99,9 @@ class Manager(everstep.train.manager.Manager):
         self.start().leave_with_script()
 
     def set_state_dict_fns(
-        self, load_state_dict: Callable[[Any], object], state_dict: Callable[[], Mapping[str, object]]
+        self,
+        load_state_dict: Callable[[Any], object],
+        state_dict: Callable[[], Mapping[str, object]],
     ) -> None:
         self.register_state_dict_fn("default", load_state_dict, state_dict)
 
@@ -105,7 +113,12 @@ class Manager(everstep.train.manager.Manager):
         self.start_step()
 
     def allreduce(  # type: ignore[override]
-        self, tensor: torch.Tensor, should_quantize: bool = False, reduce_op: Any = ReduceOp.AVG, *, op: str = ""
+        self,
+        tensor: torch.Tensor,
+        should_quantize: bool = False,
+        reduce_op: Any = ReduceOp.AVG,
+        *,
+        op: str = "",
     ) -> AllReduce:
         """`op` is for Everstep's own calls."""
         _refuse_quantization(should_quantize)
@@ -137,7 +150,9 @@ class DistributedSampler(torch_data.DistributedSampler[Any]):
     ) -> None:
         ranks = torch.distributed.get_world_size() if num_replicas is None else num_replicas
         rank = torch.distributed.get_rank() if group_rank is None else group_rank
-        super().__init__(dataset, ranks * num_replica_groups, rank + ranks * replica_rank, **options)
+        super().__init__(
+            dataset, ranks * num_replica_groups, rank + ranks * replica_rank, **options
+        )
 
 
 class ManagedProcessGroup(MembersGroup):
@@ -170,7 +185,11 @@ class LocalSGD(_CountsSteps, everstep.train.diloco.LocalSGD):
     """`with LocalSGD(manager, model, optimizer, sync_every=100):` around the loop."""
 
     def __init__(
-        self, manager: Manager, model: torch.nn.Module, optimizer: torch.optim.Optimizer, sync_every: int
+        self,
+        manager: Manager,
+        model: torch.nn.Module,
+        optimizer: torch.optim.Optimizer,
+        sync_every: int,
     ) -> None:
         super().__init__(manager, model, optimizer, sync_every=sync_every)
 
@@ -193,10 +212,14 @@ class DiLoCo(_CountsSteps):
         _refuse_quantization(should_quantize)
         outer = outer_optimizer if isinstance(outer_optimizer, list) else [outer_optimizer]
         if any(it.defaults != outer[0].defaults or len(it.param_groups) > 1 for it in outer):
-            raise ConfigError("Everstep's DiLoCo has one outer optimizer, with the same settings for all parameters")
+            raise ConfigError(
+                "Everstep's DiLoCo has one outer optimizer, with the same settings for all parameters"
+            )
         super().__init__(
             manager,
-            model_fragments[0] if len(model_fragments) == 1 else torch.nn.ModuleList(model_fragments),
+            model_fragments[0]
+            if len(model_fragments) == 1
+            else torch.nn.ModuleList(model_fragments),
             inner_optimizer,
             sync_every=sync_every,
             outer_optimizer=functools.partial(_over, outer[0]),
@@ -206,7 +229,9 @@ class DiLoCo(_CountsSteps):
         )
 
 
-def _over(optimizer: torch.optim.Optimizer, parameters: list[torch.nn.Parameter]) -> torch.optim.Optimizer:
+def _over(
+    optimizer: torch.optim.Optimizer, parameters: list[torch.nn.Parameter]
+) -> torch.optim.Optimizer:
     """The same kind of optimizer, for the weights that the groups agreed on."""
     optimizer.param_groups[0]["params"] = parameters
     return optimizer
@@ -226,14 +251,31 @@ def _check_options(name: str, options: Mapping[str, object]) -> None:
 def __getattr__(name: str) -> Any:
     if name.startswith("__"):
         raise AttributeError(name)
-    raise ImportError(f"Everstep has no {name} like torchft's: docs/migrating-from-torchft.md says what to write")
+    raise ImportError(
+        f"Everstep has no {name} like torchft's: docs/migrating-from-torchft.md says what to write"
+    )
 
 
 # torchft has modules for these names, and scripts import from them.
 _this = sys.modules[__name__]
 _MODULES = (
-    *("collectives", "coordination", "data", "ddp", "futures", "local_sgd", "manager", "optim", "parameter_server"),
-    *("process_group", "checkpointing", "checkpointing.http_transport", "checkpointing.pg_transport"),
+    *(
+        "collectives",
+        "coordination",
+        "data",
+        "ddp",
+        "futures",
+        "local_sgd",
+        "manager",
+        "optim",
+        "parameter_server",
+    ),
+    *(
+        "process_group",
+        "checkpointing",
+        "checkpointing.http_transport",
+        "checkpointing.pg_transport",
+    ),
 )
 for _module in _MODULES:
     sys.modules[f"{__name__}.{_module}"] = _this

@@ -63,7 +63,9 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
     first = claims[holders[0]]
     for rank in holders:
         if (claims[rank].lineage, claims[rank].attempt) != (first.lineage, first.attempt):
-            raise LocalProtocolError(f"members of one quorum start from {first} and {claims[rank]} (rank {rank})")
+            raise LocalProtocolError(
+                f"members of one quorum start from {first} and {claims[rank]} (rank {rank})"
+            )
     assert first.lineage is not None
     units = max(claims[rank].units for rank in holders)
     if units > 0 and len(holders) < len(claims):
@@ -71,7 +73,11 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
     joiners = [rank for rank, claim in enumerate(claims) if claim.lineage is None]
     source_of = {rank: holders[i % len(holders)] for i, rank in enumerate(joiners)}
     return RecoveryPlan(
-        lineage=first.lineage, attempt=first.attempt, source_of=source_of, holders=tuple(holders), units=units
+        lineage=first.lineage,
+        attempt=first.attempt,
+        source_of=source_of,
+        holders=tuple(holders),
+        units=units,
     )
 
 
@@ -114,7 +120,9 @@ def merged(reports: Iterable[RecoveryReport | None], ranks: int) -> RecoveryRepo
     parts = [report for report in known if report.quorum_id == newest]
     if not parts:
         return None
-    outcomes = {part.outcome for part in parts} | ({RecoveryOutcome.FETCHING} if len(parts) < ranks else set())
+    outcomes = {part.outcome for part in parts} | (
+        {RecoveryOutcome.FETCHING} if len(parts) < ranks else set()
+    )
     order = (RecoveryOutcome.FAILED, RecoveryOutcome.CUT_SHORT, RecoveryOutcome.FETCHING)
     return msgspec.structs.replace(
         parts[0],

@@ -172,7 +172,9 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
 
 def genesis(history: str, step: int = 0) -> Lineage:
     """The lineage before the first committed step of a history (step > 0 when it continues from a checkpoint)."""
-    return Lineage(history, step, hashlib.blake2b(f"{history}/{step}".encode(), digest_size=16).digest())
+    return Lineage(
+        history, step, hashlib.blake2b(f"{history}/{step}".encode(), digest_size=16).digest()
+    )
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True):
@@ -234,7 +236,11 @@ def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
 
 def in_rank_order(members: Iterable[Member]) -> tuple[Member, ...]:
     """Members in the order of a quorum: natural order of replica_id, then incarnation."""
-    return tuple(sorted(members, key=lambda m: (natural_key(m.id.replica_id), m.id.replica_id, m.id.incarnation)))
+    return tuple(
+        sorted(
+            members, key=lambda m: (natural_key(m.id.replica_id), m.id.replica_id, m.id.incarnation)
+        )
+    )
 
 
 def host_and_port(text: str) -> Address:

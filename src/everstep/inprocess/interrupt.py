@@ -61,7 +61,12 @@ class Interrupter:
     """
 
     def __init__(
-        self, *, hang_s: float | None, limit_s: float, on_failure: Callable[[str], None], abort: Callable[[], None]
+        self,
+        *,
+        hang_s: float | None,
+        limit_s: float,
+        on_failure: Callable[[str], None],
+        abort: Callable[[], None],
     ) -> None:
         self._hang_s = hang_s
         self._limit_s = limit_s
@@ -86,13 +91,19 @@ class Interrupter:
         self._knocked: set[int] = set()
         # made before the call, and severed: the next needs them
         self._kept_stores: dict[OpenSocket, Address] = {}
-        self._thread = threading.Thread(target=self._watch, name="everstep-restartable", daemon=True)
+        self._thread = threading.Thread(
+            target=self._watch, name="everstep-restartable", daemon=True
+        )
 
     def __enter__(self) -> "Interrupter":
         if threading.current_thread() is not threading.main_thread():
-            raise ConfigError("call a restartable function on the main thread: only there a signal can end it")
+            raise ConfigError(
+                "call a restartable function on the main thread: only there a signal can end it"
+            )
         if _running:
-            raise ConfigError("a restartable function was called within another one: make only the outer restartable")
+            raise ConfigError(
+                "a restartable function was called within another one: make only the outer restartable"
+            )
         _running.append(self)
         signal.signal(SIGNAL, self._on_signal)
         attach()
@@ -192,7 +203,9 @@ class Interrupter:
                 try:
                     torch_private.reconnect_store(opened, address, CONNECT_S)
                 except (OSError, RuntimeError) as error:
-                    _log.warning("a store that was made before the call cannot be used any more: %s", error)
+                    _log.warning(
+                        "a store that was made before the call cannot be used any more: %s", error
+                    )
 
     def cut(self, *, meeting: bool = False, all_new: bool = False) -> None:
         """Let every collective of this process fail; `meeting`: and what waits for peers to make a process group."""
@@ -204,7 +217,9 @@ class Interrupter:
                 with self._changed:  # as in `_where`
                     of_script = torch_private.ports_of_stores(_main_frame()) - {self.store_port}
                 kept = find_sockets(_is_to(of_script), self._sockets_before)
-                self._kept_stores |= {one: ends.remote for one in kept if (ends := ends_of(one)) and ends.remote}
+                self._kept_stores |= {
+                    one: ends.remote for one in kept if (ends := ends_of(one)) and ends.remote
+                }
                 # Both ways: a reply that comes soon is still read from one that is severed, and it would seem to work.
                 self.sever([*kept, *find_sockets(_is_to({self.store_port}))], socket.SHUT_RDWR)
                 for opened in of_gloo:
@@ -319,7 +334,9 @@ class Interrupter:
                     return
                 waits = not self._cleans_up(handled_error())
                 took_s = time.monotonic() - begun
-                self.cut(meeting=waits and took_s > AGAIN_S / 2, all_new=waits and took_s > CUT_ALL_S)
+                self.cut(
+                    meeting=waits and took_s > AGAIN_S / 2, all_new=waits and took_s > CUT_ALL_S
+                )
                 signal.pthread_kill(threading.main_thread().ident or 0, SIGNAL)
             with self._changed:
                 self._changed.wait_for(lambda: not self._must_end(), AGAIN_S)

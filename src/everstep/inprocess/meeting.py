@@ -55,7 +55,9 @@ class Link:
         self.host = host
         self._sock = sock
         self._hear = hear
-        self._thread = threading.Thread(target=self._listen, name="everstep-restartable-link", daemon=True)
+        self._thread = threading.Thread(
+            target=self._listen, name="everstep-restartable-link", daemon=True
+        )
         self._thread.start()
 
     def send(self, message: FromRank) -> None:
@@ -134,9 +136,13 @@ _servers: list["subprocess.Popen[bytes]"] = []
 def listen(address: str) -> socket.socket:
     """On a free port: on loopback where this `address` of ours is, else on all interfaces, as torch's stores."""
     if is_loopback(address):
-        return socket.create_server((address, 0), family=socket.getaddrinfo(address, 0)[0][0], backlog=4096)
+        return socket.create_server(
+            (address, 0), family=socket.getaddrinfo(address, 0)[0][0], backlog=4096
+        )
     if socket.has_dualstack_ipv6():
-        return socket.create_server(("", 0), family=socket.AF_INET6, dualstack_ipv6=True, backlog=4096)
+        return socket.create_server(
+            ("", 0), family=socket.AF_INET6, dualstack_ipv6=True, backlog=4096
+        )
     return socket.create_server(("", 0), backlog=4096)
 
 
@@ -145,7 +151,9 @@ def listen(address: str) -> socket.socket:
 
 class _Server:
     def __init__(self, listener: socket.socket, terms: Terms, secret: str) -> None:
-        self._gate = Gate(listener, Badge(secret=bytes.fromhex(secret), purpose=PURPOSE), bytes.isdigit)
+        self._gate = Gate(
+            listener, Badge(secret=bytes.fromhex(secret), purpose=PURPOSE), bytes.isdigit
+        )
         self._attempts = Attempts(terms, time.monotonic())
         self._ranks: dict[int, socket.socket] = {}
         self._heard: dict[int, bytes] = {}  # of each, the beginning of a line
@@ -177,7 +185,11 @@ class _Server:
             more = self._ranks[rank].recv(LINE_BYTES_MAX)
             *lines, self._heard[rank] = (self._heard[rank] + more).split(b"\n")
             for line in lines:
-                self._send(self._attempts.receive(rank, msgspec.json.decode(line, type=FromRank), time.monotonic()))
+                self._send(
+                    self._attempts.receive(
+                        rank, msgspec.json.decode(line, type=FromRank), time.monotonic()
+                    )
+                )
             if more and len(self._heard[rank]) < LINE_BYTES_MAX:
                 return
         except BlockingIOError:

@@ -182,7 +182,9 @@ class _Run:
     def run(self) -> object:
         """None on a rank that is a spare in the last attempt."""
         if dist.is_initialized():
-            raise ConfigError("a restartable function makes its own process groups: call it before init_process_group")
+            raise ConfigError(
+                "a restartable function makes its own process groups: call it before init_process_group"
+            )
         options = self._options
         terms = Terms(
             size=self._group.size,
@@ -218,10 +220,14 @@ class _Run:
             result = self._interrupter.call(functools.partial(self._take_part, begin))
         except Interrupted:
             return False, None
-        except BaseException as error:  # boundary: what is no failure of the attempt is raised again
+        except (
+            BaseException
+        ) as error:  # boundary: what is no failure of the attempt is raised again
             if not isinstance(error, SystemExit) or is_failure(error):
                 self._send(Failed(_described(error)))
-                if isinstance(error, ConfigError | NotRestarted) or not isinstance(error, Exception):
+                if isinstance(error, ConfigError | NotRestarted) or not isinstance(
+                    error, Exception
+                ):
                     raise
                 self._error = error
                 return False, None
@@ -266,7 +272,9 @@ class _Run:
         options, me = self._options, self._group.rank
         order = tuple(options.rank_assignment(begin.ranks))
         if not order or len({*order}) < len(order) or not {*order} <= {*begin.ranks}:
-            raise ConfigError(f"rank_assignment must return some of the ranks {begin.ranks}, each once; not {order}")
+            raise ConfigError(
+                f"rank_assignment must return some of the ranks {begin.ranks}, each once; not {order}"
+            )
         rank = order.index(me) if me in order else SPARE
         self._find_store(rank, len(order))
         self._attempt = Attempt(
@@ -293,14 +301,18 @@ class _Run:
                 listener = listen(self._meeting.host)
                 self._store_at = self._meeting.host, listener.getsockname()[1]
                 fd = listener.detach()
-                self._store = TCPStore(*self._store_at, is_master=True, wait_for_workers=False, master_listen_fd=fd)
+                self._store = TCPStore(
+                    *self._store_at, is_master=True, wait_for_workers=False, master_listen_fd=fd
+                )
                 self._hosts_store = True
             self._send(StoreAt(joined(self._store_at)))
         store_at = host_and_port(self._receive(StoreAt).address)
         # One whose host may be lost is not asked. A spare connects when it takes part.
         if rank > 0 and (store_at != self._store_at or not _answers(self._store)):
             self._store, self._hosts_store = None, False
-            self._store = TCPStore(*store_at, wait_for_workers=False, timeout=timedelta(seconds=CONNECT_S))
+            self._store = TCPStore(
+                *store_at, wait_for_workers=False, timeout=timedelta(seconds=CONNECT_S)
+            )
             self._store_at = store_at
         self._interrupter.store_port = self._store_at[1]
         self._interrupter.world_size = world_size
@@ -338,11 +350,21 @@ class _Run:
         if has_own_store:
             freeing.join()
         # A thread of torch's that has run Python once is listed for ever.
-        users = [thread for thread in threading.enumerate() if not isinstance(thread, threading._DummyThread)]
-        left = [it for it in users if it not in self._threads and not it.name.startswith("everstep-")]
+        users = [
+            thread
+            for thread in threading.enumerate()
+            if not isinstance(thread, threading._DummyThread)
+        ]
+        left = [
+            it for it in users if it not in self._threads and not it.name.startswith("everstep-")
+        ]
         if left:
             self._threads.update(left)
-            _log.warning("threads of attempt %d still run: %s", attempt.number, ", ".join(t.name for t in left))
+            _log.warning(
+                "threads of attempt %d still run: %s",
+                attempt.number,
+                ", ".join(t.name for t in left),
+            )
         self._options.health_check(attempt)
         self._interrupter.finish()
 
@@ -398,7 +420,11 @@ def _collect_garbage() -> None:
 def _own_traceback(error: BaseException) -> TracebackType | None:
     """From the script's function on."""
     trace = error.__traceback__
-    while trace is not None and trace.tb_next is not None and trace.tb_frame.f_code.co_filename.startswith(OURS):
+    while (
+        trace is not None
+        and trace.tb_next is not None
+        and trace.tb_frame.f_code.co_filename.startswith(OURS)
+    ):
         trace = trace.tb_next
     return trace
 

@@ -45,7 +45,9 @@ def prepare(accelerator: Any, **manager: Any) -> Manager:
     kind = accelerator.distributed_type.value
     if accelerator.split_batches or kind in ("FSDP", "DEEPSPEED", "MEGATRON_LM"):
         what = "split_batches" if accelerator.split_batches else kind
-        raise ConfigError(f"everstep.integrations.accelerate does not work with {what}: switch it off")
+        raise ConfigError(
+            f"everstep.integrations.accelerate does not work with {what}: switch it off"
+        )
     if accelerator._models or accelerator._dataloaders:
         raise ConfigError("call everstep's prepare(accelerator) before accelerator.prepare(...)")
     backend = "nccl" if accelerator.device.type == "cuda" else "gloo"
@@ -82,13 +84,17 @@ class Accelerated:
     ) -> Any:
         """Hooks of the model's do it all: the script goes on calling the model itself."""
         model = own(model, device_placement, evaluation_mode)
-        is_trained = not evaluation_mode and any(parameter.requires_grad for parameter in model.parameters())
+        is_trained = not evaluation_mode and any(
+            parameter.requires_grad for parameter in model.parameters()
+        )
         if is_trained and model not in self._averaged:
             name = f"model.{len(self._averaged)}"
             self._averaged[model] = DistributedDataParallel(self.manager, model, name=name)
         return model
 
-    def prepare_optimizer(self, own: Callable[..., Any], optimizer: torch.optim.Optimizer, **more: Any) -> Any:
+    def prepare_optimizer(
+        self, own: Callable[..., Any], optimizer: torch.optim.Optimizer, **more: Any
+    ) -> Any:
         name = f"optimizer.{len(self._accelerator._optimizers)}"
         return own(Optimizer(self.manager, optimizer, name=name), **more)
 
@@ -113,11 +119,18 @@ class _ReplicaGroup(Accelerated):
         self._count_processes(manager.announced_groups)
         put_before(
             accelerator,
-            *(self.prepare_data_loader, self.save_state, self.skip_first_batches, self.split_between_processes),
+            *(
+                self.prepare_data_loader,
+                self.save_state,
+                self.skip_first_batches,
+                self.split_between_processes,
+            ),
             *(self.init_trackers, self.end_training),
         )
         accelerator.register_load_state_pre_hook(self._load_place)
-        manager.register_state_dict_fn("saves", self._load_saves, lambda: {"saves": self._saves.iteration})
+        manager.register_state_dict_fn(
+            "saves", self._load_saves, lambda: {"saves": self._saves.iteration}
+        )
 
     @property
     def _saves(self) -> Any:
@@ -139,7 +152,9 @@ class _ReplicaGroup(Accelerated):
 
     # ---- the accelerator's methods
 
-    def prepare_optimizer(self, own: Callable[..., Any], optimizer: torch.optim.Optimizer, **more: Any) -> Any:
+    def prepare_optimizer(
+        self, own: Callable[..., Any], optimizer: torch.optim.Optimizer, **more: Any
+    ) -> Any:
         optimizer.register_step_post_hook(self.look_who_is_first)
         return super().prepare_optimizer(own, optimizer, **more)
 
@@ -162,7 +177,10 @@ class _ReplicaGroup(Accelerated):
         assert self._loader is not None
         with self.manager.section("checkpoint"):
             folder = own(*args, **more)
-            place = self.manager.state_dict() | {"samples": self._loader.position(), "saves": self._saves.iteration}
+            place = self.manager.state_dict() | {
+                "samples": self._loader.position(),
+                "saves": self._saves.iteration,
+            }
             Path(folder, PLACE_FILE).write_text(json.dumps(place))
         return folder
 
@@ -220,7 +238,11 @@ class _TrainingLoader(SharedLoader):
                 "begins with the epoch that the others are in"
             )
         accelerator = self._accelerator
-        place = importlib.import_module("accelerate.utils").send_to_device if accelerator.device_placement else None
+        place = (
+            importlib.import_module("accelerate.utils").send_to_device
+            if accelerator.device_placement
+            else None
+        )
         accelerator.gradient_state._add_dataloader(self)
         try:
             for batch in self._sampler.batches(self._batches):

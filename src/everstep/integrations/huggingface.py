@@ -50,8 +50,12 @@ def prepare(trainer: Any, **manager: Any) -> None:
         "auto_find_batch_size": args.auto_find_batch_size,
     }.items():
         if is_used:
-            raise ConfigError(f"everstep.integrations.huggingface does not work with {name}: switch it off")
-    _ReplicaGroup(trainer, Manager(**{"backend": "nccl" if args.device.type == "cuda" else "gloo"} | manager))
+            raise ConfigError(
+                f"everstep.integrations.huggingface does not work with {name}: switch it off"
+            )
+    _ReplicaGroup(
+        trainer, Manager(**{"backend": "nccl" if args.device.type == "cuda" else "gloo"} | manager)
+    )
 
 
 class _ReplicaGroup(Accelerated, Checkpoints):
@@ -68,16 +72,34 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._save = trainer._save_checkpoint
         put_before(
             trainer,
-            *(self.train, self.get_train_dataloader, self.get_resumed_dataloader, self.set_initial_training_values),
-            *(self.create_scheduler, self.get_batch_samples, self.evaluation_loop, self._save_checkpoint),
+            *(
+                self.train,
+                self.get_train_dataloader,
+                self.get_resumed_dataloader,
+                self.set_initial_training_values,
+            ),
+            *(
+                self.create_scheduler,
+                self.get_batch_samples,
+                self.evaluation_loop,
+                self._save_checkpoint,
+            ),
         )
-        put_before(trainer.callback_handler, self.on_train_begin, self.on_optimizer_step, self.on_step_end, self.on_log)
+        put_before(
+            trainer.callback_handler,
+            self.on_train_begin,
+            self.on_optimizer_step,
+            self.on_step_end,
+            self.on_log,
+        )
         manager.set_checkpoints(self)
         manager.register_state_dict_fn("trainer", self._load_state, self._state)
 
     # ---- the trainer's methods
 
-    def train(self, own: Callable[..., Any], resume_from_checkpoint: str | bool | None = None, **more: Any) -> Any:
+    def train(
+        self, own: Callable[..., Any], resume_from_checkpoint: str | bool | None = None, **more: Any
+    ) -> Any:
         """With `resume_from_checkpoint=True` the job goes on from the newest complete checkpoint, if there is one."""
         if self._loader is not None:
             raise ConfigError("train() was called before: make another Trainer, and prepare it")
@@ -86,7 +108,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         if resume_from_checkpoint:
             state = json.loads(Path(resume_from_checkpoint, STATE_FILE).read_text())
             self._samples = state["stateful_callbacks"].get(SAMPLES, {"epoch": state["epoch"]})
-            self.manager.load_state_dict({"step": state["global_step"], "batches_committed": state["global_step"]})
+            self.manager.load_state_dict(
+                {"step": state["global_step"], "batches_committed": state["global_step"]}
+            )
         with self.manager:
             result = own(resume_from_checkpoint or None, **more)
             self._is_done = True
@@ -105,7 +129,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         """It goes on where the checkpoint says."""
         return loader
 
-    def set_initial_training_values(self, own: Callable[..., Any], args: Any, loader: SharedLoader) -> tuple[Any, ...]:
+    def set_initial_training_values(
+        self, own: Callable[..., Any], args: Any, loader: SharedLoader
+    ) -> tuple[Any, ...]:
         """Only samples and steps end an epoch and the training: how many steps that takes depends on who is there."""
         epochs, _, examples, samples, batch_size, _, max_steps = own(args, loader)
         batch_size *= self.manager.announced_groups
@@ -113,7 +139,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             epochs = math.ceil(max_steps * batch_size / len(loader.dataset))
         return epochs, sys.maxsize, examples, samples, batch_size, sys.maxsize, max_steps
 
-    def create_scheduler(self, own: Callable[..., Any], num_training_steps: int, optimizer: Any = None) -> Any:
+    def create_scheduler(
+        self, own: Callable[..., Any], num_training_steps: int, optimizer: Any = None
+    ) -> Any:
         """For the optimizer that takes back what follows an aborted step: accelerate has wrapped it."""
         return own(num_training_steps, optimizer or self._trainer.optimizer.optimizer)
 
@@ -131,10 +159,13 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     def evaluation_loop(self, own: Callable[..., Any], *args: Any, **more: Any) -> Any:
         """Every group evaluates everything. The first one's numbers count for all, who decide by them."""
         output = own(*args, **more)
-        numbers = {name: it for name, it in sorted(output.metrics.items()) if isinstance(it, (int, float))}
+        numbers = {
+            name: it for name, it in sorted(output.metrics.items()) if isinstance(it, (int, float))
+        }
         if self._trainer.is_in_train and numbers:
             shared = self.manager.evaluate(
-                [None], lambda _: torch.tensor([*numbers.values()], dtype=torch.float64, device="cpu")
+                [None],
+                lambda _: torch.tensor([*numbers.values()], dtype=torch.float64, device="cpu"),
             )
             for (name, number), first in zip(numbers.items(), shared.tolist(), strict=True):
                 output.metrics[name] = type(number)(first)
@@ -150,7 +181,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
 
         let_first_write(self.manager, self._show_who_is_first, write)
         if not self.is_first and state.best_global_step:
-            state.best_model_checkpoint = str(Path(trainer.args.output_dir, f"checkpoint-{state.best_global_step}"))
+            state.best_model_checkpoint = str(
+                Path(trainer.args.output_dir, f"checkpoint-{state.best_global_step}")
+            )
         self._saved_step = state.global_step
 
     # ---- its events
@@ -161,7 +194,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self.manager.start_step()
         # else the others did, and count what they evaluate
         args.eval_on_start &= state.global_step == began
-        self._trainer._globalstep_last_logged = self._trainer._initial_global_step = state.global_step
+        self._trainer._globalstep_last_logged = self._trainer._initial_global_step = (
+            state.global_step
+        )
         self._has_opened_loggers = self.manager.participating_rank() == 0
         self._show_who_is_first(self._has_opened_loggers)
         return own(args, state, control)
@@ -186,7 +221,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             control.should_log = control.should_evaluate = control.should_save = False
         return control
 
-    def on_log(self, own: Callable[..., Any], args: Any, state: Any, control: Any, logs: dict[str, Any]) -> Any:
+    def on_log(
+        self, own: Callable[..., Any], args: Any, state: Any, control: Any, logs: dict[str, Any]
+    ) -> Any:
         control = own(args, state, control, logs)
         if "loss" in logs:
             found = self.manager.metrics(loss=logs["loss"])
@@ -204,9 +241,13 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         if args.max_steps > 0:
             return int(args.max_steps)
         samples: int = (
-            self._loader.batch_size * args.gradient_accumulation_steps * max(1, self.manager.num_participants())
+            self._loader.batch_size
+            * args.gradient_accumulation_steps
+            * max(1, self.manager.num_participants())
         )
-        return self.manager.current_step() + math.ceil(self._loader.left(args.num_train_epochs) / samples)
+        return self.manager.current_step() + math.ceil(
+            self._loader.left(args.num_train_epochs) / samples
+        )
 
     def _open_loggers(self) -> None:
         """Progress bar, TensorBoard, W&B: the trainer's own open as it begins, and only in the main process."""
@@ -217,12 +258,16 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             if type(callback).on_train_begin.__module__.startswith("transformers."):
                 if hasattr(callback, "_initialized"):
                     callback._initialized = False
-                callback.on_train_begin(*places, model=trainer.model, processing_class=trainer.processing_class)
+                callback.on_train_begin(
+                    *places, model=trainer.model, processing_class=trainer.processing_class
+                )
 
     def _show_who_is_first(self, is_first: bool) -> None:
         """To the trainer and its callbacks, too."""
         self.note_first(is_first)
-        self._trainer.state.is_world_process_zero = self._trainer.state.is_local_process_zero = is_first
+        self._trainer.state.is_world_process_zero = self._trainer.state.is_local_process_zero = (
+            is_first
+        )
         if is_first and not self._has_opened_loggers:
             self._open_loggers()
 
@@ -230,14 +275,18 @@ class _ReplicaGroup(Accelerated, Checkpoints):
 
     def _state(self) -> Mapping[str, object]:
         trainer = self._trainer
-        state = {name: it for name, it in vars(trainer.state).items() if name not in OWN_TO_EACH_GROUP}
+        state = {
+            name: it for name, it in vars(trainer.state).items() if name not in OWN_TO_EACH_GROUP
+        }
         callbacks = [callback.state()["attributes"] for callback in self._stateful_callbacks()]
         return {"state": json.dumps(state), "callbacks": json.dumps(callbacks)}
 
     def _load_state(self, state: dict[str, Any]) -> None:
         for name, value in json.loads(state["state"]).items():
             setattr(self._trainer.state, name, value)
-        for callback, attributes in zip(self._stateful_callbacks(), json.loads(state["callbacks"]), strict=True):
+        for callback, attributes in zip(
+            self._stateful_callbacks(), json.loads(state["callbacks"]), strict=True
+        ):
             for name, value in attributes.items():
                 setattr(callback, name, value)
 
@@ -252,7 +301,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         """The whole job was asked to leave, by a SIGTERM say: the trainer would write nothing."""
-        is_wanted = self._trainer.args.save_strategy != "no" and self._trainer.state.global_step > self._saved_step
+        is_wanted = (
+            self._trainer.args.save_strategy != "no"
+            and self._trainer.state.global_step > self._saved_step
+        )
         if state is not None and self.is_first and is_wanted and not self._is_done:
             state()  # takes the schedule back to the last committed step
             self._save(self._trainer.model, None)
@@ -260,5 +312,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
 
 def _newest_checkpoint(folder: str) -> str | None:
     complete = [file.parent for file in Path(folder).glob(f"checkpoint-*/{STATE_FILE}")]
-    numbered = {int(it.name.rpartition("-")[2]): it for it in complete if it.name.rpartition("-")[2].isdigit()}
+    numbered = {
+        int(it.name.rpartition("-")[2]): it
+        for it in complete
+        if it.name.rpartition("-")[2].isdigit()
+    }
     return str(numbered[max(numbered)]) if numbered else None

@@ -24,7 +24,13 @@ __all__ = ["CallWrapper", "Compose", "FrozenState", "Mode", "State", "Wrapper"]
 _log = logging.getLogger("everstep.restartable")
 # About how theirs works inside; here nothing corresponds to them.
 _NEEDLESS = frozenset(
-    {"store_factory", "store_kwargs", "monitor_thread_interval", "monitor_process_interval", "heartbeat_interval"}
+    {
+        "store_factory",
+        "store_kwargs",
+        "monitor_thread_interval",
+        "monitor_process_interval",
+        "heartbeat_interval",
+    }
     | {"progress_watchdog_interval", "heartbeat_timeout", "completion_timeout", "last_call_wait"}
     | {"termination_grace_time", "monitor_process_logfile"}
 )
@@ -152,7 +158,16 @@ def _hook(function: Callable[[State], Any] | None) -> Callable[[Attempt], object
     def call(attempt: Attempt) -> None:
         if function is not None:
             mode = Mode.INACTIVE if attempt.rank == SPARE else Mode.ACTIVE
-            function(State(attempt.rank, attempt.world_size, attempt.first_rank, attempt.number, mode, attempt.error))
+            function(
+                State(
+                    attempt.rank,
+                    attempt.world_size,
+                    attempt.first_rank,
+                    attempt.number,
+                    mode,
+                    attempt.error,
+                )
+            )
 
     return call
 
@@ -174,9 +189,13 @@ class _RetryController(_Hook):
 
     def __call__(self, state: State) -> State:
         if self._max_iterations is not None and state.iteration >= self._max_iterations:
-            raise NotRestarted(f"RetryController: {state.iteration} iterations of {self._max_iterations}")
+            raise NotRestarted(
+                f"RetryController: {state.iteration} iterations of {self._max_iterations}"
+            )
         if state.world_size < self._min_world_size:
-            raise NotRestarted(f"RetryController: {state.world_size} ranks of at least {self._min_world_size}")
+            raise NotRestarted(
+                f"RetryController: {state.world_size} ranks of at least {self._min_world_size}"
+            )
         return state
 
 
@@ -227,6 +246,8 @@ abort = completion = terminate = nested_restarter = _Hooks()
 rank_assignment = SimpleNamespace(
     ActivateAllRanks=_Hook,
     ShiftRanks=_Hook,
-    MaxActiveWorldSize=lambda most=None: _first(lambda count: count if most is None else min(count, most)),
+    MaxActiveWorldSize=lambda most=None: _first(
+        lambda count: count if most is None else min(count, most)
+    ),
     ActiveWorldSizeDivisibleBy=lambda divisor=1: _first(lambda count: count // divisor * divisor),
 )

@@ -37,7 +37,9 @@ def import_lightning(name: str = "") -> Any:
     for package in sorted(packages, key=lambda it: it not in sys.modules):
         if importlib.util.find_spec(package) is not None:
             return importlib.import_module(f"{packages[package]}.{name}".rstrip("."))
-    raise ConfigError("everstep.integrations.lightning needs Lightning: pip install lightning, or pytorch-lightning")
+    raise ConfigError(
+        "everstep.integrations.lightning needs Lightning: pip install lightning, or pytorch-lightning"
+    )
 
 
 class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Checkpoints):  # type: ignore[misc]  # known when imported
@@ -82,7 +84,10 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
         import_lightning("utilities").rank_zero_only.rank = self.global_rank
         if has_changed and is_first:
             for logger in self._trainer.loggers:
-                if isinstance(logger, import_lightning("loggers").CSVLogger) and logger._experiment is None:
+                if (
+                    isinstance(logger, import_lightning("loggers").CSVLogger)
+                    and logger._experiment is None
+                ):
                     logger._experiment = _SharedCsv(logger.log_dir)
             import_lightning("loggers.utilities")._log_hyperparams(self._trainer)
 
@@ -100,7 +105,9 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
     def setup(self, trainer: Any) -> None:
         if trainer.state.fn == "fit":
             if self._trainer is not None:
-                raise ConfigError("fit() was called before: make another Trainer, with another EverstepStrategy")
+                raise ConfigError(
+                    "fit() was called before: make another Trainer, with another EverstepStrategy"
+                )
             count = len(self.parallel_devices)
             if count > 1:
                 raise ConfigError(
@@ -108,7 +115,9 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
                     f"`everstep run --replica-groups {count}`, with Trainer(devices=1)"
                 )
             if getattr(trainer, "_val_check_time_interval", None) is not None:
-                raise ConfigError("val_check_interval counts batches here: a time would come to each group elsewhere")
+                raise ConfigError(
+                    "val_check_interval counts batches here: a time would come to each group elsewhere"
+                )
             self._trainer = trainer
             backend = "nccl" if self.root_device.type == "cuda" else "gloo"
             self._manager = Manager(**{"backend": backend} | self._arguments)
@@ -119,7 +128,9 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
             self._manager.register_state_dict_fn("trainer", self._load_progress, self._progress)
             self._manager.start()
             if self._manager.group_place()[1] > 1:
-                raise ConfigError("a replica group of Lightning has one process: start it without --nproc-per-node")
+                raise ConfigError(
+                    "a replica group of Lightning has one process: start it without --nproc-per-node"
+                )
             self._sigterm = signal.getsignal(signal.SIGTERM)
         super().setup(trainer)
 
@@ -142,7 +153,9 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
         if self._manager is None or not self._trainer.training:
             return dataloader
         if self._loader is not None:
-            raise ConfigError("Everstep shares out one training loader, which stays: give the Trainer no more")
+            raise ConfigError(
+                "Everstep shares out one training loader, which stays: give the Trainer no more"
+            )
         self._loader = SharedLoader(self._manager, dataloader, seed=self._seed)
         if self._checkpoint:
             places = self._checkpoint["loops"]["fit_loop"]["state_dict"].get("combined_loader")
@@ -208,7 +221,9 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
             loop.max_batches = progress.current.ready + self._loader.batches_left
             if _is_whole(trainer.val_check_interval):
                 trainer.val_check_batch = math.inf  # after the last one
-        progress.is_last_batch = self._loader.is_at_end or progress.current.ready >= loop.max_batches
+        progress.is_last_batch = (
+            self._loader.is_at_end or progress.current.ready >= loop.max_batches
+        )
         loop._data_fetcher.length, loop._data_fetcher.done = None, False
 
     # ---- what all groups must do alike
@@ -222,7 +237,11 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Paths come to the others with the Trainer's progress."""
-        return self.reduce_boolean_decision(obj) if isinstance(obj, bool) else super().broadcast(obj, src)
+        return (
+            self.reduce_boolean_decision(obj)
+            if isinstance(obj, bool)
+            else super().broadcast(obj, src)
+        )
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **more: Any) -> None:
         """Returns when the first group has written it. If that one dies, the next one does it."""
@@ -251,7 +270,9 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
         for logger, version in zip(trainer.loggers, state["versions"], strict=True):
             if hasattr(logger, "_version"):
                 logger._version = version
-        for callback, folder, its_state in zip(trainer.callbacks, state["folders"], state["callbacks"], strict=True):
+        for callback, folder, its_state in zip(
+            trainer.callbacks, state["folders"], state["callbacks"], strict=True
+        ):
             if folder is not None:
                 callback.dirpath = folder
             if its_state:
@@ -266,9 +287,16 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         """The whole job was asked to leave, by a SIGTERM say: Lightning would write nothing."""
         callback = self._trainer.checkpoint_callback
-        if state is not None and self._trainer.interrupted and callback is not None and callback.save_last:
+        if (
+            state is not None
+            and self._trainer.interrupted
+            and callback is not None
+            and callback.save_last
+        ):
             state()  # takes the schedules back to the last committed step
-            self._trainer.save_checkpoint(os.path.join(callback.dirpath, f"{callback.CHECKPOINT_NAME_LAST}.ckpt"))
+            self._trainer.save_checkpoint(
+                os.path.join(callback.dirpath, f"{callback.CHECKPOINT_NAME_LAST}.ckpt")
+            )
 
     # ---- the end
 
@@ -311,7 +339,9 @@ class FaultToleranceCallback(import_lightning("callbacks").Callback):  # type: i
     accepted: who starts a job again after `fit` has ended is told by exit codes (docs/exit-codes.md), not by a file.
     """
 
-    def __init__(self, calculate_timeouts: bool = True, *, client: RankMonitorClient | None = None, **_: Any) -> None:
+    def __init__(
+        self, calculate_timeouts: bool = True, *, client: RankMonitorClient | None = None, **_: Any
+    ) -> None:
         self._calculates = calculate_timeouts
         self._client = RankMonitorClient() if client is None else client
         self._open: list[str] = []

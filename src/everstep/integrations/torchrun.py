@@ -130,7 +130,9 @@ class EverstepRendezvousHandler(RendezvousHandler):
             if self._client.wait_changed(lambda client: not client.is_in(info), OVER_S):
                 return self.next_rendezvous()  # its host has died since
             raise
-        log.info("round %s: node %s is %d of %d", info.round, self.spec.node_id, info.rank, info.size)
+        log.info(
+            "round %s: node %s is %d of %d", info.round, self.spec.node_id, info.rank, info.size
+        )
         host, port = host_and_port(info.store)
         if self._shares_store:
             workers = RendezvousStoreInfo(host, port)
@@ -146,7 +148,9 @@ class EverstepRendezvousHandler(RendezvousHandler):
         """Raises RendezvousConnectionError when the lighthouse does not confirm it within `close_timeout`."""
         is_there = self._connect()
         if not is_there or not self._client.close("set_closed", self.conf.close_timeout):
-            raise RendezvousConnectionError(f"the lighthouse at {self.target.url} cannot be reached")
+            raise RendezvousConnectionError(
+                f"the lighthouse at {self.target.url} cannot be reached"
+            )
 
     def num_nodes_waiting(self) -> int:
         """Nodes for which there is room; at least 1 when the round is over and this node has to come to the next.
@@ -213,7 +217,9 @@ class EverstepRendezvousHandler(RendezvousHandler):
 def _as_torch(error: EverstepError) -> Exception:
     match error:
         case RendezvousEnded(was_spare=True):
-            return RendezvousGracefulExitError(f"this node was a spare, and the job is over: {error}")
+            return RendezvousGracefulExitError(
+                f"this node was a spare, and the job is over: {error}"
+            )
         case RendezvousEnded():
             again = "its --rdzv-id can be used again a minute after the last node has gone"
             return RendezvousClosedError(f"the rendezvous is closed ({error}); {again}")
@@ -247,8 +253,13 @@ class AgentStore(TCPStore):
         self._do(super().multi_set, keys, values, about=keys)  # type: ignore[misc]  # torch's stubs lack it
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
-        alike = [json.dumps({"role": "", "rank": rank, "local_world_size": 1}).encode() for rank, _ in enumerate(keys)]
-        found: list[bytes] = self._do(super().multi_get, keys, about=keys, waits=True, instead=alike)
+        alike = [
+            json.dumps({"role": "", "rank": rank, "local_world_size": 1}).encode()
+            for rank, _ in enumerate(keys)
+        ]
+        found: list[bytes] = self._do(
+            super().multi_get, keys, about=keys, waits=True, instead=alike
+        )
         return found
 
     def get(self, key: str) -> bytes:
@@ -256,7 +267,12 @@ class AgentStore(TCPStore):
         return found
 
     def _do(
-        self, operation: Any, *arguments: Any, about: Sequence[str], waits: bool = False, instead: Any = None
+        self,
+        operation: Any,
+        *arguments: Any,
+        about: Sequence[str],
+        waits: bool = False,
+        instead: Any = None,
     ) -> Any:
         """`instead`: what the agent is told of a round that is over. Any numbers will do: its workers end at once."""
         try:
@@ -267,7 +283,10 @@ class AgentStore(TCPStore):
             is_numbering = all(key.startswith((ROLE_INFO, ASSIGNED_RANKS)) for key in about)
             if not is_numbering or not self._client.wait_changed(self._is_over, OVER_S):
                 raise
-            log.info("round %s ended while its workers were numbered; they will start again", self._info.round)
+            log.info(
+                "round %s ended while its workers were numbered; they will start again",
+                self._info.round,
+            )
             return instead
 
     def _wait_for(self, keys: Sequence[str]) -> None:
@@ -288,4 +307,10 @@ class AgentStore(TCPStore):
             return True
 
 
-__all__ = ["AgentStore", "ConfigError", "EverstepRendezvousHandler", "create_handler", "get_handler"]
+__all__ = [
+    "AgentStore",
+    "ConfigError",
+    "EverstepRendezvousHandler",
+    "create_handler",
+    "get_handler",
+]

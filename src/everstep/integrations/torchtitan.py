@@ -35,7 +35,9 @@ def __getattr__(name: str) -> Callable[[], Any]:
         raise AttributeError(name)
     module, _, function = name.rpartition(".")
     if not module:
-        raise ConfigError(f"--config {name} lacks the module that you gave before: --config llama3.{name}, say")
+        raise ConfigError(
+            f"--config {name} lacks the module that you gave before: --config llama3.{name}, say"
+        )
     find = importlib.import_module("torchtitan.config").ConfigManager()._load_config
     return lambda: over_groups(find(["--module", module, "--config", function])[0])
 
@@ -60,10 +62,14 @@ def over_groups(config: Any) -> Any:
         fragment_update_alpha: float = 0.0
         """How much of its own weights a group keeps when it takes over the others'."""
 
-    types.new_class("Trainer", (_ReplicaGroup, config._owner), exec_body=lambda own: own.update(Config=Config))
+    types.new_class(
+        "Trainer", (_ReplicaGroup, config._owner), exec_body=lambda own: own.update(Config=Config)
+    )
     # they cannot hold an average over groups that come and go
     config.training.disable_cuda_graphs = True
-    return Config(**{field.name: getattr(config, field.name) for field in dataclasses.fields(config)})
+    return Config(
+        **{field.name: getattr(config, field.name) for field in dataclasses.fields(config)}
+    )
 
 
 class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # known when it is imported
@@ -77,18 +83,24 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
 
     def __init__(self, config: Any) -> None:
         if not config.training.disable_cuda_graphs:
-            raise ConfigError("CUDA graphs do not work over replica groups: leave training.disable_cuda_graphs on")
+            raise ConfigError(
+                "CUDA graphs do not work over replica groups: leave training.disable_cuda_graphs on"
+            )
         backend = "nccl" if torch.cuda.is_available() else "gloo"
         self._manager = manager = Manager(min_replicas=config.min_replicas, backend=backend)
         groups, batch = manager.announced_groups, config.training.global_batch_size
         if batch > 0 and batch % groups:
-            raise ConfigError(f"training.global_batch_size={batch} is no multiple of the {groups} replica groups")
+            raise ConfigError(
+                f"training.global_batch_size={batch} is no multiple of the {groups} replica groups"
+            )
         self._passes = 0  # forward and backward, in the step at hand
         self._tokens = torch.zeros((), device="cpu")  # of an average group, in it
         super().__init__(
             dataclasses.replace(
                 config,
-                training=dataclasses.replace(config.training, global_batch_size=max(-1, batch // groups)),
+                training=dataclasses.replace(
+                    config.training, global_batch_size=max(-1, batch // groups)
+                ),
                 dataloader=_Instead(config.dataloader, functools.partial(_Data, manager)),
                 metrics=_Instead(config.metrics, self._build_metrics),
                 profiler=_Instead(config.profiler, self._build_profiler),
@@ -98,10 +110,15 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         # of its steps in one of the manager's
         self._interval = self._diloco.interval if self._diloco else 1
         if not self._diloco:
-            self._parts = [self._average(part, f"model.{number}") for number, part in enumerate(self.model_parts)]
+            self._parts = [
+                self._average(part, f"model.{number}")
+                for number, part in enumerate(self.model_parts)
+            ]
             schedulers = self.lr_schedulers
             self.optimizers = Optimizer(manager, self.optimizers, schedulers=[schedulers])
-            self.lr_schedulers = types.SimpleNamespace(step=lambda: None, get_metrics=schedulers.get_metrics)
+            self.lr_schedulers = types.SimpleNamespace(
+                step=lambda: None, get_metrics=schedulers.get_metrics
+            )
         self._reached = self._written = 0  # its steps
         manager.set_checkpoints(self)
         manager.register("trainer", self)  # what it has counted
@@ -110,7 +127,11 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
 
     def _average(self, part: torch.nn.Module, name: str) -> DistributedDataParallel:
         """By hooks: the trainer goes on calling the part itself. Tables of positions are the same everywhere."""
-        tables = [f"{path}.cache" for path, it in part.named_modules() if type(it).__name__.endswith("RoPE")]
+        tables = [
+            f"{path}.cache"
+            for path, it in part.named_modules()
+            if type(it).__name__.endswith("RoPE")
+        ]
         part._ddp_params_and_buffers_to_ignore = tables  # type: ignore[assignment]
         return DistributedDataParallel(self._manager, part, name=name)
 
@@ -122,24 +143,35 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             self.optimizers,
             sync_every=config.sync_steps,
             outer_optimizer=nesterov if config.semi_sync_method == "diloco" else whole_way,
-            fragments=[torch.nn.ModuleList(map(find, names)) for names in named] or config.num_fragments,
+            fragments=[torch.nn.ModuleList(map(find, names)) for names in named]
+            or config.num_fragments,
             delay=config.fragment_sync_delay,
             alpha=config.fragment_update_alpha,
         )
-        if math.gcd(config.training.steps, config.checkpoint.enable * config.checkpoint.interval) % diloco.interval:
+        if (
+            math.gcd(config.training.steps, config.checkpoint.enable * config.checkpoint.interval)
+            % diloco.interval
+        ):
             raise ConfigError(
                 f"the groups average after every {diloco.interval} steps: training.steps and checkpoint.interval must "
                 "be multiples of that"
             )
         if config.checkpoint.enable:
             outer = diloco.outer_optimizer
-            importlib.import_module("torchtitan.components.checkpoint_utils").init_optim_state(outer)
+            importlib.import_module("torchtitan.components.checkpoint_utils").init_optim_state(
+                outer
+            )
             self.checkpointer.states["outer_optimizer"] = types.SimpleNamespace(
-                state_dict=lambda: {str(place): it["momentum_buffer"] for place, it in enumerate(outer.state.values())},
+                state_dict=lambda: {
+                    str(place): it["momentum_buffer"]
+                    for place, it in enumerate(outer.state.values())
+                },
                 load_state_dict=lambda _: None,  # it was read into these tensors
             )
         self._manager.register("schedulers", self.lr_schedulers)
-        self.optimizers = types.SimpleNamespace(step=self._step_apart, zero_grad=self.optimizers.zero_grad)
+        self.optimizers = types.SimpleNamespace(
+            step=self._step_apart, zero_grad=self.optimizers.zero_grad
+        )
         self.forward_backward_step = super().forward_backward_step  # type: ignore[method-assign]
         return diloco
 
@@ -152,7 +184,9 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         return processor
 
     def _build_profiler(self, config: Any, **arguments: Any) -> Any:
-        return config.build(leaf_folder=f"group_{self._manager.rank_name.partition('/')[0]}", **arguments)
+        return config.build(
+            leaf_folder=f"group_{self._manager.rank_name.partition('/')[0]}", **arguments
+        )
 
     # ---- training
 
@@ -174,7 +208,9 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         self.step = self._steps_made()
 
     def _steps_made(self) -> int:
-        return self._manager.current_step() * self._interval + (self._diloco.made if self._diloco else 0)
+        return self._manager.current_step() * self._interval + (
+            self._diloco.made if self._diloco else 0
+        )
 
     def _step_apart(self) -> None:
         assert self._diloco is not None
@@ -191,7 +227,9 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             super().train_step(data_iterator)
         self.step = self._steps_made()
 
-    def forward_backward_step(self, *, global_valid_tokens: torch.Tensor, **batch: Any) -> torch.Tensor:
+    def forward_backward_step(
+        self, *, global_valid_tokens: torch.Tensor, **batch: Any
+    ) -> torch.Tensor:
         """Gradients are averaged after the last of a step, and each token counts alike."""
         if not self._passes:
             self._tokens = global_valid_tokens.float()
@@ -203,7 +241,9 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             if is_pipeline or not is_last:
                 for part in self._parts:
                     apart.enter_context(part.no_sync())
-            loss: torch.Tensor = super().forward_backward_step(global_valid_tokens=self._tokens, **batch)
+            loss: torch.Tensor = super().forward_backward_step(
+                global_valid_tokens=self._tokens, **batch
+            )
         if is_pipeline and is_last:
             self._manager.end_batches()
         return loss
@@ -230,14 +270,23 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         """If the trainer's settings say so."""
         if self._manager.is_running and not self.is_first:
             return False
-        with self._manager.section("checkpoint") if self._manager.is_running else contextlib.nullcontext():
+        with (
+            self._manager.section("checkpoint")
+            if self._manager.is_running
+            else contextlib.nullcontext()
+        ):
             has_written = bool(self._write(step, last_step))
         self._written = step if has_written else self._written
         return has_written
 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         """The whole job was asked to leave: the trainer would write nothing."""
-        if state is not None and self.is_first and self.checkpointer.enable and self._written < self._reached:
+        if (
+            state is not None
+            and self.is_first
+            and self.checkpointer.enable
+            and self._written < self._reached
+        ):
             self.checkpointer.interval = 1
             self._write_if_first(self._reached)
         self.checkpointer.maybe_wait_for_saving()
@@ -260,7 +309,9 @@ class _Instead:
 class _Data(ShardedLoader[int]):
     """Batches of the trainer's own loader: each rank of each group has a part of the data."""
 
-    def __init__(self, manager: Manager, config: Any, *, dp_world_size: int, dp_rank: int, **more: Any) -> None:
+    def __init__(
+        self, manager: Manager, config: Any, *, dp_world_size: int, dp_rank: int, **more: Any
+    ) -> None:
         groups = manager.announced_groups
 
         def open_part(group: int) -> Any:

@@ -26,7 +26,9 @@ def put_before(owner: Any, *methods: Callable[..., Any]) -> None:
         setattr(owner, name, functools.partial(method, own))
 
 
-def let_first_write(manager: Manager, note_first: Callable[[bool], object], write: Callable[[], object]) -> None:
+def let_first_write(
+    manager: Manager, note_first: Callable[[bool], object], write: Callable[[], object]
+) -> None:
     """Returns when the first group has written. If that one dies, the next one does it. All call it together."""
 
     def write_if_first(_: object) -> float:
@@ -47,7 +49,9 @@ class SharedLoader:
         batches: Any = getattr(loader, "batch_sampler", None)
         order = getattr(batches, "sampler", None)
         is_random = isinstance(order, RandomSampler) and not order.replacement
-        is_known = type(batches) is BatchSampler and (is_random or isinstance(order, SequentialSampler))
+        is_known = type(batches) is BatchSampler and (
+            is_random or isinstance(order, SequentialSampler)
+        )
         if not is_known or isinstance(loader.dataset, IterableDataset):
             raise ConfigError(
                 "Everstep shares out samples over the replica groups, at random or in their order: give the Trainer "

@@ -55,7 +55,14 @@ from everstep.launcher.embedded import lighthouse_of, with_token
 from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
 from everstep.launcher.machine import cpus_near_gpus, cuda_devices, torch_accelerator
 from everstep.launcher.options import OPTIONS
-from everstep.launcher.report import CODE_USAGE, Failure, failure_table, first_failure, hand_on_error_file, last_words
+from everstep.launcher.report import (
+    CODE_USAGE,
+    Failure,
+    failure_table,
+    first_failure,
+    hand_on_error_file,
+    last_words,
+)
 from everstep.launcher.settings import JobSettings, RunAs
 from everstep.launcher.starter import Standbys, Starter
 from everstep.launcher.store_host import StoreHost
@@ -87,7 +94,9 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     settings = with_token(settings)
     settings = dataclasses.replace(settings, environment=common_environment(settings))
     with contextlib.ExitStack() as stack:
-        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="everstep-agent-", ignore_cleanup_errors=True))
+        folder = stack.enter_context(
+            tempfile.TemporaryDirectory(prefix="everstep-agent-", ignore_cleanup_errors=True)
+        )
         lighthouse = stack.enter_context(lighthouse_of(settings))
         starter = stack.enter_context(contextlib.closing(_starter(settings)))
         monitor = stack.enter_context(Monitor(settings.monitor))
@@ -101,7 +110,9 @@ def _check_script(path: str) -> None:
         module = "" if path.endswith(".py") else f", or say `-m {path}` if it is a module"
         raise ConfigError(f"there is no script {path} in {os.getcwd()}: correct its path{module}")
     if os.path.isdir(path) and not os.path.exists(os.path.join(path, "__main__.py")):
-        raise ConfigError(f"{path} is a folder without a __main__.py: give the path of the script in it")
+        raise ConfigError(
+            f"{path} is a folder without a __main__.py: give the path of the script in it"
+        )
 
 
 def _starter(settings: JobSettings) -> Starter:
@@ -197,7 +208,11 @@ class Agent:
                 elif isinstance(event, Incident):
                     self._on_incident(event)
                 else:
-                    self._perform(self._machine.receive(event, now) if event is not None else self._machine.tick(now))
+                    self._perform(
+                        self._machine.receive(event, now)
+                        if event is not None
+                        else self._machine.tick(now)
+                    )
         finally:
             self._end()
         if self._code not in (0, CODE_DRAINED):
@@ -251,7 +266,9 @@ class Agent:
         groups = tuple(new if group == old else group for group in self.settings.replica_groups)
         self.settings = dataclasses.replace(self.settings, replica_groups=groups)
         moved = self._make_rendezvous(new)
-        self._rendezvous = {group: moved if group == new else self._rendezvous[group] for group in groups}
+        self._rendezvous = {
+            group: moved if group == new else self._rendezvous[group] for group in groups
+        }
         moved.start()
         self._perform(actions)
 
@@ -359,9 +376,16 @@ class Agent:
                 case TellFailure():
                     self._tell_failure(action)
                 case Report(event, fields):
-                    said = ", ".join(f"{name} {value}" for name, value in fields.items() if value not in ("", False))
+                    said = ", ".join(
+                        f"{name} {value}"
+                        for name, value in fields.items()
+                        if value not in ("", False)
+                    )
                     is_told = said.endswith(ASKS_FOR_NEXT)  # by that node: it has said why
-                    log.log(logging.DEBUG if is_told else logging.INFO, ": ".join(filter(None, (event, said))))
+                    log.log(
+                        logging.DEBUG if is_told else logging.INFO,
+                        ": ".join(filter(None, (event, said))),
+                    )
 
     def _tell_failure(self, failure: TellFailure) -> None:
         self.health.worker_failed(failure.why)
@@ -418,7 +442,13 @@ class Agent:
             self._finished.append(group)
         # Else the final report says it, or who sent the signal knows.
         is_news = code == CODE_DRAINED and not self._was_signalled
-        log.log(logging.INFO if is_news else logging.DEBUG, "ended group=%r code=%d why=%r", group, code, why)
+        log.log(
+            logging.INFO if is_news else logging.DEBUG,
+            "ended group=%r code=%d why=%r",
+            group,
+            code,
+            why,
+        )
         self._rendezvous[group].leave(why)
         self.stores.close(group)
 
@@ -426,26 +456,41 @@ class Agent:
         failures = [failure for group in self._failures.values() for failure in group]
         if failures:
             sys.stderr.write("\n" + failure_table(self.settings.said.script, failures) + "\n")
-            hand_on_error_file(first_failure(failures), self.settings.environment.get("TORCHELASTIC_ERROR_FILE", ""))
-        causes = {why: groups for why, groups in self._whys.items() if not why.startswith(CLOSED_BY)}
+            hand_on_error_file(
+                first_failure(failures),
+                self.settings.environment.get("TORCHELASTIC_ERROR_FILE", ""),
+            )
+        causes = {
+            why: groups for why, groups in self._whys.items() if not why.startswith(CLOSED_BY)
+        }
         for why, groups in (causes or self._whys).items():
             sys.stderr.write(f"everstep: {f'{_named(groups)}: ' if groups[0] else ''}{why}\n")
         if self._finished:
-            sys.stderr.write(f"everstep: {_named(self._finished)} finished: the training is complete\n")
+            sys.stderr.write(
+                f"everstep: {_named(self._finished)} finished: the training is complete\n"
+            )
         if any(failure.status.code == CODE_USAGE for failure in failures):
             flags = [
-                word for word in self.settings.said.script_args if word.partition("=")[0] in {o.flag for o in OPTIONS}
+                word
+                for word in self.settings.said.script_args
+                if word.partition("=")[0] in {o.flag for o in OPTIONS}
             ]
             if flags:
-                sys.stderr.write(f"everstep: options of `everstep run` go before the script: {' '.join(flags)}\n")
+                sys.stderr.write(
+                    f"everstep: options of `everstep run` go before the script: {' '.join(flags)}\n"
+                )
         sys.stderr.flush()
 
     # ---- rendezvous
 
     def _make_rendezvous(self, group: str) -> GroupRendezvous:
         made = GroupRendezvous(self, group, self._target, self._queue.put)
-        made.on_fence = lambda worker: self._workers[group].fence(worker) if group in self._workers else None
-        made.vouch = lambda worker: self._workers[group].vouch(worker) if group in self._workers else ""
+        made.on_fence = lambda worker: (
+            self._workers[group].fence(worker) if group in self._workers else None
+        )
+        made.vouch = lambda worker: (
+            self._workers[group].vouch(worker) if group in self._workers else ""
+        )
         made.show_logs = lambda: self._workers[group].log_ends() if group in self._workers else ""
         made.on_incident = self._queue.put
         return made

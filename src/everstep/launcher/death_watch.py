@@ -52,7 +52,9 @@ class ExitStatus:
         """ "(SIGKILL, out of memory)"; "" where none ended it."""
         if self.signal is None:
             return ""
-        name = next((known.name for known in signal.Signals if known == self.signal), "real-time signal")
+        name = next(
+            (known.name for known in signal.Signals if known == self.signal), "real-time signal"
+        )
         return f"({name}{', out of memory' * self.is_oom_killed})"
 
 
@@ -73,7 +75,9 @@ class WatchedProcess:
         self.is_reaped = False
         self._is_killed_by_us = False
 
-    def watch(self, on_death: Callable[[float], None], on_exit: Callable[[ExitStatus], None]) -> None:
+    def watch(
+        self, on_death: Callable[[float], None], on_exit: Callable[[ExitStatus], None]
+    ) -> None:
         """Call `on_death` with the instant as early as its end is known, then `on_exit` once it is reaped.
 
         Each once, on another thread, at once where it has ended already. They must be quick, and not raise.
@@ -100,7 +104,9 @@ class WatchedProcess:
         with self._lock:
             return "" if self.is_reaped else process(self.pid).state
 
-    def _wait_for_exit(self, on_death: Callable[[float], None], on_exit: Callable[[ExitStatus], None]) -> None:
+    def _wait_for_exit(
+        self, on_death: Callable[[float], None], on_exit: Callable[[ExitStatus], None]
+    ) -> None:
         while not (_is_ending(f"/proc/{self.pid}/stat") and is_dying(self.pid)):
             time.sleep(LOOK_S)
         on_death(time.monotonic())
@@ -127,12 +133,17 @@ class WatchedProcess:
                 result = None
             self.is_reaped = True
         if result is None:
-            _log.warning("process %d ended, and its exit status was taken by another part of this process", self.pid)
+            _log.warning(
+                "process %d ended, and its exit status was taken by another part of this process",
+                self.pid,
+            )
             return ExitStatus()
         if result.si_code == os.CLD_EXITED:
             return ExitStatus(code=result.si_status)
         is_killed = result.si_status == signal.SIGKILL and not self._is_killed_by_us
-        return ExitStatus(signal=result.si_status, is_oom_killed=is_killed and oom_kills() > self._oom_kills)
+        return ExitStatus(
+            signal=result.si_status, is_oom_killed=is_killed and oom_kills() > self._oom_kills
+        )
 
 
 def is_dying(pid: int) -> bool:
@@ -176,7 +187,11 @@ def _end_group(leader: int) -> None:
             with contextlib.suppress(OSError):
                 os.killpg(leader, signal.SIGKILL)
         time.sleep(GROUP_POLL_S)
-    _log.warning("processes of worker %d's group are still there %g s after SIGKILL", leader, GROUP_END_S - CLEAN_S)
+    _log.warning(
+        "processes of worker %d's group are still there %g s after SIGKILL",
+        leader,
+        GROUP_END_S - CLEAN_S,
+    )
 
 
 def _is_ending(path: str) -> bool:
@@ -195,7 +210,11 @@ def _counter() -> str | None:
 def oom_kills(path: str | None = None) -> int:
     """How many processes of this one's memory cgroup the kernel has killed for want of memory; 0 where it is silent."""
     try:
-        found = re.search(r"^oom_kill (\d+)", Path(path or _counter() or "").read_text(encoding="utf-8"), re.MULTILINE)
+        found = re.search(
+            r"^oom_kill (\d+)",
+            Path(path or _counter() or "").read_text(encoding="utf-8"),
+            re.MULTILINE,
+        )
         return int(found[1]) if found else 0
     except OSError:
         return 0
@@ -207,5 +226,7 @@ def find_counter(groups: str, mounted_at: str = "/sys/fs/cgroup") -> str | None:
     kind, name = ("/memory", "memory.oom_control") if found else ("", "memory.events")
     found = found or re.search(r"^0::(.*)$", groups, re.MULTILINE)
     # In a container the mount often begins at the container's own group, whatever the path says.
-    places = [f"{mounted_at}{kind}{path}/{name}" for path in ((found[1].rstrip("/"), "") if found else ())]
+    places = [
+        f"{mounted_at}{kind}{path}/{name}" for path in ((found[1].rstrip("/"), "") if found else ())
+    ]
     return next((place for place in places if os.access(place, os.R_OK)), None)

@@ -51,13 +51,17 @@ def lighthouse_of(settings: JobSettings) -> Iterator[str]:
         return
     with contextlib.ExitStack() as stack:
         bind, port = meeting.lighthouse_bind, meeting.lighthouse_port
-        hosted = LighthouseSettings(bind=bind, port=port, token=settings.token, jobs=(settings.job_id,))
+        hosted = LighthouseSettings(
+            bind=bind, port=port, token=settings.token, jobs=(settings.job_id,)
+        )
         try:
             lighthouse = stack.enter_context(Lighthouse.in_thread(hosted))
         except ConfigError as error:
             if not meeting.hosts_only_if_free or meeting.lighthouse is None:
                 why = str(error).partition(":")[0]
-                raise ConfigError(f"{why}: give another --master-port or --rdzv-endpoint") from error
+                raise ConfigError(
+                    f"{why}: give another --master-port or --rdzv-endpoint"
+                ) from error
             log.info("another process has the lighthouse: %s", meeting.lighthouse)
             yield meeting.lighthouse
             return
@@ -70,14 +74,20 @@ def lighthouse_of(settings: JobSettings) -> Iterator[str]:
         if settings.token is None:  # else `everstep page` gives the address, with a key
             log.info("web page of this job: %s/jobs/%s", lighthouse.url, quote(job, safe=""))
         else:
-            log.info("web page of this job, for you alone: everstep page --lighthouse %s --job %s", here, job)
+            log.info(
+                "web page of this job, for you alone: everstep page --lighthouse %s --job %s",
+                here,
+                job,
+            )
         yield meeting.lighthouse or lighthouse.url
         deadline = time.monotonic() + OTHERS_S
         while lighthouse.links > 0 and time.monotonic() < deadline:
             time.sleep(LOOK_S)
         # scripts without a Manager are no job to it
         with contextlib.suppress(ConfigError, LighthouseUnreachable):
-            target = LinkTarget(url=lighthouse.url, credentials=Credentials(job_id=job, token=settings.token))
+            target = LinkTarget(
+                url=lighthouse.url, credentials=Credentials(job_id=job, token=settings.token)
+            )
             report = job_report(target)
             try:
                 local_lighthouses.keep_report(job, report)

@@ -56,7 +56,9 @@ class GroupRendezvous(NodeClient):
 
     round: RoundInfo
 
-    def __init__(self, agent: "Agent", group: str, target: LinkTarget, tell: Callable[[Event], None]) -> None:
+    def __init__(
+        self, agent: "Agent", group: str, target: LinkTarget, tell: Callable[[Event], None]
+    ) -> None:
         spec = msgspec.structs.replace(agent.settings.node, nonce=secrets.token_hex(8))
         super().__init__(target, group or agent.settings.rendezvous.group, spec)
         self.group = group
@@ -66,7 +68,9 @@ class GroupRendezvous(NodeClient):
         self._wanted: queue.SimpleQueue[int | None] = queue.SimpleQueue()
         self._told: list[RestartEvent] = []  # of this round
         self._is_leaving = False
-        self._thread = threading.Thread(target=self._run, name=f"everstep-rounds-{group}", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run, name=f"everstep-rounds-{group}", daemon=True
+        )
 
     def start(self) -> None:
         super().start()
@@ -79,7 +83,9 @@ class GroupRendezvous(NodeClient):
     def close_soon(self, reason: str) -> None:
         """For all nodes. Does not wait for the lighthouse to confirm it."""
         if not self.close(reason[:REASON_CHARS_MAX], 0.0) and not self.is_open:
-            log.warning("rendezvous not closed group=%r: the lighthouse cannot be reached", self.group)
+            log.warning(
+                "rendezvous not closed group=%r: the lighthouse cannot be reached", self.group
+            )
 
     def leave(self, reason: str = "") -> None:
         """For good; nothing is told any more."""
@@ -122,7 +128,9 @@ class GroupRendezvous(NodeClient):
         settings, own = self._agent.settings, self.link_address
         if settings.said.local_addr:
             return str(settings.said.local_addr)
-        if settings.node.max_nodes == 1 or is_loopback(urlsplit(self.target.urls[0]).hostname or ""):
+        if settings.node.max_nodes == 1 or is_loopback(
+            urlsplit(self.target.urls[0]).hostname or ""
+        ):
             return "127.0.0.1"
         # the lighthouse is on this very host
         return own if own and not is_loopback(own) else socket.getfqdn()
@@ -146,7 +154,9 @@ class GroupRendezvous(NodeClient):
         """Tell what becomes of this round, until it is over or the next is wanted."""
         self._told = [LinkChanged(self.group, True)]
         while not isinstance(self._told[-1], RoundOver):
-            self.wait_changed(lambda _: not self._wanted.empty() or self._look() != self._told, WATCH_S)
+            self.wait_changed(
+                lambda _: not self._wanted.empty() or self._look() != self._told, WATCH_S
+            )
             if not self._wanted.empty():
                 return
             before, self._told = self._told, self._look()
@@ -164,6 +174,8 @@ class GroupRendezvous(NodeClient):
                 news.append(NodesWait(self.group))
             if not self.is_in(self.round):
                 news.append(RoundOver(self.group, self.why_dissolved or "its round is over"))
-        except EverstepError as error:  # the link has failed for good, for which there is no next round either
+        except (
+            EverstepError
+        ) as error:  # the link has failed for good, for which there is no next round either
             news.append(RoundOver(self.group, str(error)))
         return news

@@ -56,9 +56,15 @@ def cuda_devices(environ: Mapping[str, str], root: Path = Path("/")) -> tuple[st
 
     A container has all devices in /proc but only its own in /dev; a machine whose driver sleeps has them only in /proc.
     """
-    present = [*(root / "dev").glob("nvidia[0-9]*")] or [*(root / "proc/driver/nvidia/gpus").glob("*:*")]
+    present = [*(root / "dev").glob("nvidia[0-9]*")] or [
+        *(root / "proc/driver/nvidia/gpus").glob("*:*")
+    ]
     visible = environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(len(present)))))
-    return tuple(entry.strip() for entry in visible.split(",") if entry.strip() not in ("", "-1")) if present else ()
+    return (
+        tuple(entry.strip() for entry in visible.split(",") if entry.strip() not in ("", "-1"))
+        if present
+        else ()
+    )
 
 
 def torch_accelerator() -> str:
@@ -75,7 +81,9 @@ def cpus_near_gpus(mode: str, environ: Mapping[str, str]) -> tuple[frozenset[int
     code = f"from everstep.collectives.torch_private import cpus_near_gpus as near; print(near({mode!r}))"
     command, why = [sys.executable, "-c", code], "torch sees no GPU here"
     try:
-        done = subprocess.run(command, env=dict(environ), capture_output=True, text=True, timeout=IMPORT_S, check=True)
+        done = subprocess.run(
+            command, env=dict(environ), capture_output=True, text=True, timeout=IMPORT_S, check=True
+        )
         if found := tuple(map(frozenset, json.loads(done.stdout))):
             return found
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:

@@ -38,7 +38,11 @@ ALONE = Meeting(hosts_lighthouse=True, is_alone=True)
 
 def where_to_meet(values: Values, node_rank: int | None, machine: Machine) -> Meeting:
     """Raises ConfigError for what contradicts itself, or is nowhere."""
-    backend, endpoint, nodes_max = values.rdzv_backend.strip(), values.rdzv_endpoint.strip(), values.nnodes[1]
+    backend, endpoint, nodes_max = (
+        values.rdzv_backend.strip(),
+        values.rdzv_endpoint.strip(),
+        values.nnodes[1],
+    )
     if backend not in PORTS:
         raise ConfigError(
             f"{values.named('rdzv_backend')}={backend} is not supported; use one of {', '.join(PORTS)}, or run "
@@ -48,12 +52,16 @@ def where_to_meet(values: Values, node_rank: int | None, machine: Machine) -> Me
     if values.lighthouse:
         found = Meeting(lighthouse=lighthouse_url(values.lighthouse, values.named("lighthouse")))
         if backend == "everstep" and endpoint and lighthouse_url(endpoint) != found.lighthouse:
-            raise ConfigError(f"{values.named('lighthouse')} and --rdzv-endpoint are two lighthouses; give one of them")
+            raise ConfigError(
+                f"{values.named('lighthouse')} and --rdzv-endpoint are two lighthouses; give one of them"
+            )
         is_first = nodes_max == 1 or (node_rank == 0 and values.is_given("master_addr"))
         if is_static and is_first and values.is_given("master_port") and not values.has_groups:
             return replace(found, store=_address(values, ""))  # the script may know it
         return found
-    if values.standalone or (is_static and nodes_max == 1 and not endpoint and not values.is_given("master_port")):
+    if values.standalone or (
+        is_static and nodes_max == 1 and not endpoint and not values.is_given("master_port")
+    ):
         if nodes_max > 1:
             raise ConfigError(
                 f"{values.named('standalone')} is one node, and {values.named('nnodes')} asks for {nodes_max}; "
@@ -63,11 +71,15 @@ def where_to_meet(values: Values, node_rank: int | None, machine: Machine) -> Me
     if endpoint.startswith(("http://", "https://")):
         return Meeting(lighthouse=lighthouse_url(endpoint, values.named("rdzv_endpoint")))
     if not is_static and not endpoint and nodes_max > 1:
-        raise ConfigError(f"--rdzv-backend={backend} needs --rdzv-endpoint=HOST:PORT, the same on every node")
+        raise ConfigError(
+            f"--rdzv-backend={backend} needs --rdzv-endpoint=HOST:PORT, the same on every node"
+        )
     host, port = _address(values, endpoint)
     if not is_static:
         if word := values.rdzv_conf.get("is_host"):
-            return _of_agents(values, host, port, KINDS["flag"].of(word, "--rdzv-conf is_host"), False)
+            return _of_agents(
+                values, host, port, KINDS["flag"].of(word, "--rdzv-conf is_host"), False
+            )
         return _of_agents(values, host, port, machine.is_here(host), True)
     if nodes_max == 1 and not values.has_groups:
         return replace(ALONE, store=(host, port))
@@ -75,7 +87,9 @@ def where_to_meet(values: Values, node_rank: int | None, machine: Machine) -> Me
     beside = port - BESIDE if port > 2 * BESIDE else port + BESIDE
     found = _of_agents(values, host, beside, hosts, node_rank is None)
     is_alone = hosts and nodes_max == 1 and is_loopback(host)
-    return replace(found, is_alone=is_alone, store=(host, port) if hosts and not values.has_groups else None)
+    return replace(
+        found, is_alone=is_alone, store=(host, port) if hosts and not values.has_groups else None
+    )
 
 
 def _of_agents(values: Values, host: str, port: int, hosts: bool, only_if_free: bool) -> Meeting:
@@ -109,5 +123,7 @@ def _address(values: Values, endpoint: str) -> tuple[str, int]:
         host, digits = endpoint or "localhost", str(default)  # a name, an IPv4 or an IPv6 address
     host = host.strip("[]")
     if not host or any(c.isspace() for c in host) or not digits.isdecimal() or int(digits) > 65535:
-        raise ConfigError(f"{endpoint!r} is no address where nodes could meet; give HOST:PORT, with a port up to 65535")
+        raise ConfigError(
+            f"{endpoint!r} is no address where nodes could meet; give HOST:PORT, with a port up to 65535"
+        )
     return host, int(digits)

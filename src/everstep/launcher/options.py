@@ -142,7 +142,11 @@ VARIABLES = {
     "logs_specs": None,
     "ignore_missing_fault_tol_cfg": None,
 }
-TITLES = {"torchrun": "torchrun's options", "everstep": "Everstep's options", "ft_launcher": "rank monitoring"}
+TITLES = {
+    "torchrun": "torchrun's options",
+    "everstep": "Everstep's options",
+    "ft_launcher": "rank monitoring",
+}
 SCRIPT, SCRIPT_ARGS, HELP_ALL = "training_script", "training_script_args", "--help-all"
 SECTION = "fault_tolerance"
 NODES_MAX = 100_000
@@ -206,7 +210,11 @@ def _limit(text: str) -> float | None:
 
 
 def _list(text: str) -> tuple[str, ...]:
-    return tuple(item.replace("\0", ",") for item in text.replace(",,", "\0").split(",")) if text else ()
+    return (
+        tuple(item.replace("\0", ",") for item in text.replace(",,", "\0").split(","))
+        if text
+        else ()
+    )
 
 
 def _pairs(text: str, sign: str = "=") -> dict[str, str]:
@@ -224,7 +232,9 @@ def _sections(text: str) -> dict[str, float | None]:
 def _streams(text: str) -> Mapping[int, int]:
     """Of each local rank."""
     if ":" in text:
-        return collections.defaultdict(int, {int(rank): STREAMS[which] for rank, which in _pairs(text, ":").items()})
+        return collections.defaultdict(
+            int, {int(rank): STREAMS[which] for rank, which in _pairs(text, ":").items()}
+        )
     return collections.defaultdict(functools.partial(int, text), {0: STREAMS[text]})
 
 
@@ -233,7 +243,9 @@ def _signal(text: str) -> int:
 
 
 def _signals(text: str) -> tuple[int, ...]:
-    found = tuple(dict.fromkeys(signal.Signals[name.strip()] for name in text.split(",") if name.strip()))
+    found = tuple(
+        dict.fromkeys(signal.Signals[name.strip()] for name in text.split(",") if name.strip())
+    )
     if {signal.SIGKILL, signal.SIGSTOP} & {*found}:
         raise ValueError
     return found
@@ -248,8 +260,12 @@ KINDS = {
     "flag": Kind("1 or 0", _flag),
     "list": Kind("a list", _list),
     "pairs": Kind("KEY=VALUE,KEY=VALUE", _pairs),
-    "ranks": Kind("local ranks: 0,1,2", lambda text: frozenset(map(int, text.split(","))) if text else None),
-    "streams": Kind("0 (none), 1 (stdout), 2 (stderr), 3 (both), or these of local ranks: 0:1,1:2", _streams),
+    "ranks": Kind(
+        "local ranks: 0,1,2", lambda text: frozenset(map(int, text.split(","))) if text else None
+    ),
+    "streams": Kind(
+        "0 (none), 1 (stdout), 2 (stderr), 3 (both), or these of local ranks: 0:1,1:2", _streams
+    ),
     "signals": Kind("signals that can be handled: SIGTERM,SIGUSR1", _signals),
     "sections": Kind("a list, name:seconds,name:null", _sections),
     "signal": Kind("a signal, such as SIGTERM", _signal),
@@ -279,10 +295,19 @@ class Option:
     def flags(self) -> tuple[str, ...]:
         """With dashes and with underscores; those of `ft_…` also as older releases of ft_launcher had them."""
         more = MORE_FLAGS.get(self.name, "")
-        found = [more, self.flag, f"--{self.name}"] if len(more) == 2 else [self.flag, f"--{self.name}", more]
+        found = (
+            [more, self.flag, f"--{self.name}"]
+            if len(more) == 2
+            else [self.flag, f"--{self.name}", more]
+        )
         if self.name.startswith("ft_"):
             key = self.name[3:]
-            found += [f"--ft-{key}", f"--ft-param-{key}", f"--ft-param-{self.flag[5:]}", f"--ft_param_{key}"]
+            found += [
+                f"--ft-{key}",
+                f"--ft-param-{key}",
+                f"--ft-param-{self.flag[5:]}",
+                f"--ft_param_{key}",
+            ]
         return tuple(dict.fromkeys(filter(None, found)))
 
     @property
@@ -300,7 +325,9 @@ def _options() -> Iterator[Option]:
             continue
         name, how, default, text = line[1:].split(None, 3)
         choices = tuple(how.split("|")) if "|" in how else ()
-        kind = Kind(f"one of {', '.join(choices)}", dict(zip(choices, choices, strict=True)).__getitem__)
+        kind = Kind(
+            f"one of {', '.join(choices)}", dict(zip(choices, choices, strict=True)).__getitem__
+        )
         yield Option(
             name=name,
             of=of,
@@ -310,7 +337,9 @@ def _options() -> Iterator[Option]:
             help=text,
         )
     for key in WITHOUT_EFFECT.split():
-        yield Option(name=f"ft_{key}", of="ft_launcher", mark="~", kind=KINDS["text"], help="Needless here.")
+        yield Option(
+            name=f"ft_{key}", of="ft_launcher", mark="~", kind=KINDS["text"], help="Needless here."
+        )
 
 
 OPTIONS = tuple(_options())
@@ -354,10 +383,14 @@ class _Help(argparse.HelpFormatter):
         super().__init__(prog, max_help_position=26)
 
     def _format_action_invocation(self, action: argparse.Action) -> str:
-        return ", ".join(flag for flag in action.option_strings if "_" not in flag and "-param-" not in flag)
+        return ", ".join(
+            flag for flag in action.option_strings if "_" not in flag and "-param-" not in flag
+        )
 
     def _fill_text(self, text: str, width: int, indent: str) -> str:
-        return textwrap.fill(text, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
+        return textwrap.fill(
+            text, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False
+        )
 
 
 class _Parser(argparse.ArgumentParser):
@@ -366,7 +399,9 @@ class _Parser(argparse.ArgumentParser):
     def _get_option_tuples(self, option_string: str) -> list[Any]:
         actions = {entry[0].dest: entry for entry in super()._get_option_tuples(option_string)}
         if len(actions) > 1:
-            actions = {n: e for n, e in actions.items() if n in BY_NAME and BY_NAME[n].of == "torchrun"} or actions
+            actions = {
+                n: e for n, e in actions.items() if n in BY_NAME and BY_NAME[n].of == "torchrun"
+            } or actions
         # What may mean several is unknown: argparse would refuse it even among the script's own arguments.
         return list(actions.values()) if len(actions) == 1 else []
 
@@ -374,7 +409,9 @@ class _Parser(argparse.ArgumentParser):
         if message.startswith("unrecognized arguments: "):
             flags = [flag for option in OPTIONS for flag in option.flags]
             names = [word.partition("=")[0] for word in message.split() if word.startswith("--")]
-            found = [near[0] for name in names if (near := difflib.get_close_matches(name, flags, n=1))]
+            found = [
+                near[0] for name in names if (near := difflib.get_close_matches(name, flags, n=1))
+            ]
             message += f"; did you mean {', '.join(found).replace('_', '-')}?" if found else ""
         super().error(message.replace(SCRIPT, "SCRIPT"))
 
@@ -424,17 +461,29 @@ class Values:
         return option.kind.of(said, self.named(option.name))
 
 
-def read(arguments: Sequence[str], environ: Mapping[str, str], prog: str = "everstep run") -> Values:
+def read(
+    arguments: Sequence[str], environ: Mapping[str, str], prog: str = "everstep run"
+) -> Values:
     """The command line wins over the environment, that over the files, and each says where a value is from."""
     line = vars(make_parser(prog, shows_all=HELP_ALL in arguments).parse_args(arguments))
     if SCRIPT not in line:
         line.pop(SCRIPT_ARGS, None)
-    above = {o.name: Said(environ[o.variable], o.variable) for o in OPTIONS if o.variable and environ.get(o.variable)}
-    above |= {name: Said(tuple(v) if isinstance(v, list) else v, COMMAND_LINE) for name, v in line.items()}
+    above = {
+        o.name: Said(environ[o.variable], o.variable)
+        for o in OPTIONS
+        if o.variable and environ.get(o.variable)
+    }
+    above |= {
+        name: Said(tuple(v) if isinstance(v, list) else v, COMMAND_LINE) for name, v in line.items()
+    }
     config = _config_file(str(above["config"].value)) if "config" in above else {}
     said = config | above
     if "ft_cfg_path" in said:
-        said = config | _ft_file(str(said["ft_cfg_path"].value), "ignore_missing_fault_tol_cfg" in said) | above
+        said = (
+            config
+            | _ft_file(str(said["ft_cfg_path"].value), "ignore_missing_fault_tol_cfg" in said)
+            | above
+        )
     says_how = {"nnodes", "standalone", "rdzv_endpoint", "lighthouse"} & said.keys()
     # of an older PyTorchJob, say
     if environ.get("RANK") and environ.get("WORLD_SIZE", "1") != "1" and not says_how:
@@ -451,7 +500,9 @@ def show(arguments: Sequence[str], environ: Mapping[str, str]) -> None:
     width = max(len(option.flag) for option in OPTIONS)
     for option in OPTIONS:
         value, origin = values.said(option.name)
-        sys.stdout.write(f"{option.flag:{width}}  {value if isinstance(value, str) else ','.join(value)}  ({origin})\n")
+        sys.stdout.write(
+            f"{option.flag:{width}}  {value if isinstance(value, str) else ','.join(value)}  ({origin})\n"
+        )
     sys.stdout.write(f"{SCRIPT:{width}}  {' '.join([values.script, *values.script_args])}\n")
 
 
@@ -473,7 +524,9 @@ def _config_file(path: str) -> dict[str, Said]:
     where = f"--config {path}"
     table = _yaml(path, where)
     if not isinstance(table, dict):
-        raise ConfigError(f"{where} must be a table of options (`nnodes: 2`), not a {type(table).__name__}")
+        raise ConfigError(
+            f"{where} must be a table of options (`nnodes: 2`), not a {type(table).__name__}"
+        )
     return _said_in(table, path, where, "", {*BY_NAME, SCRIPT, SCRIPT_ARGS} - {"config"})
 
 
@@ -501,7 +554,9 @@ def _find_section(table: object) -> Any:
     return None
 
 
-def _said_in(table: Mapping[Any, Any], path: str, where: str, prefix: str, known: Collection[str]) -> dict[str, Said]:
+def _said_in(
+    table: Mapping[Any, Any], path: str, where: str, prefix: str, known: Collection[str]
+) -> dict[str, Said]:
     found = {}
     for key, value in table.items():
         name = str(key).replace("-", "_").strip()
@@ -512,7 +567,9 @@ def _said_in(table: Mapping[Any, Any], path: str, where: str, prefix: str, known
         elif isinstance(value, dict) and option is not None and option.name in TABLES:
             value = ",".join(f"{word}{TABLES[option.name]}{said}" for word, said in value.items())
         elif not isinstance(value, str):
-            raise ConfigError(f"{where}: {name} is {value!r}; give {option.kind.said if option else 'the path'}")
+            raise ConfigError(
+                f"{where}: {name} is {value!r}; give {option.kind.said if option else 'the path'}"
+            )
         found[prefix + name] = Said(value, path)
     return found
 

@@ -71,12 +71,18 @@ class Failure:
     @property
     def cause(self) -> str:
         """In one line."""
-        return self.raised.cause if self.raised is not None else self.detail or self.status.describe()
+        return (
+            self.raised.cause if self.raised is not None else self.detail or self.status.describe()
+        )
 
     @property
     def would_fail_again(self) -> bool:
         """On any start, as far as can be told: the mistake is in the script, or in how it was called."""
-        return not self.pid or self.status.code == CODE_USAGE or WOULD_FAIL_AGAIN.match(self.cause) is not None
+        return (
+            not self.pid
+            or self.status.code == CODE_USAGE
+            or WOULD_FAIL_AGAIN.match(self.cause) is not None
+        )
 
     @property
     def is_of_the_script(self) -> bool:
@@ -144,7 +150,11 @@ def _cause_in(stack: str) -> str:
 def failure_table(name: str, failures: Sequence[Failure]) -> str:
     """In the form of torchrun's; `name` is what was run."""
     first = first_failure(failures)
-    others = [_described(number, failure, first) for number, failure in enumerate(failures) if failure is not first]
+    others = [
+        _described(number, failure, first)
+        for number, failure in enumerate(failures)
+        if failure is not first
+    ]
     return "\n".join(
         [
             "=" * WIDTH,
@@ -171,7 +181,11 @@ def _described(number: int, failure: Failure, root: Failure | None) -> str:
     """`root`: None for the root cause itself. Only that one's traceback is told, where the console lacks it."""
     status = failure.status
     code = -status.signal if status.signal is not None else status.code
-    stack = failure.raised.stack.strip() if failure.raised is not None and not failure.files.is_shown else ""
+    stack = (
+        failure.raised.stack.strip()
+        if failure.raised is not None and not failure.files.is_shown
+        else ""
+    )
     lines = {
         "cause": "the same" if root is not None and failure.cause == root.cause else failure.cause,
         "time": datetime.datetime.fromtimestamp(int(failure.since)).isoformat(sep="_"),
@@ -182,4 +196,6 @@ def _described(number: int, failure: Failure, root: Failure | None) -> str:
         "log": failure.files.log,
         "traceback": stack.replace("\n", "\n  ") if root is None else "",
     }
-    return "\n".join([f"[{number}]:", *(f"  {name:10}: {said}" for name, said in lines.items() if said)])
+    return "\n".join(
+        [f"[{number}]:", *(f"  {name:10}: {said}" for name, said in lines.items() if said)]
+    )

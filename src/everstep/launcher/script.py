@@ -121,7 +121,9 @@ class _AwaitTorch:
             sys.meta_path.remove(self)
             if os.getpid() == self._pid:  # not in a child: it may have other variables
                 before, now = self._before, os.environ
-                _say_imported(self._channel, [n for n in {*before, *now} if before.get(n) != now.get(n)])
+                _say_imported(
+                    self._channel, [n for n in {*before, *now} if before.get(n) != now.get(n)]
+                )
             self._channel.close()
         return None
 
@@ -210,7 +212,11 @@ def _exec(channel: socket.socket, command: list[str]) -> None:
         # the channel closes with it: that is how the agent learns of success
         os.execvp(command[0], command)
     except (OSError, ValueError) as error:
-        hint = f"; make it executable: chmod +x {command[0]}" if isinstance(error, PermissionError) else ""
+        hint = (
+            f"; make it executable: chmod +x {command[0]}"
+            if isinstance(error, PermissionError)
+            else ""
+        )
         tell_problem(channel, f"{command[0]}: {error}{hint}")
         os._exit(NOT_RUN)
 
@@ -257,7 +263,9 @@ def _show_without(error: BaseException, stripped: types.TracebackType | None) ->
         return
     shown_by = getattr(sys, "excepthook", sys.__excepthook__)
 
-    def hook(kind: type[BaseException], value: BaseException, _: types.TracebackType | None) -> None:
+    def hook(
+        kind: type[BaseException], value: BaseException, _: types.TracebackType | None
+    ) -> None:
         sys.excepthook = shown_by
         value.__traceback__ = sys.last_traceback = stripped
         try:

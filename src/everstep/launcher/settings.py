@@ -74,7 +74,9 @@ def settings_of(arguments: Sequence[str], environ: Mapping[str, str]) -> JobSett
     environ = without_job(environ)
     values = read(arguments, environ)
     if values.ft_control_only:
-        raise ConfigError("--ft-control-only is not supported: run `everstep lighthouse` on that host")
+        raise ConfigError(
+            "--ft-control-only is not supported: run `everstep lighthouse` on that host"
+        )
     if not values.script:
         make_parser().error(f"the following arguments are required: {SCRIPT}")
     return job_settings(values, this_machine(environ))
@@ -107,15 +109,19 @@ def job_settings(values: Values, machine: Machine) -> JobSettings:
         said=values,
         run_as=run_as,
         python=python,
-        environment=dict(machine.environ) | {name: os.path.abspath(path) for name, path in inherited.items() if path},
-        use_standbys=not values.no_standby and run_as is not RunAs.COMMAND and python == machine.python,
+        environment=dict(machine.environ)
+        | {name: os.path.abspath(path) for name, path in inherited.items() if path},
+        use_standbys=not values.no_standby
+        and run_as is not RunAs.COMMAND
+        and python == machine.python,
         node=msgspec.structs.replace(
             spec,
             machine=conf.node_id or name,
             max_restarts=values.max_restarts,
             role=values.role,
             local_world_size=workers,
-            any_group=_may_go(values, number, groups) and spec.ranks is not RankPolicy.INFRASTRUCTURE,
+            any_group=_may_go(values, number, groups)
+            and spec.ranks is not RankPolicy.INFRASTRUCTURE,
             min_healthy=values.nnodes[0] if policy is RestartPolicyName.MIN_HEALTHY else 0,
             failures_max=values.max_node_failures,
         ),
@@ -138,21 +144,30 @@ def _run_as(values: Values) -> RunAs:
     if values.run_path:
         return RunAs.SCRIPT
     if values.module and values.no_python:
-        raise ConfigError(f"{values.named('module')} and {values.named('no_python')} contradict each other; give one")
+        raise ConfigError(
+            f"{values.named('module')} and {values.named('no_python')} contradict each other; give one"
+        )
     return RunAs.COMMAND if values.no_python else RunAs.MODULE if values.module else RunAs.SCRIPT
 
 
 def _conf(values: Values) -> RendezvousConf:
     """What has an option too may be said either way."""
     if values.rdzv_conf.get("store_type", "tcp").lower() != "tcp":
-        raise ConfigError(f"{values.named('rdzv_conf')}: nodes meet at a lighthouse, so leave store_type out")
+        raise ConfigError(
+            f"{values.named('rdzv_conf')}: nodes meet at a lighthouse, so leave store_type out"
+        )
     conf = rendezvous_conf(values.rdzv_conf)
     if conf.group and values.has_groups:
-        raise ConfigError(f"--rdzv-conf group={conf.group}: each replica group has its own; leave it out")
+        raise ConfigError(
+            f"--rdzv-conf group={conf.group}: each replica group has its own; leave it out"
+        )
     ranks = conf.ranks
     if not ranks and values.ft_use_infra_group_rank is not None:
         ranks = "infrastructure" if values.ft_use_infra_group_rank else "previous"
-    token_file, tls_ca = conf.token_file or values.token_file or "", conf.tls_ca or values.tls_ca or ""
+    token_file, tls_ca = (
+        conf.token_file or values.token_file or "",
+        conf.tls_ca or values.tls_ca or "",
+    )
     return dataclasses.replace(conf, ranks=ranks, token_file=token_file, tls_ca=tls_ca)
 
 
@@ -172,11 +187,15 @@ def _restart_policy(values: Values, groups: tuple[str, ...]) -> RestartPolicyNam
     if text is None:
         return RestartPolicyName.GROUP if groups else RestartPolicyName.ANY_FAILED
     if text == RestartPolicyName.GROUP.value and not groups:
-        raise ConfigError("--restart-policy=group needs replica groups: give --replica-groups or --replica-group-id")
+        raise ConfigError(
+            "--restart-policy=group needs replica groups: give --replica-groups or --replica-group-id"
+        )
     return RestartPolicyName(text)
 
 
-def _job_id(values: Values, meeting: Meeting, groups: tuple[str, ...], environ: Mapping[str, str]) -> str:
+def _job_id(
+    values: Values, meeting: Meeting, groups: tuple[str, ...], environ: Mapping[str, str]
+) -> str:
     if values.is_given("rdzv_id") or environ.get("EVERSTEP_JOB_ID"):
         found = values.rdzv_id if values.is_given("rdzv_id") else environ["EVERSTEP_JOB_ID"]
         check_job_id(values.named("rdzv_id"), found)
@@ -200,7 +219,10 @@ def monitor_settings(values: Values) -> MonitorSettings:
             "interval is a hang"
         )
     given = dict(values.ft_rank_section_timeouts)
-    for name, where in {"ft_rank_heartbeat_timeout": HEARTBEAT, "ft_rank_out_of_section_timeout": OUTSIDE}.items():
+    for name, where in {
+        "ft_rank_heartbeat_timeout": HEARTBEAT,
+        "ft_rank_out_of_section_timeout": OUTSIDE,
+    }.items():
         if values.is_given(name):
             given[where] = getattr(values, name)
     limits = LimitPolicy(
@@ -222,17 +244,25 @@ def monitor_settings(values: Values) -> MonitorSettings:
 # ---- replica groups: which ones this node runs, with which devices and ranks
 
 
-def _group_ids(values: Values, node_rank: int | None, meeting: Meeting, hostname: str) -> tuple[str, ...]:
+def _group_ids(
+    values: Values, node_rank: int | None, meeting: Meeting, hostname: str
+) -> tuple[str, ...]:
     """Empty without replica groups. Names that were given, else numbers, else names after the host.
 
     With N nodes to a group, nodes 0 to N - 1 make up the first groups, and so on. Those that are left over are spares.
     """
-    given, count, (nodes_min, nodes_max) = values.replica_group_id, values.replica_groups, values.nnodes
+    given, count, (nodes_min, nodes_max) = (
+        values.replica_group_id,
+        values.replica_groups,
+        values.nnodes,
+    )
     if count is None:
         count = 1 if given else 0
     if count == 0:
         if given:
-            raise ConfigError(f"--replica-group-id={given} and --replica-groups=0 contradict each other; give one")
+            raise ConfigError(
+                f"--replica-group-id={given} and --replica-groups=0 contradict each other; give one"
+            )
         return ()
     first, name = 0, given
     if not given and not meeting.is_alone:
@@ -248,7 +278,9 @@ def _group_ids(values: Values, node_rank: int | None, meeting: Meeting, hostname
             )
     if not name:
         return tuple(str(first + index) for index in range(count))
-    check_name("--replica-group-id (REPLICA_GROUP_ID)", name, REPLICA_ID_CHARS_MAX - len(f"-{count}"))
+    check_name(
+        "--replica-group-id (REPLICA_GROUP_ID)", name, REPLICA_ID_CHARS_MAX - len(f"-{count}")
+    )
     return (name,) if count == 1 else tuple(f"{name}-{index}" for index in range(count))
 
 
@@ -268,13 +300,21 @@ def _may_go(values: Values, number: NodeNumber, groups: tuple[str, ...]) -> bool
     return is_numbered and bool(groups) and 1 in (len(groups), values.nnodes[1])
 
 
-def _number_in_group(values: Values, number: NodeNumber, groups: tuple[str, ...], ranks: str) -> NodeNumber:
+def _number_in_group(
+    values: Values, number: NodeNumber, groups: tuple[str, ...], ranks: str
+) -> NodeNumber:
     nodes_max = values.nnodes[1]
     if groups and number.number is not None:
         # A spare may come to a group where another node has its number.
         is_free = _may_go(values, number, groups) and ranks != RankPolicy.INFRASTRUCTURE.value
-        return dataclasses.replace(number, number=None if is_free else number.number % nodes_max, tasks=0)
-    if values.is_given("node_rank") and values.node_rank >= nodes_max and ranks in ("", "infrastructure"):
+        return dataclasses.replace(
+            number, number=None if is_free else number.number % nodes_max, tasks=0
+        )
+    if (
+        values.is_given("node_rank")
+        and values.node_rank >= nodes_max
+        and ranks in ("", "infrastructure")
+    ):
         raise ConfigError(
             f"{values.named('node_rank')}={values.node_rank} is beyond the {nodes_max} nodes of "
             f"{values.named('nnodes')}: nodes are numbered from 0"
@@ -282,7 +322,9 @@ def _number_in_group(values: Values, number: NodeNumber, groups: tuple[str, ...]
     return number
 
 
-def _split_devices(values: Values, groups: int, devices: tuple[str, ...]) -> tuple[tuple[str, ...], ...]:
+def _split_devices(
+    values: Values, groups: int, devices: tuple[str, ...]
+) -> tuple[tuple[str, ...], ...]:
     """A share for each group, in order; () where they are not split. Raises ConfigError where they cannot be."""
     if groups < 2 or not devices or values.share_devices:
         return ()
@@ -303,8 +345,16 @@ def _workers_per_node(values: Values, groups: int, machine: Machine) -> int:
     if text in ("gpu", "auto") and machine.devices:
         return len(machine.devices) // (groups if groups > 1 and not values.share_devices else 1)
     if text in ("gpu", "auto", "xpu"):
-        why = "the installed torch has no CUDA" if machine.accelerator == "cpu" else "no CUDA device is visible"
-        raise ConfigError(f"{name}={text}: {why}, and no other devices are counted; give the number of workers, or cpu")
+        why = (
+            "the installed torch has no CUDA"
+            if machine.accelerator == "cpu"
+            else "no CUDA device is visible"
+        )
+        raise ConfigError(
+            f"{name}={text}: {why}, and no other devices are counted; give the number of workers, or cpu"
+        )
     if not text.isdecimal() or not 0 < int(text) <= WORKERS_MAX:
-        raise ConfigError(f"{name}={text} must be a number from 1 to {WORKERS_MAX}, auto, gpu or cpu")
+        raise ConfigError(
+            f"{name}={text} must be a number from 1 to {WORKERS_MAX}, auto, gpu or cpu"
+        )
     return int(text)

@@ -39,8 +39,26 @@ main()"""
 # What tells workers apart, and what is read when a device or a process group is made, or later still. Any other
 # variable may be read once, while an interpreter starts or a module is imported.
 READ_LATER = (
-    *("RANK", "LOCAL_", "GROUP_", "ROLE_", "WORLD_SIZE", "MASTER_", "REPLICA_GROUP_ID", "TORCHELASTIC_", "EVERSTEP_"),
-    *("CUDA_VISIBLE_DEVICES", "NCCL_", "GLOO_", "TORCH_NCCL_", "TORCH_GLOO_", "TORCH_DIST_INIT_", "TORCH_SHARE_RDZV_"),
+    *(
+        "RANK",
+        "LOCAL_",
+        "GROUP_",
+        "ROLE_",
+        "WORLD_SIZE",
+        "MASTER_",
+        "REPLICA_GROUP_ID",
+        "TORCHELASTIC_",
+        "EVERSTEP_",
+    ),
+    *(
+        "CUDA_VISIBLE_DEVICES",
+        "NCCL_",
+        "GLOO_",
+        "TORCH_NCCL_",
+        "TORCH_GLOO_",
+        "TORCH_DIST_INIT_",
+        "TORCH_SHARE_RDZV_",
+    ),
     *("TORCH_FR_", "TOKENIZERS_PARALLELISM", "WANDB_"),
 )
 
@@ -114,7 +132,9 @@ class Starter:
             while (standby := self._take_standby(launch)) is not None:
                 with contextlib.suppress(WorkerNotStarted):
                     return self._let_go(standby, launch, fds)
-            return self._let_go(self._begin(launch.environment, fds[1:], Standbys(preload=()), READY_S), launch, fds)
+            return self._let_go(
+                self._begin(launch.environment, fds[1:], Standbys(preload=()), READY_S), launch, fds
+            )
 
     def prepare_standby(self, environment: Mapping[str, str]) -> None:
         """Back when one more waits, or as many as there may be. Raises WorkerNotStarted."""
@@ -146,15 +166,27 @@ class Starter:
     # ---- interpreters
 
     def _begin(
-        self, environment: Mapping[str, str], streams: tuple[int, ...], modules: Standbys, timeout_s: float
+        self,
+        environment: Mapping[str, str],
+        streams: tuple[int, ...],
+        modules: Standbys,
+        timeout_s: float,
     ) -> _Interpreter:
         """One that has imported its modules, and waits."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
-            args = [str(theirs.fileno()), str(os.getpid()), modules.search_path, ",".join(modules.preload), PADDING]
+            args = [
+                str(theirs.fileno()),
+                str(os.getpid()),
+                modules.search_path,
+                ",".join(modules.preload),
+                PADDING,
+            ]
             command = [self._python, "-u", "-c", CODE, *args]
             try:
-                pid = self._parent.submit(_spawn, command, environment, streams, theirs.fileno()).result()
+                pid = self._parent.submit(
+                    _spawn, command, environment, streams, theirs.fileno()
+                ).result()
             except (OSError, ValueError, RuntimeError) as error:
                 ours.close()
                 raise WorkerNotStarted(f"{self._python} could not be started: {error}") from error
@@ -166,7 +198,9 @@ class Starter:
             raise
         return interpreter
 
-    def _let_go(self, interpreter: _Interpreter, launch: Launch, fds: tuple[int, ...]) -> WatchedProcess:
+    def _let_go(
+        self, interpreter: _Interpreter, launch: Launch, fds: tuple[int, ...]
+    ) -> WatchedProcess:
         """It becomes the worker."""
         # not when its process was made: a standby may have waited for hours
         started_at = time.monotonic()
@@ -190,7 +224,10 @@ class Starter:
             interpreter.channel.close()
         else:
             threading.Thread(
-                target=self._replace, args=(interpreter.channel, launch), name="everstep-standby", daemon=True
+                target=self._replace,
+                args=(interpreter.channel, launch),
+                name="everstep-standby",
+                daemon=True,
             ).start()
         return WatchedProcess(interpreter.pid, started_at)
 
@@ -208,7 +245,9 @@ class Starter:
         with self._lock:
             for standby in self._standbys:
                 names = {*standby.environment, *launch.environment}
-                differing = (n for n in names if standby.environment.get(n) != launch.environment.get(n))
+                differing = (
+                    n for n in names if standby.environment.get(n) != launch.environment.get(n)
+                )
                 if all(n.startswith(READ_LATER) for n in differing):
                     self._standbys.remove(standby)
                     return standby
@@ -225,13 +264,21 @@ class Starter:
             return  # it has ended, and never needed torch
         changed = sorted(name for name in json.loads(word[1:]) if not name.startswith(READ_LATER))
         if changed:
-            log.debug("the script sets %s before it imports torch: each start is a new interpreter", ", ".join(changed))
-        elif not self._is_closed.wait(self._settings.after_s) and self._loaders.acquire(blocking=False):
+            log.debug(
+                "the script sets %s before it imports torch: each start is a new interpreter",
+                ", ".join(changed),
+            )
+        elif not self._is_closed.wait(self._settings.after_s) and self._loaders.acquire(
+            blocking=False
+        ):
             try:
                 self.prepare_standby(launch.environment)
             except WorkerNotStarted as error:
                 if not self._is_closed.is_set():
-                    log.warning("restarts will take seconds longer, since no interpreter can wait for them: %s", error)
+                    log.warning(
+                        "restarts will take seconds longer, since no interpreter can wait for them: %s",
+                        error,
+                    )
             finally:
                 self._loaders.release()
 
@@ -249,10 +296,14 @@ def _expect(interpreter: _Interpreter, word: bytes, timeout_s: float) -> None:
     if heard.startswith(script.PROBLEM):
         raise WorkerNotStarted(heard[1:].decode(errors="replace"))
     if heard != word:
-        raise WorkerNotStarted("the process ended before it came to the script; its stderr may say why")
+        raise WorkerNotStarted(
+            "the process ended before it came to the script; its stderr may say why"
+        )
 
 
-def _spawn(command: list[str], environment: Mapping[str, str], streams: tuple[int, ...], channel: int) -> int:
+def _spawn(
+    command: list[str], environment: Mapping[str, str], streams: tuple[int, ...], channel: int
+) -> int:
     """The pid of a child of the calling thread."""
     stdin, stdout, stderr = streams
     process = subprocess.Popen(
@@ -288,5 +339,7 @@ def _descriptors(launch: Launch) -> Iterator[tuple[int, ...]]:
         for number, stream in enumerate(streams):
             if stream is None:
                 is_open = os.path.exists(f"/proc/self/fd/{number}")
-                streams[number] = number if is_open else stack.enter_context(open(os.devnull, "r+b")).fileno()
+                streams[number] = (
+                    number if is_open else stack.enter_context(open(os.devnull, "r+b")).fileno()
+                )
         yield (fd, *(stream for stream in streams if stream is not None))

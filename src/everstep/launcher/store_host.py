@@ -88,7 +88,9 @@ class StoreHost:
             assert self._orders is not None
             # it has ended: `on_end` says so
             with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-                socket.send_fds(self._orders, [message], [listener.fileno()] if listener is not None else [])
+                socket.send_fds(
+                    self._orders, [message], [listener.fileno()] if listener is not None else []
+                )
 
     def _start(self) -> None:
         if self._orders is not None:
@@ -101,7 +103,9 @@ class StoreHost:
                 env=dict(self._environment),
                 start_new_session=True,  # Ctrl-C is not for it
             )
-        threading.Thread(target=self._watch, args=(self._process,), name="everstep-store", daemon=True).start()
+        threading.Thread(
+            target=self._watch, args=(self._process,), name="everstep-store", daemon=True
+        ).start()
 
     def _watch(self, process: "subprocess.Popen[bytes]") -> None:
         code = process.wait()
@@ -157,7 +161,9 @@ def serve() -> None:
         stores.pop(group, None)
         for fd in fds:
             port = socket.socket(fileno=os.dup(fd)).getsockname()[1]
-            stores[group] = TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=fd)
+            stores[group] = TCPStore(
+                host, port, is_master=True, wait_for_workers=False, master_listen_fd=fd
+            )
 
 
 if __name__ == "__main__":

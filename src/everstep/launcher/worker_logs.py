@@ -57,9 +57,13 @@ def make_log_folder(settings: JobSettings, scratch: Path) -> Path | None:
             settings.log_dir.mkdir(parents=True, exist_ok=True)
             folder = tempfile.mkdtemp(prefix=f"{name}_", dir=settings.log_dir)
         else:
-            folder = tempfile.mkdtemp(prefix=f"everstep_{name}_", dir=None if is_asked_for else scratch)
+            folder = tempfile.mkdtemp(
+                prefix=f"everstep_{name}_", dir=None if is_asked_for else scratch
+            )
     except OSError as error:
-        log.warning("no log directory: %s; workers' output goes to the console, tracebacks are lost", error)
+        log.warning(
+            "no log directory: %s; workers' output goes to the console, tracebacks are lost", error
+        )
         return None
     if is_asked_for:
         log.info("log directory set to: %s", folder)
@@ -94,7 +98,9 @@ class AttemptLogs:
     `parent`: what `make_log_folder` made; `base_rank`: of local rank 0.
     """
 
-    def __init__(self, settings: JobSettings, parent: Path | None, group: str, restarts: int, base_rank: int) -> None:
+    def __init__(
+        self, settings: JobSettings, parent: Path | None, group: str, restarts: int, base_rank: int
+    ) -> None:
         self._settings = settings
         if parent is not None and group:
             parent /= f"group_{group.replace('/', '_')}"
@@ -117,29 +123,47 @@ class AttemptLogs:
         error_file = f"{folder}/error.json" if folder is not None else ""
         streams = tuple(self._streams[others:])
         return WorkerFiles(
-            stdout=stdout, stderr=stderr, error_file=error_file, log=path, is_shown=is_shown, streams=streams
+            stdout=stdout,
+            stderr=stderr,
+            error_file=error_file,
+            log=path,
+            is_shown=is_shown,
+            streams=streams,
         )
 
-    def _open(self, local_rank: int, folder: Path | None, name: str) -> tuple[int | None, str, bool]:
+    def _open(
+        self, local_rank: int, folder: Path | None, name: str
+    ) -> tuple[int | None, str, bool]:
         """What the worker gets, the file that this stream goes to, and whether the console shows it."""
         settings = self._settings
         console = 1 if name == "stdout" else 2  # and so torchrun counts the streams
-        is_tee, is_redirected = (bool(of[local_rank] & console) for of in (settings.said.tee, settings.said.redirects))
+        is_tee, is_redirected = (
+            bool(of[local_rank] & console) for of in (settings.said.tee, settings.said.redirects)
+        )
         path = f"{folder}/{name}.log" if folder is not None and (is_tee or is_redirected) else ""
-        is_wanted = settings.said.local_ranks_filter is None or local_rank in settings.said.local_ranks_filter
+        is_wanted = (
+            settings.said.local_ranks_filter is None
+            or local_rank in settings.said.local_ranks_filter
+        )
         is_shown = is_wanted and (is_tee or not path)
         if not path and not is_shown:
             self._ours.append(os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC))
             return self._ours[-1], "", False
         if not path:
-            return self._open_terminal(local_rank, console) if os.isatty(console) else None, "", True
+            return (
+                self._open_terminal(local_rank, console) if os.isatty(console) else None,
+                "",
+                True,
+            )
         ours, theirs = os.pipe2(os.O_CLOEXEC)
         with contextlib.suppress(OSError):  # beyond what this user may have: the usual size does
             fcntl.fcntl(ours, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
         self._ours.append(theirs)
         found = self._filter(name) if is_tee else None
         shown = console if is_shown else None
-        self._streams.append(_Stream(ours, _File(path), shown, self._prefix(local_rank, is_tee), found))
+        self._streams.append(
+            _Stream(ours, _File(path), shown, self._prefix(local_rank, is_tee), found)
+        )
         self._streams[-1].start()
         return theirs, path, is_shown
 
@@ -152,10 +176,14 @@ class AttemptLogs:
             except OSError:  # the system has none left: the agent's own does
                 return None
             tty.setraw(theirs)
-            fcntl.ioctl(theirs, termios.TIOCSWINSZ, fcntl.ioctl(console, termios.TIOCGWINSZ, bytes(8)))
+            fcntl.ioctl(
+                theirs, termios.TIOCSWINSZ, fcntl.ioctl(console, termios.TIOCGWINSZ, bytes(8))
+            )
             self._ours.append(theirs)
             self._terminals[where] = theirs
-            prefix = self._prefix(local_rank, False) if len(self._settings.replica_groups) > 1 else b""
+            prefix = (
+                self._prefix(local_rank, False) if len(self._settings.replica_groups) > 1 else b""
+            )
             self._streams.append(_Stream(ours, _File(os.devnull), console, prefix, None))
             self._streams[-1].start()
         return self._terminals[where]
@@ -189,16 +217,26 @@ class AttemptLogs:
     def _prefix(self, local_rank: int, is_tee: bool) -> bytes:
         settings = self._settings
         if settings.log_line_prefix:
-            fields = {"role_name": settings.node.role, "rank": self._base_rank + local_rank, "local_rank": local_rank}
+            fields = {
+                "role_name": settings.node.role,
+                "rank": self._base_rank + local_rank,
+                "local_rank": local_rank,
+            }
             return string.Template(settings.log_line_prefix).safe_substitute(fields).encode()
         worker = f"{settings.node.role}{local_rank}"
         if self._group:
-            worker = f"group {self._group}" + f", {worker}" * (is_tee or settings.node.local_world_size > 1)
+            worker = f"group {self._group}" + f", {worker}" * (
+                is_tee or settings.node.local_world_size > 1
+            )
         return f"[{worker}]:".encode()
 
     def _filter(self, name: str) -> "_Filter | None":
         settings = self._settings
-        words = settings.said.duplicate_stdout_filters if name == "stdout" else settings.said.duplicate_stderr_filters
+        words = (
+            settings.said.duplicate_stdout_filters
+            if name == "stdout"
+            else settings.said.duplicate_stderr_filters
+        )
         if words and name not in self._filters:
             file = _File(f"{self._folder}/filtered_{name}.log")
             self._filters[name] = file, tuple(word.encode() for word in words)
@@ -239,7 +277,9 @@ _Filter = tuple[_File, tuple[bytes, ...]]  # lines with one of the words go to t
 class _Stream(threading.Thread):
     """One of a worker's streams, from its pipe to the file, and to the console if there is one."""
 
-    def __init__(self, fd: int, file: _File, console: int | None, prefix: bytes, found: _Filter | None) -> None:
+    def __init__(
+        self, fd: int, file: _File, console: int | None, prefix: bytes, found: _Filter | None
+    ) -> None:
         super().__init__(name="everstep-logs", daemon=True)
         self._fd = fd
         self._file = file
@@ -287,7 +327,11 @@ class _Stream(threading.Thread):
             _write_console(self._console, b"".join(shown))
         if self._filter is not None:
             file, words = self._filter
-            found = [told for line, told in zip(lines, shown, strict=True) if any(word in line for word in words)]
+            found = [
+                told
+                for line, told in zip(lines, shown, strict=True)
+                if any(word in line for word in words)
+            ]
             file.write(b"".join(found))
 
     def _end_of(self, line: bytes) -> bytes:

@@ -54,7 +54,9 @@ def common_environment(settings: JobSettings) -> dict[str, str]:
     """What all workers of this agent have in their environment."""
     environment = dict(settings.environment)
     environment |= {
-        "TORCHELASTIC_SIGNALS_TO_HANDLE": ",".join(signal.Signals(n).name for n in settings.said.signals_to_handle),
+        "TORCHELASTIC_SIGNALS_TO_HANDLE": ",".join(
+            signal.Signals(n).name for n in settings.said.signals_to_handle
+        ),
         "EVERSTEP_JOB_ID": settings.job_id,
     }
     environment.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
@@ -94,7 +96,9 @@ class AttemptWorkers:
     signals it: it prints, flushes and cleans up. `start` and `stop` on one thread; `fence` and `vouch` on any.
     """
 
-    def __init__(self, agent: "Agent", client: NodeClient, start: StartWorkers, round_: RoundInfo) -> None:
+    def __init__(
+        self, agent: "Agent", client: NodeClient, start: StartWorkers, round_: RoundInfo
+    ) -> None:
         assert round_.workers is not None, "the lighthouse has numbered them"
         self._agent = agent
         self._client = client
@@ -102,14 +106,20 @@ class AttemptWorkers:
         self._round = round_
         self._ranks = round_.workers
         self._workers: dict[str, _Worker] = {}  # all that began, by name
-        self.logs = AttemptLogs(agent.settings, agent.log_folder, start.group, start.restarts, self._ranks.base_rank)
+        self.logs = AttemptLogs(
+            agent.settings, agent.log_folder, start.group, start.restarts, self._ranks.base_rank
+        )
 
     def start(self) -> None:
-        watched = [*filter(None, map(self._start_one, range(self._agent.settings.node.local_world_size)))]
+        watched = [
+            *filter(None, map(self._start_one, range(self._agent.settings.node.local_world_size)))
+        ]
         self.logs.started()
         # Not before all have begun: one that ends at once would have its siblings told to end while they start.
         for worker in watched:
-            worker.process.watch(functools.partial(self._on_death, worker), functools.partial(self._on_exit, worker))
+            worker.process.watch(
+                functools.partial(self._on_death, worker), functools.partial(self._on_exit, worker)
+            )
 
     def stop(self, how: Stop, number: int = signal.SIGTERM) -> None:
         """Ask by signal `number`, or kill."""
@@ -139,7 +149,9 @@ class AttemptWorkers:
         if self._agent.monitor.restarts_itself(worker.number):
             return
         if os.path.exists(worker.files.error_file):
-            _later(self._agent.settings.shutdown_timeout_s, worker.process.signal_group, signal.SIGKILL)
+            _later(
+                self._agent.settings.shutdown_timeout_s, worker.process.signal_group, signal.SIGKILL
+            )
         else:
             worker.process.why_ended = "it did not answer, and the others went on without it"
             worker.process.signal_group(signal.SIGKILL)
@@ -150,15 +162,26 @@ class AttemptWorkers:
 
     def log_ends(self) -> str:
         """What each running worker has written last. Any thread; reads files."""
-        return "\n\n".join(map(self._log_end, self._running()[:LOGS_MAX])) or "no worker of this group runs here now"
+        return (
+            "\n\n".join(map(self._log_end, self._running()[:LOGS_MAX]))
+            or "no worker of this group runs here now"
+        )
 
     def _log_end(self, worker: _Worker) -> str:
         """Of what passes through this agent; else of the file that it and its workers were started with."""
         ends = [(stream.goes_to, stream.end()) for stream in worker.files.streams]
-        files = dict.fromkeys(os.path.realpath(f"/proc/{worker.process.pid}/fd/{number}") for number in (1, 2))
-        said = [f"{where}:\n{end}" for where, end in [*ends, *zip(files, map(log_end, files), strict=True)] if end]
+        files = dict.fromkeys(
+            os.path.realpath(f"/proc/{worker.process.pid}/fd/{number}") for number in (1, 2)
+        )
+        said = [
+            f"{where}:\n{end}"
+            for where, end in [*ends, *zip(files, map(log_end, files), strict=True)]
+            if end
+        ]
         hint = "it has written nothing, or to a pipe of the agent's: `everstep run --tee 3` shows that here, too"
-        return "\n\n".join([f"== {self._name(worker.local_rank)} on {socket.gethostname()}", *(said or [hint])])
+        return "\n\n".join(
+            [f"== {self._name(worker.local_rank)} on {socket.gethostname()}", *(said or [hint])]
+        )
 
     # ---- starting
 
@@ -180,7 +203,8 @@ class AttemptWorkers:
             run_as=settings.run_as,
             target=settings.said.script,
             args=tuple(
-                string.Template(arg).safe_substitute(local_rank=local_rank) for arg in settings.said.script_args
+                string.Template(arg).safe_substitute(local_rank=local_rank)
+                for arg in settings.said.script_args
             ),
             environment=environment,
             cwd=os.getcwd(),
@@ -193,21 +217,34 @@ class AttemptWorkers:
         except WorkerNotStarted as error:
             monitor.remove_rank(number)
             group, rank = self._start.group, self._ranks.base_rank + local_rank
-            failure = Failure(group=group, rank=rank, local_rank=local_rank, at=time.time(), detail=str(error))
+            failure = Failure(
+                group=group, rank=rank, local_rank=local_rank, at=time.time(), detail=str(error)
+            )
             self._tell_gone(local_rank, failure.status, failure, failure)
             return None
         stderr, name = STDERR if files.stderr is None else files.stderr, self._name(local_rank)
         tell = functools.partial(self._hear, name)
         monitor.add_rank(number, process, tell, stderr, name)
         on_links = worker_name(token, process.pid)
-        worker = _Worker(name=on_links, local_rank=local_rank, process=process, files=files, steps=steps, number=number)
+        worker = _Worker(
+            name=on_links,
+            local_rank=local_rank,
+            process=process,
+            files=files,
+            steps=steps,
+            number=number,
+        )
         self._workers[on_links] = worker
         self._client.worker_started(on_links)
         return worker
 
     def _cpus(self, local_rank: int) -> frozenset[int]:
         settings, cpus = self._agent.settings, self._agent.cpus
-        first = settings.replica_groups.index(self._start.group) * len(settings.devices[0]) if settings.devices else 0
+        first = (
+            settings.replica_groups.index(self._start.group) * len(settings.devices[0])
+            if settings.devices
+            else 0
+        )
         return cpus[first + local_rank] if first + local_rank < len(cpus) else frozenset()
 
     def _name(self, local_rank: int) -> str:
@@ -237,14 +274,19 @@ class AttemptWorkers:
         }
         # other worlds train alone, unless the user's environment names a lighthouse
         if group := self._start.group:
-            environment |= {"EVERSTEP_LIGHTHOUSE": self._agent.lighthouse, "REPLICA_GROUP_ID": group}
+            environment |= {
+                "EVERSTEP_LIGHTHOUSE": self._agent.lighthouse,
+                "REPLICA_GROUP_ID": group,
+            }
         visible = environment.get("CUDA_VISIBLE_DEVICES", "")
         devices = tuple(name.strip() for name in visible.split(",")) if visible else ()
         if settings.devices:
             devices = settings.devices[settings.replica_groups.index(group)]
         if settings.said.virtual_local_rank:
             environment["LOCAL_RANK"] = "0"
-            environment["CUDA_VISIBLE_DEVICES"] = devices[local_rank] if local_rank < len(devices) else str(local_rank)
+            environment["CUDA_VISIBLE_DEVICES"] = (
+                devices[local_rank] if local_rank < len(devices) else str(local_rank)
+            )
         elif devices:
             environment["CUDA_VISIBLE_DEVICES"] = ",".join(devices)
         return environment
@@ -256,7 +298,9 @@ class AttemptWorkers:
             case Suspected(clock=clock):
                 log.warning("%s may hang: %s", name, event.detail)
                 age_s = time.monotonic() - clock.since
-                self._client.report(report(news=RankNews.SUSPECTED, section=clock.section, age_s=age_s))
+                self._client.report(
+                    report(news=RankNews.SUSPECTED, section=clock.section, age_s=age_s)
+                )
             case Cleared():
                 log.info("%s: %s", name, event.detail)
                 self._client.report(report(news=RankNews.CLEARED))
@@ -290,11 +334,18 @@ class AttemptWorkers:
         if not status.is_clean:
             failure = self._failure_of(worker)
             # Others may have failed before it, and clean up still.
-            root = first_failure([self._failure_of(other) for other in self._workers.values() if _has_failed(other)])
+            root = first_failure(
+                [self._failure_of(other) for other in self._workers.values() if _has_failed(other)]
+            )
         self._tell_gone(worker.local_rank, status, failure, root, **_progress_in(worker.steps))
 
     def _tell_gone(
-        self, local_rank: int, status: ExitStatus, failure: Failure | None, root: Failure | None, **progress: Any
+        self,
+        local_rank: int,
+        status: ExitStatus,
+        failure: Failure | None,
+        root: Failure | None,
+        **progress: Any,
     ) -> None:
         rank = f"rank {root.rank}: " if root is not None and self._ranks.world_size > 1 else ""
         gone = WorkerGone(

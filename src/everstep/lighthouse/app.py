@@ -59,7 +59,9 @@ class Lighthouse:
 
     def __init__(self, settings: LighthouseSettings) -> None:
         self._settings = settings
-        self._state: StateDir | EtcdState | None = EtcdState(settings.state) if settings.state else None
+        self._state: StateDir | EtcdState | None = (
+            EtcdState(settings.state) if settings.state else None
+        )
         if settings.state_dir is not None:
             self._state = StateDir(settings.state_dir)
         self._jobs: Jobs | None = None
@@ -100,7 +102,9 @@ class Lighthouse:
     def in_thread(cls, settings: LighthouseSettings) -> Iterator["Lighthouse"]:
         """Serve on a thread of its own until the block ends."""
         lighthouse = cls(settings)
-        ready: concurrent.futures.Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = concurrent.futures.Future()
+        ready: concurrent.futures.Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = (
+            concurrent.futures.Future()
+        )
 
         async def serve() -> None:
             stop = asyncio.Event()
@@ -131,13 +135,21 @@ class Lighthouse:
         """What is closed does not tell the jobs: for their state machines it is a sudden end."""
         token, state, closing = self._settings.token, self._state, self._closing
         # A forked child that kept listening would take this port's connections and answer none.
-        closing.callback(fork_guard.guard(lambda: [listener.fileno()] if listener.fileno() >= 0 else []))
+        closing.callback(
+            fork_guard.guard(lambda: [listener.fileno()] if listener.fileno() >= 0 else [])
+        )
         jobs = self._jobs = Jobs(self._settings, state)
-        app = web.Application(middlewares=[look_after, refuse_foreign_pages(has_token=token is not None)])
+        app = web.Application(
+            middlewares=[look_after, refuse_foreign_pages(has_token=token is not None)]
+        )
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
         closing.push_async_callback(runner.cleanup)
         self._server = LinkServer(
-            jobs, token, nodes=jobs.rendezvous, on_proven=trust, may_speak=lambda: state is None or state.leads
+            jobs,
+            token,
+            nodes=jobs.rendezvous,
+            on_proven=trust,
+            may_speak=lambda: state is None or state.leads,
         )
         closing.callback(self._server.close)
         jobs.attach(self._server)
@@ -155,7 +167,11 @@ class Lighthouse:
 
     async def deposed(self) -> str:
         """Wait until another lighthouse may lead; this one sends nothing more. Returns the reason."""
-        return await (self._state.deposed() if self._state is not None else asyncio.get_running_loop().create_future())
+        return await (
+            self._state.deposed()
+            if self._state is not None
+            else asyncio.get_running_loop().create_future()
+        )
 
 
 class _Pages:
@@ -198,7 +214,9 @@ class _Pages:
     async def _metrics(self, request: web.Request) -> web.Response:
         self._check(request, "read")
         text = _exposition(self._jobs.status())
-        return web.Response(body=text.encode(), headers={"Content-Type": "text/plain; version=0.0.4"})
+        return web.Response(
+            body=text.encode(), headers={"Content-Type": "text/plain; version=0.0.4"}
+        )
 
     async def _watch(self, request: web.Request) -> web.StreamResponse:
         self._check(request, "read")
@@ -217,7 +235,9 @@ class _Pages:
         job = _job(request)
         summary = self._jobs.summary(job, None)
         if summary is None:
-            raise web.HTTPNotFound(text=f"no job {job!r} here; jobs: {', '.join(self._jobs.names()) or 'none'}\n")
+            raise web.HTTPNotFound(
+                text=f"no job {job!r} here; jobs: {', '.join(self._jobs.names()) or 'none'}\n"
+            )
         return web.Response(text=self._site.report(summary, self._jobs.streams.all_last_words(job)))
 
     async def _operate(self, request: web.Request) -> web.Response:
@@ -266,7 +286,10 @@ def serve(settings: LighthouseSettings, on_ready: Callable[[Lighthouse], None]) 
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT,) if is_deaf else (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop.set)
-        stopped, serving = loop.create_task(stop.wait()), loop.create_task(_serve_again_and_again(settings, on_ready))
+        stopped, serving = (
+            loop.create_task(stop.wait()),
+            loop.create_task(_serve_again_and_again(settings, on_ready)),
+        )
         await asyncio.wait({stopped, serving}, return_when=asyncio.FIRST_COMPLETED)
         for task in (stopped, serving):
             task.cancel()
@@ -279,7 +302,9 @@ def serve(settings: LighthouseSettings, on_ready: Callable[[Lighthouse], None]) 
     run_until_complete(until_signalled)
 
 
-async def _serve_again_and_again(settings: LighthouseSettings, on_ready: Callable[[Lighthouse], None]) -> NoReturn:
+async def _serve_again_and_again(
+    settings: LighthouseSettings, on_ready: Callable[[Lighthouse], None]
+) -> NoReturn:
     while True:
         async with Lighthouse(settings) as lighthouse:
             on_ready(lighthouse)
@@ -342,17 +367,26 @@ def _tls(settings: LighthouseSettings) -> ssl.SSLContext | None:
 
 METRICS = {
     "groups_training": ("gauge", "Replica groups that train."),
-    "groups_wanted": ("gauge", "Replica groups that should: all that are known and have not left on purpose."),
+    "groups_wanted": (
+        "gauge",
+        "Replica groups that should: all that are known and have not left on purpose.",
+    ),
     "step": ("gauge", "Committed optimizer steps."),
     "steps_per_second": ("gauge", "Committed steps a second, over the last 15 s."),
     "seconds_since_step": ("gauge", "Time since the last committed step was heard of."),
     "loss": ("gauge", "The last that a script has told."),
-    "goodput": ("gauge", "Part of the time since the job's first start that went into steps which count."),
+    "goodput": (
+        "gauge",
+        "Part of the time since the job's first start that went into steps which count.",
+    ),
     "seconds_since_checkpoint": ("gauge", "Age of the newest checkpoint."),
     "failures_total": ("counter", "Members that failed, since this lighthouse knows the job."),
     "seconds_total": ("counter", "Where the job's time went since its first start, by account."),
     "group_up": ("gauge", "1 while the group trains, else 0."),
-    "group_restarts": ("gauge", "Restarts that count against --max-restarts, as of the last failure."),
+    "group_restarts": (
+        "gauge",
+        "Restarts that count against --max-restarts, as of the last failure.",
+    ),
 }
 
 
@@ -366,7 +400,11 @@ def _exposition(jobs: Mapping[str, Mapping[str, Any]]) -> str:
                 samples[name].append(f"everstep_{name}{{{told}}} {value}")
     lines = []
     for name, (kind, text) in METRICS.items():
-        lines += [f"# HELP everstep_{name} {text}", f"# TYPE everstep_{name} {kind}", *samples[name]]
+        lines += [
+            f"# HELP everstep_{name} {text}",
+            f"# TYPE everstep_{name} {kind}",
+            *samples[name],
+        ]
     return "\n".join(lines) + "\n"
 
 
@@ -382,7 +420,11 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
     yield "seconds_since_checkpoint", of_job, summary["saved_s_ago"]
     yield "failures_total", of_job, job["failures"]
     for account in ("training", "missing", "disturbed"):
-        yield "seconds_total", {"job": job_id, "account": account}, job["pace"]["time"][f"{account}_s"]
+        yield (
+            "seconds_total",
+            {"job": job_id, "account": account},
+            job["pace"]["time"][f"{account}_s"],
+        )
     for group in summary["groups"]:
         of_group = {"job": job_id, "group": group["name"]}
         yield "group_up", of_group, int(group["state"] in ("training", "running", "leaving"))

@@ -74,7 +74,9 @@ class Etcd:
         host, port = member
         connection = http.client.HTTPConnection(host, port, timeout=REQUEST_S)
         if self._tls is not None:
-            connection = http.client.HTTPSConnection(host, port, timeout=REQUEST_S, context=self._tls)
+            connection = http.client.HTTPSConnection(
+                host, port, timeout=REQUEST_S, context=self._tls
+            )
         try:
             with contextlib.closing(connection):
                 connection.request("POST", f"/v3/{method}", json.dumps(body))
@@ -145,7 +147,9 @@ class EtcdState:
                 {"key": key, "target": "MOD", "mod_revision": revision},
             ]
             put = {"request_put": {"key": key, "value": value}}
-            answer = self._etcd.call("kv/txn", {"compare": is_ours, "success": [put], "failure": look})
+            answer = self._etcd.call(
+                "kv/txn", {"compare": is_ours, "success": [put], "failure": look}
+            )
             if answer.get("succeeded"):
                 self._records[job_id] = value, answer["header"]["revision"]
                 return
@@ -295,7 +299,9 @@ def _tls(options: dict[str, str]) -> ssl.SSLContext:
         if "cert" in options:
             context.load_cert_chain(options["cert"], options.get("key"))
     except OSError as error:  # ssl.SSLError is one
-        raise ConfigError(f"--state: {', '.join(options.values())} are no usable PEM files: {error}") from error
+        raise ConfigError(
+            f"--state: {', '.join(options.values())} are no usable PEM files: {error}"
+        ) from error
     return context
 
 

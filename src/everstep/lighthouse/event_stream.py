@@ -74,7 +74,9 @@ class EventStreams:
         if feed is not None and feed.log is not None:
             feed.append(event)
 
-    def summary(self, job_id: str, status: dict[str, object], rows_max: int | None = None) -> dict[str, object]:
+    def summary(
+        self, job_id: str, status: dict[str, object], rows_max: int | None = None
+    ) -> dict[str, object]:
         """What people are shown of a job that is served; `status` as in /api/v1/status."""
         return summary(job_id, status, self._feeds[job_id].chronicle, time.time(), rows_max)
 
@@ -88,7 +90,9 @@ class EventStreams:
 
     def all_last_words(self, job_id: str) -> dict[str, str]:
         """By group, of a job that is served."""
-        return {name: record.last_words for name, record in self._feeds[job_id].chronicle.groups.items()}
+        return {
+            name: record.last_words for name, record in self._feeds[job_id].chronicle.groups.items()
+        }
 
     def forget(self, job_id: str) -> None:
         """The job was dropped; its log goes with it, once nobody reads."""
@@ -111,7 +115,9 @@ class EventStreams:
             known = ", ".join(j for j, f in self._feeds.items() if f.log is not None) or "none"
             raise web.HTTPNotFound(text=f"no job {job_id!r} here; jobs: {known}\n")
         if self._readers >= READERS_MAX:
-            raise web.HTTPServiceUnavailable(text=f"{READERS_MAX} readers are subscribed; this is the limit\n")
+            raise web.HTTPServiceUnavailable(
+                text=f"{READERS_MAX} readers are subscribed; this is the limit\n"
+            )
         feed = self._feeds.setdefault(job_id, Feed())
         response = await open_stream(request)
         self._readers += 1
@@ -123,11 +129,17 @@ class EventStreams:
         finally:
             self._readers -= 1
             feed.readers -= 1
-            if not feed.readers and self._feeds.get(job_id) is feed and self._snapshot(job_id) is None:
+            if (
+                not feed.readers
+                and self._feeds.get(job_id) is feed
+                and self._snapshot(job_id) is None
+            ):
                 del self._feeds[job_id]
         return response
 
-    async def _stream(self, feed: Feed, job_id: str, response: web.StreamResponse, cursor: str, follow: bool) -> None:
+    async def _stream(
+        self, feed: Feed, job_id: str, response: web.StreamResponse, cursor: str, follow: bool
+    ) -> None:
         await write(response, b": everstep events\n\n")
         why = "the log does not reach back so far" if cursor else "subscribed"
         while not self._is_closed:
@@ -151,11 +163,17 @@ class EventStreams:
 def encode(event: JobEvent) -> bytes:
     """One server-sent event. JSON has no raw line breaks, so one data line holds it."""
     data = msgspec.json.encode(event)
-    return b"id: %s\nevent: %s\ndata: %s\n\n" % (event.cursor.encode(), event.kind.value.encode(), data)
+    return b"id: %s\nevent: %s\ndata: %s\n\n" % (
+        event.cursor.encode(),
+        event.kind.value.encode(),
+        data,
+    )
 
 
 async def open_stream(request: web.Request) -> web.StreamResponse:
-    response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"})
+    response = web.StreamResponse(
+        headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"}
+    )
     await response.prepare(request)
     return response
 

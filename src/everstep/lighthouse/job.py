@@ -65,7 +65,9 @@ def make_machine(
         stuck_timeout_s=settings.stuck_timeout_s,
         stuck_floor_s=settings.stuck_floor_s,
         stuck_initial_s=settings.stuck_initial_s,
-        gone_return_timeout_s=GONE_RETURN_OF_SEVERAL_S if settings.state else JobConfig.gone_return_timeout_s,
+        gone_return_timeout_s=GONE_RETURN_OF_SEVERAL_S
+        if settings.state
+        else JobConfig.gone_return_timeout_s,
         ids_above=int(time.time() - FIRST_DAY) // 60,
     )
     return LighthouseMachine(config, record, is_doubtful=is_doubtful)
@@ -133,12 +135,16 @@ class Job(Generic[MachineT]):
     @property
     def is_over(self) -> bool:
         """Nobody is connected, and the job remembers nothing that a member could need."""
-        return not self.open_links and (self.record is None or self.record.ended or self.record.current is None)
+        return not self.open_links and (
+            self.record is None or self.record.ended or self.record.current is None
+        )
 
     @property
     def is_forgettable(self) -> bool:
         """The job can be dropped from memory: the journal has everything for whoever connects next."""
-        return self.is_over or (self._journal is not None and not self.open_links and not self._queue)
+        return self.is_over or (
+            self._journal is not None and not self.open_links and not self._queue
+        )
 
     async def close(self) -> None:
         """Send and write nothing more. Waits for a write that is running."""
@@ -172,7 +178,9 @@ class Job(Generic[MachineT]):
             if isinstance(head, int) and head > self._durable:
                 if self._journal is not None:
                     if self._writing is None:
-                        self._writing = asyncio.get_running_loop().create_task(self._write(self._journal))
+                        self._writing = asyncio.get_running_loop().create_task(
+                            self._write(self._journal)
+                        )
                     return
                 self.record, self._durable = self._newest, self._persists
             self._queue.popleft()
@@ -220,9 +228,16 @@ class Job(Generic[MachineT]):
         """The journal cannot be written, so the job must not decide anything. Tell everybody, and keep trying."""
         remedy = _REMEDIES.get(error.errno or 0, journal.remedy)
         fields: dict[str, object] = {"journal": str(journal), "error": str(error)}
-        if self._say("journal not written", fields | {"remedy": f"{remedy}; the job waits meanwhile"}, logging.ERROR):
+        if self._say(
+            "journal not written",
+            fields | {"remedy": f"{remedy}; the job waits meanwhile"},
+            logging.ERROR,
+        ):
             why = error.strerror or str(error)
-            self._links.send(Waiting(f"the lighthouse cannot write its journal ({why}): {remedy}"), self.open_links)
+            self._links.send(
+                Waiting(f"the lighthouse cannot write its journal ({why}): {remedy}"),
+                self.open_links,
+            )
 
     def _crashed(self, error: Exception) -> None:
         if not self._is_closed:

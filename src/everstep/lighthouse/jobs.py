@@ -8,7 +8,12 @@ from collections.abc import Callable
 from typing import Any
 
 from everstep.config import LighthouseSettings
-from everstep.core.lighthouse.lighthouse import DrainGroup, LighthouseMachine, LinkMessage, StartNewHistory
+from everstep.core.lighthouse.lighthouse import (
+    DrainGroup,
+    LighthouseMachine,
+    LinkMessage,
+    StartNewHistory,
+)
 from everstep.core.messages import JournalRecord, LinkClosed, Refused, ToLighthouse
 from everstep.core.types import RefusalCode
 from everstep.errors import ConfigError
@@ -37,7 +42,10 @@ class Jobs:
     """Passes the links' events to their jobs (it is the server's LinkListener). `state` None: memory only."""
 
     def __init__(
-        self, settings: LighthouseSettings, state: StateDir | EtcdState | None, new_machine: NewMachine = make_machine
+        self,
+        settings: LighthouseSettings,
+        state: StateDir | EtcdState | None,
+        new_machine: NewMachine = make_machine,
     ) -> None:
         self._settings = settings
         self._new_machine = new_machine
@@ -73,7 +81,10 @@ class Jobs:
 
     def status(self) -> dict[str, dict[str, object]]:
         found = {job_id: self._status_of(job_id) or {} for job_id in self._jobs}
-        return {job_id: {**status, "summary": self.streams.summary(job_id, status)} for job_id, status in found.items()}
+        return {
+            job_id: {**status, "summary": self.streams.summary(job_id, status)}
+            for job_id, status in found.items()
+        }
 
     def summary(self, job_id: str, rows_max: int | None) -> dict[str, object] | None:
         """Of one job, for people, with its speed and loss over time; None: it is not served."""
@@ -109,7 +120,9 @@ class Jobs:
         match request:
             case "drain" if name not in members:
                 known = ", ".join(members) or "none"
-                raise LookupError(f"no group {name!r} in the quorum of job {job_id!r}; its groups: {known}")
+                raise LookupError(
+                    f"no group {name!r} in the quorum of job {job_id!r}; its groups: {known}"
+                )
             case "drain":
                 job.receive(DrainGroup(name))
                 said = f"group {name} leaves at a step boundary; when nobody stays or waits to join, the job ends"
@@ -124,7 +137,9 @@ class Jobs:
                 job.receive(StartNewHistory())
                 said = "the state is given up: groups that hold it end, those without it begin anew"
         if not await job.wait_durable(DURABLE_S):
-            raise NotDurable("asked, but the lighthouse cannot write its journal; its log says why. Ask again then")
+            raise NotDurable(
+                "asked, but the lighthouse cannot write its journal; its log says why. Ask again then"
+            )
         return said
 
     # ---- links
@@ -193,7 +208,11 @@ class Jobs:
 
     def _make_room(self) -> bool:
         """Drop a job that nobody is connected to; one that is over rather than one that may come back."""
-        idle = [j for j in self._jobs.values() if j.is_forgettable and not self.rendezvous.has_nodes(j.job_id)]
+        idle = [
+            j
+            for j in self._jobs.values()
+            if j.is_forgettable and not self.rendezvous.has_nodes(j.job_id)
+        ]
         if not idle:
             return False
         job = next((job for job in idle if job.is_over), idle[0])
@@ -211,7 +230,9 @@ class Jobs:
 
     def _crashed(self, job: LighthouseJob, error: Exception) -> None:
         """A bug. The job starts anew from its last record, as after a crash of the whole lighthouse."""
-        log.error("job crashed job=%r; it starts anew from its last record", job.job_id, exc_info=error)
+        log.error(
+            "job crashed job=%r; it starts anew from its last record", job.job_id, exc_info=error
+        )
         assert self._server is not None
         if self._jobs.get(job.job_id) is job:
             del self._jobs[job.job_id]

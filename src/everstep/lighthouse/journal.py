@@ -57,7 +57,9 @@ class StateDir:
             self._path.mkdir(parents=True, exist_ok=True, mode=0o700)
             fd = os.open(self._path / "lock", os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:
-            raise ConfigError(f"state directory {self._path} cannot be used: {error.strerror}") from error
+            raise ConfigError(
+                f"state directory {self._path} cannot be used: {error.strerror}"
+            ) from error
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -116,14 +118,20 @@ class Journal:
             return None
         except OSError as error:
             raise ConfigError(f"journal {self.path} cannot be read: {error.strerror}") from error
-        if not content.startswith(FORMAT) and not FORMAT.startswith(content) and content.strip(b"\0"):
+        if (
+            not content.startswith(FORMAT)
+            and not FORMAT.startswith(content)
+            and content.strip(b"\0")
+        ):
             raise ConfigError(
                 f"{self.path} is no journal of this release of everstep (its first bytes: {content[:24]!r}): run the "
                 "release that wrote it, or move the file away: the lighthouse then learns of the job from its members"
             )
         begin = len(FORMAT) + _HEADER.size
         payload = content[begin:]
-        checksum, written_at = _HEADER.unpack_from(content, len(FORMAT)) if len(content) >= begin else (0, 0.0)
+        checksum, written_at = (
+            _HEADER.unpack_from(content, len(FORMAT)) if len(content) >= begin else (0, 0.0)
+        )
         if len(content) < begin or _sum(written_at, payload) != checksum:
             self.doubt = "it is damaged"
             return None
@@ -132,7 +140,9 @@ class Journal:
         try:
             record = decode_record(payload)
         except ValueError as error:
-            raise ConfigError(f"journal {self.path} holds a record that this release cannot read: {error}") from error
+            raise ConfigError(
+                f"journal {self.path} holds a record that this release cannot read: {error}"
+            ) from error
         if self._job_id is not None and record.job_id != self._job_id:
             raise _misplaced(self.path, record.job_id)
         return record

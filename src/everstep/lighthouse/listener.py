@@ -80,11 +80,16 @@ class Connection(web.RequestHandler):
         self.expect_nothing()
         self._allowance = REQUEST_BYTES_MAX
         if self.transport is not None:
-            self._timer = asyncio.get_running_loop().call_later(2 * self._request_s, self.transport.abort)
+            self._timer = asyncio.get_running_loop().call_later(
+                2 * self._request_s, self.transport.abort
+            )
 
 
 async def listen(
-    runner: web.AppRunner, listener: socket.socket, tls: ssl.SSLContext | None, request_s: float = REQUEST_S
+    runner: web.AppRunner,
+    listener: socket.socket,
+    tls: ssl.SSLContext | None,
+    request_s: float = REQUEST_S,
 ) -> asyncio.Server:
     """Serve the runner's app on a socket that is bound."""
     server = runner.server
@@ -99,13 +104,20 @@ async def listen(
             return Connection(server, request_s)
         if time.monotonic() >= said_at + LOG_REPEAT_S:
             said_at = time.monotonic()
-            log.warning("no room for more connections open=%d remedy='raise the limit: ulimit -n'", connections_max)
+            log.warning(
+                "no room for more connections open=%d remedy='raise the limit: ulimit -n'",
+                connections_max,
+            )
         return _Refusal()
 
     handshake_s = request_s if tls is not None else None
     # asyncio accepts so many at a time, before the first of them counts. The queue may be longer.
     serving = await asyncio.get_running_loop().create_server(
-        connection, sock=listener, ssl=tls, backlog=FDS_RESERVED // 8, ssl_handshake_timeout=handshake_s
+        connection,
+        sock=listener,
+        ssl=tls,
+        backlog=FDS_RESERVED // 8,
+        ssl_handshake_timeout=handshake_s,
     )
     listener.listen(BACKLOG)
     return serving
@@ -164,7 +176,9 @@ def refuse_foreign_pages(*, has_token: bool) -> Middleware:
         if origin is not None and urlsplit(origin).netloc != host:
             raise web.HTTPForbidden(text="pages of other sites have no business here\n")
         if not has_token and host is not None and not _is_here(host):  # every browser sends one
-            text = "without a job token this lighthouse answers to localhost and to addresses only\n"
+            text = (
+                "without a job token this lighthouse answers to localhost and to addresses only\n"
+            )
             raise web.HTTPForbidden(text=text)
         return await handler(request)
 

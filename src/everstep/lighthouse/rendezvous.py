@@ -69,7 +69,11 @@ class RendezvousServer:
 
     def status(self, job_id: str) -> dict[str, object]:
         """Of each group."""
-        return {name: opened.machine.status() for (job, name), opened in self._open.items() if job == job_id}
+        return {
+            name: opened.machine.status()
+            for (job, name), opened in self._open.items()
+            if job == job_id
+        }
 
     def excluded(self, job_id: str) -> dict[str, str]:
         """Nodes that stay out, and why."""
@@ -96,13 +100,18 @@ class RendezvousServer:
             raise LookupError(f"no agent of group {group!r} is connected: look on its node")
         assert self._links is not None
         number, loop = next(self._numbers), asyncio.get_running_loop()
-        asked = {(link, number): loop.create_future() for link in [*rendezvous.open_links][:LOGS_NODES_MAX]}
+        asked = {
+            (link, number): loop.create_future()
+            for link in [*rendezvous.open_links][:LOGS_NODES_MAX]
+        }
         self._logs |= asked
         self._links.send(ShowLogs(number), [link for link, _ in asked])
         await asyncio.wait(asked.values(), timeout=LOGS_S)
         for key in asked:
             self._logs.pop(key, None)
-        return "\n\n".join(it.result() if it.done() else "an agent has not answered" for it in asked.values())
+        return "\n\n".join(
+            it.result() if it.done() else "an agent has not answered" for it in asked.values()
+        )
 
     def forget(self, job_id: str) -> None:
         """The job was dropped."""
@@ -113,7 +122,11 @@ class RendezvousServer:
 
     def running(self, job_id: str) -> list[LinkMessage]:
         """For a job that starts anew: what its agents have said, and do not say again."""
-        return [LinkMessage(link, said) for link, said in self._running.items() if self._job_of.get(link) == job_id]
+        return [
+            LinkMessage(link, said)
+            for link, said in self._running.items()
+            if self._job_of.get(link) == job_id
+        ]
 
     # ---- links
 
@@ -137,7 +150,10 @@ class RendezvousServer:
             rendezvous.open_links[link] = None
             # until it says more: it wants to know of incidents
             self._hear_agent(link, WorkersRunning(()))
-        elif isinstance(message, NodeHello) and self._open.get((self._job_of[link], message.group)) is not rendezvous:
+        elif (
+            isinstance(message, NodeHello)
+            and self._open.get((self._job_of[link], message.group)) is not rendezvous
+        ):
             self._end(link, "a link is for one group")
             return
         if isinstance(message, LogsShown):
@@ -190,7 +206,9 @@ class RendezvousServer:
         assert self._links is not None
         shared = self._shared.setdefault(job_id, (Exclusions(), Vacancies()))
         publish = functools.partial(self._jobs.streams.publish, job_id)
-        opened = Job(job_id, RendezvousMachine(config, *shared), self._links, self._crashed, publish)
+        opened = Job(
+            job_id, RendezvousMachine(config, *shared), self._links, self._crashed, publish
+        )
         self._open[job_id, group] = opened
         opened.start()
         return opened

@@ -64,17 +64,27 @@ class Site:
 
     async def _page(self, request: web.Request) -> web.Response:
         name = request.match_info.get("file", "page.html")
-        return web.Response(body=self._files[name], content_type=FILES[name], charset="utf-8", headers=HEADERS)
+        return web.Response(
+            body=self._files[name], content_type=FILES[name], charset="utf-8", headers=HEADERS
+        )
 
     def report(self, summary: Mapping[str, object], words: Mapping[str, str]) -> str:
         """The page of one job as it is now, in one file that needs no lighthouse. `words`: the last ones, by group."""
         page, script, style = (self._files[name].decode() for name in FILES)
         # No text of a script can end the element that the data is in.
-        told = msgspec.json.encode({"summary": summary, "words": words}).decode().replace("<", "\\u003c")
-        page = page.replace("<title>Everstep</title>", f"<title>{html.escape(str(summary['job']))}</title>")
+        told = (
+            msgspec.json.encode({"summary": summary, "words": words})
+            .decode()
+            .replace("<", "\\u003c")
+        )
+        page = page.replace(
+            "<title>Everstep</title>", f"<title>{html.escape(str(summary['job']))}</title>"
+        )
         page = page.replace('<link rel="stylesheet" href="/page.css">', f"<style>{style}</style>")
         page = page.replace('    <script src="/page.js" defer></script>\n', "")
-        scripts = f'<script type="application/json" id="report">{told}</script><script>{script}</script>'
+        scripts = (
+            f'<script type="application/json" id="report">{told}</script><script>{script}</script>'
+        )
         return page.replace("</body>", f"{scripts}</body>")
 
     # ---- the stream
@@ -83,7 +93,9 @@ class Site:
         """`may_operate`: whether this reader's key would let it; the page shows its buttons then."""
         job_id = request.query.get("job", "")
         if self._watched.total() >= READERS_MAX:
-            raise web.HTTPServiceUnavailable(text=f"{READERS_MAX} pages are open; this is the limit\n")
+            raise web.HTTPServiceUnavailable(
+                text=f"{READERS_MAX} pages are open; this is the limit\n"
+            )
         response = await open_stream(request)
         self._watched[job_id] += 1
         try:
@@ -127,4 +139,6 @@ class Site:
             return msgspec.json.encode(self._jobs.summary(job_id, ROWS_MAX))
         names = self._jobs.names()
         jobs = [self._jobs.summary(name, 0) for name in names[:JOBS_MAX]]
-        return msgspec.json.encode({"jobs": [job for job in jobs if job is not None], "count": len(names)})
+        return msgspec.json.encode(
+            {"jobs": [job for job in jobs if job is not None], "count": len(names)}
+        )

@@ -69,7 +69,9 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
 
 def sign(token: bytes, *parts: str | bytes) -> str:
     """In hex; see peer_auth.py."""
-    return peer_auth.sign(token, *(part.encode() if isinstance(part, str) else part for part in parts)).hex()
+    return peer_auth.sign(
+        token, *(part.encode() if isinstance(part, str) else part for part in parts)
+    ).hex()
 
 
 def verify(token: bytes, mac: str, *parts: str | bytes) -> bool:
@@ -98,7 +100,9 @@ def admits(token: bytes | None, bearer: str, scope: str) -> bool:
 
 def refused(token: bytes | None) -> LighthouseRefused:
     """For a client whose request the lighthouse has answered with status 401."""
-    return LighthouseRefused(RefusalCode.BAD_TOKEN, _TOKEN_MISSING if token is None else _TOKEN_WRONG)
+    return LighthouseRefused(
+        RefusalCode.BAD_TOKEN, _TOKEN_MISSING if token is None else _TOKEN_WRONG
+    )
 
 
 # ---- server
@@ -122,9 +126,15 @@ def judge(token: bytes | None, asked: Challenge, answer: Answer) -> Accepted | R
         if not verify(token, answer.mac, *_signed(_CLIENT, asked, answer)):
             return Refused(RefusalCode.BAD_TOKEN, _TOKEN_WRONG)
     if len(answer.nonce) != NONCE_BYTES:
-        return Refused(RefusalCode.BAD_CONFIG, f"a nonce of {len(answer.nonce)} bytes; it must have {NONCE_BYTES}")
+        return Refused(
+            RefusalCode.BAD_CONFIG,
+            f"a nonce of {len(answer.nonce)} bytes; it must have {NONCE_BYTES}",
+        )
     if answer.role not in ROLES:
-        return Refused(RefusalCode.BAD_CONFIG, f"role {answer.role[:ROLE_CHARS_SHOWN]!r} is none of {', '.join(ROLES)}")
+        return Refused(
+            RefusalCode.BAD_CONFIG,
+            f"role {answer.role[:ROLE_CHARS_SHOWN]!r} is none of {', '.join(ROLES)}",
+        )
     if not 0 < len(answer.job_id) <= JOB_ID_CHARS_MAX or not answer.job_id.isprintable():
         shown = answer.job_id[:JOB_ID_CHARS_MAX]
         detail = f"job id {shown!r} must have 1 to {JOB_ID_CHARS_MAX} printable characters: check EVERSTEP_JOB_ID"
@@ -139,13 +149,19 @@ def answer(asked: Challenge, credentials: Credentials) -> Answer:
     """Make the client's Answer. Raises LighthouseRefused for a server that it must not talk to."""
     if credentials.token is not None and not asked.wants_token:
         raise LighthouseRefused(RefusalCode.BAD_TOKEN, _SERVER_HAS_NO_TOKEN)
-    draft = Answer(credentials.version, secrets.token_bytes(NONCE_BYTES), credentials.job_id, credentials.role)
+    draft = Answer(
+        credentials.version, secrets.token_bytes(NONCE_BYTES), credentials.job_id, credentials.role
+    )
     if credentials.token is None:
         return draft
-    return msgspec.structs.replace(draft, mac=sign(credentials.token, *_signed(_CLIENT, asked, draft)))
+    return msgspec.structs.replace(
+        draft, mac=sign(credentials.token, *_signed(_CLIENT, asked, draft))
+    )
 
 
-def confirm(verdict: Accepted | Refused, asked: Challenge, mine: Answer, credentials: Credentials) -> None:
+def confirm(
+    verdict: Accepted | Refused, asked: Challenge, mine: Answer, credentials: Credentials
+) -> None:
     """Check the server's answer and its proof. Raises LighthouseRefused."""
     if isinstance(verdict, Refused):
         raise LighthouseRefused(verdict.code, verdict.detail)
@@ -157,12 +173,16 @@ def confirm(verdict: Accepted | Refused, asked: Challenge, mine: Answer, credent
 
 # ---- frames
 
-encode: Callable[[Challenge | Answer | Accepted | Refused], bytes] = msgspec.msgpack.Encoder().encode
+encode: Callable[[Challenge | Answer | Accepted | Refused], bytes] = (
+    msgspec.msgpack.Encoder().encode
+)
 _from_server: msgspec.msgpack.Decoder[Challenge | Accepted | Refused]
 _from_server = msgspec.msgpack.Decoder(Challenge | Accepted | Refused)
 # Both raise RemoteProtocolError.
 decode_from_server = partial(codec.decode, _from_server, bytes_max=HANDSHAKE_BYTES_MAX)
-decode_from_client = partial(codec.decode, msgspec.msgpack.Decoder(Answer), bytes_max=HANDSHAKE_BYTES_MAX)
+decode_from_client = partial(
+    codec.decode, msgspec.msgpack.Decoder(Answer), bytes_max=HANDSHAKE_BYTES_MAX
+)
 
 
 def _signed(label: str, asked: Challenge, given: Answer) -> tuple[str | bytes, ...]:
@@ -178,4 +198,6 @@ _SERVER_HAS_NO_TOKEN = (
     "a job token is configured here, but the lighthouse asks for none: start it with --token-file, or check "
     "EVERSTEP_LIGHTHOUSE"
 )
-_SERVER_UNPROVEN = "the lighthouse could not prove that it knows the job token: check EVERSTEP_LIGHTHOUSE"
+_SERVER_UNPROVEN = (
+    "the lighthouse could not prove that it knows the job token: check EVERSTEP_LIGHTHOUSE"
+)

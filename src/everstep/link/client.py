@@ -193,7 +193,10 @@ class LinkClient(Generic[MessageT]):
     async def _keep_connected(self) -> None:
         give_up_at = time.monotonic() + self._target.connect_timeout_s
         say_at = min(give_up_at, time.monotonic() + SAY_AFTER_S)
-        delay, delay_max = RETRY_FIRST_S, RETRY_MAX_OF_SEVERAL_S if len(self._target.urls) > 1 else RETRY_MAX_S
+        delay, delay_max = (
+            RETRY_FIRST_S,
+            RETRY_MAX_OF_SEVERAL_S if len(self._target.urls) > 1 else RETRY_MAX_S,
+        )
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
         connector = aiohttp.TCPConnector(ssl=trust(self._target) or True, force_close=True)
         async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
@@ -204,8 +207,15 @@ class LinkClient(Generic[MessageT]):
                 except LighthouseRefused as error:
                     if not self._was_open and error.code is not RefusalCode.BUSY:
                         raise
-                    self._report_once(f"the lighthouse refuses this process ({error.code.value}): {error}")
-                except (aiohttp.ClientError, OSError, asyncio.TimeoutError, RemoteProtocolError) as error:
+                    self._report_once(
+                        f"the lighthouse refuses this process ({error.code.value}): {error}"
+                    )
+                except (
+                    aiohttp.ClientError,
+                    OSError,
+                    asyncio.TimeoutError,
+                    RemoteProtocolError,
+                ) as error:
                     self._report_once(why(error))
                 now = time.monotonic()
                 if not self._was_open:
@@ -214,7 +224,11 @@ class LinkClient(Generic[MessageT]):
                         raise LighthouseUnreachable(self._unreachable(f"within {limit_s:g} s"))
                     if now >= say_at:
                         say_at = give_up_at
-                        log.warning("%s; it is tried for %.0f s more", self._unreachable("yet"), give_up_at - now)
+                        log.warning(
+                            "%s; it is tried for %.0f s more",
+                            self._unreachable("yet"),
+                            give_up_at - now,
+                        )
                 if now - began_at > STABLE_S and self._was_open:
                     delay = RETRY_FIRST_S
                 pause = delay * random.uniform(0.5, 1.0)
@@ -237,7 +251,9 @@ class LinkClient(Generic[MessageT]):
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(websocket.close(), 2 * CLOSE_S)
 
-    async def _serve(self, websocket: aiohttp.ClientWebSocketResponse, outbox: collections.deque[bytes]) -> str:
+    async def _serve(
+        self, websocket: aiohttp.ClientWebSocketResponse, outbox: collections.deque[bytes]
+    ) -> str:
         """Read and write until the link ends. Returns why it ended."""
         assert self._ending is not None
         reader = asyncio.create_task(self._read(websocket))
@@ -277,9 +293,13 @@ class LinkClient(Generic[MessageT]):
                 return f"closed by the lighthouse: {received.extra or received.data}"
             else:
                 error_ = websocket.exception()
-                return why(error_) if error_ is not None else "the connection to the lighthouse closed"
+                return (
+                    why(error_) if error_ is not None else "the connection to the lighthouse closed"
+                )
 
-    async def _write(self, websocket: aiohttp.ClientWebSocketResponse, outbox: collections.deque[bytes]) -> None:
+    async def _write(
+        self, websocket: aiohttp.ClientWebSocketResponse, outbox: collections.deque[bytes]
+    ) -> None:
         while True:
             await self._wake.wait()
             self._wake.clear()

@@ -32,7 +32,9 @@ def encode(message: LinkMessage) -> bytes:
     except UnicodeEncodeError:  # an exception names a file whose name is not UTF-8
         frame = _encoder.encode(_as_utf8(msgspec.to_builtins(message, builtin_types=(bytes,))))
     if len(frame) > FRAME_BYTES_MAX:
-        raise LocalProtocolError(f"a {type(message).__name__} of {len(frame)} bytes exceeds {FRAME_BYTES_MAX}")
+        raise LocalProtocolError(
+            f"a {type(message).__name__} of {len(frame)} bytes exceeds {FRAME_BYTES_MAX}"
+        )
     return frame
 
 
@@ -45,7 +47,9 @@ def _as_utf8(value: Any) -> Any:
     return value.encode(errors="replace").decode() if isinstance(value, str) else value
 
 
-def decode(decoder: "msgspec.msgpack.Decoder[_MessageT]", frame: Frame, bytes_max: int = FRAME_BYTES_MAX) -> _MessageT:
+def decode(
+    decoder: "msgspec.msgpack.Decoder[_MessageT]", frame: Frame, bytes_max: int = FRAME_BYTES_MAX
+) -> _MessageT:
     if isinstance(frame, str):
         raise RemoteProtocolError(f"a text frame of {len(frame)} characters; messages are binary")
     if len(frame) > bytes_max:
@@ -54,11 +58,15 @@ def decode(decoder: "msgspec.msgpack.Decoder[_MessageT]", frame: Frame, bytes_ma
         return decoder.decode(frame)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
         reason = str(error)[:_REASON_CHARS_MAX]
-        raise RemoteProtocolError(f"an undecodable frame of {len(frame)} bytes: {reason}") from error
+        raise RemoteProtocolError(
+            f"an undecodable frame of {len(frame)} bytes: {reason}"
+        ) from error
 
 
 # By direction; all raise RemoteProtocolError.
-decode_to_lighthouse: Callable[[Frame], ToLighthouse] = partial(decode, msgspec.msgpack.Decoder(ToLighthouse))
+decode_to_lighthouse: Callable[[Frame], ToLighthouse] = partial(
+    decode, msgspec.msgpack.Decoder(ToLighthouse)
+)
 decode_to_member: Callable[[Frame], ToMember] = partial(decode, msgspec.msgpack.Decoder(ToMember))
 decode_from_node: Callable[[Frame], FromNode] = partial(decode, msgspec.msgpack.Decoder(FromNode))
 decode_to_node: Callable[[Frame], ToNode] = partial(decode, msgspec.msgpack.Decoder(ToNode))

@@ -40,7 +40,9 @@ class LinkTarget:
         return tuple(self.url.split(","))
 
 
-async def dial(session: aiohttp.ClientSession, target: LinkTarget) -> aiohttp.ClientWebSocketResponse:
+async def dial(
+    session: aiohttp.ClientSession, target: LinkTarget
+) -> aiohttp.ClientWebSocketResponse:
     """Connect to the lighthouse that leads. Both sides have proved their identity when it returns.
 
     Raises LighthouseRefused, RemoteProtocolError, and the connection errors of aiohttp and the system.
@@ -53,9 +55,13 @@ async def dial(session: aiohttp.ClientSession, target: LinkTarget) -> aiohttp.Cl
             errors += [error for attempt in done if (error := attempt.exception()) is not None]
             leaders = [attempt for attempt in done if attempt.exception() is None]
         if not leaders:
-            raise next((error for error in errors if isinstance(error, LighthouseRefused)), errors[0])
+            raise next(
+                (error for error in errors if isinstance(error, LighthouseRefused)), errors[0]
+            )
         await asyncio.wait(attempts, timeout=SECOND_S)
-        leaders = [attempt for attempt in attempts if attempt.done() and attempt.exception() is None]
+        leaders = [
+            attempt for attempt in attempts if attempt.done() and attempt.exception() is None
+        ]
         if len(leaders) > 1:
             for leader in leaders:
                 await leader.result().close()
@@ -68,7 +74,9 @@ async def dial(session: aiohttp.ClientSession, target: LinkTarget) -> aiohttp.Cl
             attempt.cancel()
 
 
-async def _dial(session: aiohttp.ClientSession, target: LinkTarget, url: str) -> aiohttp.ClientWebSocketResponse:
+async def _dial(
+    session: aiohttp.ClientSession, target: LinkTarget, url: str
+) -> aiohttp.ClientWebSocketResponse:
     websocket = await session.ws_connect(
         url + "/link",
         max_msg_size=codec.FRAME_BYTES_MAX,
@@ -83,7 +91,9 @@ async def _dial(session: aiohttp.ClientSession, target: LinkTarget, url: str) ->
     return websocket
 
 
-async def _shake_hands(websocket: aiohttp.ClientWebSocketResponse, credentials: auth.Credentials) -> None:
+async def _shake_hands(
+    websocket: aiohttp.ClientWebSocketResponse, credentials: auth.Credentials
+) -> None:
     asked = auth.decode_from_server(await _binary(websocket))
     if isinstance(asked, Refused):
         raise LighthouseRefused(asked.code, asked.detail)
@@ -112,7 +122,9 @@ def trust(target: LinkTarget) -> ssl.SSLContext | None:
     try:
         return ssl.create_default_context(cafile=str(target.tls_ca))
     except OSError as error:  # ssl.SSLError is one
-        raise ConfigError(f"tls_ca {target.tls_ca} is no readable file of PEM certificates: {error}") from error
+        raise ConfigError(
+            f"tls_ca {target.tls_ca} is no readable file of PEM certificates: {error}"
+        ) from error
 
 
 def why(error: BaseException | None) -> str:

@@ -97,7 +97,9 @@ class Driver(Generic[EventT]):
                 return
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer = self._loop.call_later(max(0.0, self._timer_at - self._clock()), self._ring)
+            self._timer = self._loop.call_later(
+                max(0.0, self._timer_at - self._clock()), self._ring
+            )
 
     def _ring(self) -> None:
         try:

@@ -238,7 +238,9 @@ class GroupServer(_Channel[ToFollower]):
     def _run(self) -> None:
         while not self._is_closing and (self._gate is not None or self._socks):
             next_s = self._gate.next_s() if self._gate is not None else None
-            ready = self._selector.select(min(LOOK_S, next_s or LOOK_S) if self._gate is not None else None)
+            ready = self._selector.select(
+                min(LOOK_S, next_s or LOOK_S) if self._gate is not None else None
+            )
             if self._gate is not None:
                 self._admit(self._gate)
             for key, _ in ready:

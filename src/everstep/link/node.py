@@ -130,7 +130,10 @@ class NodeClient:
                 if host is not None:
                     self._host(host, open_store)
                     continue
-                if not self._changed.wait(min(SAY_AFTER_S, self._wait_max_s() or SAY_AFTER_S)) and not is_said:
+                if (
+                    not self._changed.wait(min(SAY_AFTER_S, self._wait_max_s() or SAY_AFTER_S))
+                    and not is_said
+                ):
                     is_said = self._say_who_is_missing()
 
     def _say_who_is_missing(self) -> bool:
@@ -142,7 +145,8 @@ class NodeClient:
             _say_spare()
         elif spec.any_group:
             log.warning(
-                "waiting: a replica group needs %d nodes; if all groups have them, this one is a spare", spec.min_nodes
+                "waiting: a replica group needs %d nodes; if all groups have them, this one is a spare",
+                spec.min_nodes,
             )
         elif spec.min_nodes > 1:
             log.warning(
@@ -199,7 +203,11 @@ class NodeClient:
         with self._changed:
             self._raise_if_refused()
             last = self._machine.last
-            return self._machine.stage is NodeStage.MEMBER and last is not None and last.round == info.round
+            return (
+                self._machine.stage is NodeStage.MEMBER
+                and last is not None
+                and last.round == info.round
+            )
 
     @property
     def is_open(self) -> bool:
@@ -303,9 +311,13 @@ class NodeClient:
             self._say(self._machine.receive(message))
             if isinstance(message, NodeWelcome):
                 self._stop_beating()
-                self._beating = asyncio.get_running_loop().create_task(self._beat(message.heartbeat_interval_s))
+                self._beating = asyncio.get_running_loop().create_task(
+                    self._beat(message.heartbeat_interval_s)
+                )
             if was is NodeStage.MEMBER and self._machine.stage is NodeStage.IDLE:
-                why = self._machine.why_dissolved or (self._machine.refusal.detail if self._machine.refusal else "")
+                why = self._machine.why_dissolved or (
+                    self._machine.refusal.detail if self._machine.refusal else ""
+                )
                 log.info("round over node=%s reason=%r", self._machine.spec.node_id, why)
             self._changed.notify_all()
 

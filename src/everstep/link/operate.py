@@ -74,7 +74,9 @@ def job_status(target: LinkTarget) -> dict[str, Any]:
 
 def job_report(target: LinkTarget) -> str:
     """The web page of the target's job as it is now, in one file that needs no lighthouse. Raises as `ask` does."""
-    return _request(target, "GET", f"/api/v1/report?{urlencode({'job': target.credentials.job_id})}", "read")
+    return _request(
+        target, "GET", f"/api/v1/report?{urlencode({'job': target.credentials.job_id})}", "read"
+    )
 
 
 def connect(target: LinkTarget, url: str, timeout_s: float) -> http.client.HTTPConnection:
@@ -83,7 +85,9 @@ def connect(target: LinkTarget, url: str, timeout_s: float) -> http.client.HTTPC
     connection = http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)
     if parts.scheme == "https":
         host = parts.hostname or ""
-        connection = http.client.HTTPSConnection(host, parts.port, timeout=timeout_s, context=trust(target))
+        connection = http.client.HTTPSConnection(
+            host, parts.port, timeout=timeout_s, context=trust(target)
+        )
     connection.connect()
     return connection
 
@@ -93,7 +97,9 @@ def request(
 ) -> http.client.HTTPResponse:
     """`scope` as in auth.http_key. Raises OSError and HTTPException; LighthouseRefused for a wrong token."""
     token = target.credentials.token
-    headers = {"Authorization": f"Bearer {auth.http_key(token, scope)}"} if token is not None else {}
+    headers = (
+        {"Authorization": f"Bearer {auth.http_key(token, scope)}"} if token is not None else {}
+    )
     connection.request(method, path, headers=headers)
     response = connection.getresponse()
     if response.status == http.client.UNAUTHORIZED:
@@ -115,7 +121,9 @@ def _request(target: LinkTarget, method: str, path: str, scope: str) -> str:
         except (OSError, http.client.HTTPException) as error:
             reasons.append(why(error))
     else:
-        raise LighthouseUnreachable(f"no lighthouse at {target.url}: {'; '.join(dict.fromkeys(reasons))}")
+        raise LighthouseUnreachable(
+            f"no lighthouse at {target.url}: {'; '.join(dict.fromkeys(reasons))}"
+        )
     if response.status == http.client.SERVICE_UNAVAILABLE:
         raise LighthouseUnreachable(text)
     if response.status != http.client.OK:
@@ -272,11 +280,17 @@ class Subscription:
                 if response.status != http.client.OK:
                     text = response.read(500).decode(errors="replace").strip()
                     if response.status == http.client.NOT_FOUND:
-                        raise ConfigError(text or "no such page: is this a lighthouse of the same release?")
+                        raise ConfigError(
+                            text or "no such page: is this a lighthouse of the same release?"
+                        )
                     raise http.client.HTTPException(f"HTTP {response.status} {text}")
                 while line := response.readline(LINE_BYTES_MAX):
                     if line.startswith(b"data:"):
                         yield _decode(line[5:])
 
     def _fds(self) -> list[int]:
-        return [self._socket.fileno()] if self._socket is not None and self._socket.fileno() >= 0 else []
+        return (
+            [self._socket.fileno()]
+            if self._socket is not None and self._socket.fileno() >= 0
+            else []
+        )

@@ -42,7 +42,9 @@ class PathWatch:
     """
 
     def __init__(
-        self, waits: Callable[[], LongWait | None], report: Callable[[QuorumId, Mapping[int, str]], None]
+        self,
+        waits: Callable[[], LongWait | None],
+        report: Callable[[QuorumId, Mapping[int, str]], None],
     ) -> None:
         self._waits = waits
         self._report = report
@@ -58,7 +60,10 @@ class PathWatch:
             wait = self._waits()
             if wait is None:
                 continue
-            is_same = asked is not None and (asked.quorum_id, asked.since) == (wait.quorum_id, wait.since)
+            is_same = asked is not None and (asked.quorum_id, asked.since) == (
+                wait.quorum_id,
+                wait.since,
+            )
             # Twice as late each time: a long reduction is not disturbed for nothing.
             due_s = 2 * asked.waited_s if is_same and asked is not None else wait.probe_after_s
             if wait.waited_s < due_s:
@@ -68,7 +73,9 @@ class PathWatch:
             wait = self._waits()
             if silent and wait is not None and wait.quorum_id == asked.quorum_id:
                 took = f"after {wait.waited_s:.1f} s in a collective"
-                details = {rank: f"no answer from {wait.addresses[rank][0]}, {took}" for rank in silent}
+                details = {
+                    rank: f"no answer from {wait.addresses[rank][0]}, {took}" for rank in silent
+                }
                 self._report(wait.quorum_id, details)
 
 
@@ -90,7 +97,9 @@ async def _does_answer(host: str, port: int) -> bool:
         ipaddress.ip_address(host)
     except ValueError:
         return True  # looking a name up would block this thread
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as sock:
+    with socket.socket(
+        socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM
+    ) as sock:
         sock.setblocking(False)
         try:
             await asyncio.get_running_loop().sock_connect(sock, (host, port))
@@ -103,4 +112,6 @@ def _ranks_to_ask(rank: int, size: int) -> list[int]:
     if size <= PROBES_MAX:
         return [other for other in range(size) if other != rank]
     distances = [1 << k for k in range((size - 1).bit_length())]
-    return sorted({(rank + d) % size for d in distances} | {(rank - d) % size for d in distances} - {rank})
+    return sorted(
+        {(rank + d) % size for d in distances} | {(rank - d) % size for d in distances} - {rank}
+    )

@@ -65,7 +65,9 @@ class LinkServer:
         may_speak: Callable[[], bool] = lambda: True,
     ) -> None:
         """`may_speak` returns False when another lighthouse may lead. Then nothing more is sent."""
-        self._roles: dict[str, tuple[Any, Callable[[bytes], Any]]] = {"member": (listener, codec.decode_to_lighthouse)}
+        self._roles: dict[str, tuple[Any, Callable[[bytes], Any]]] = {
+            "member": (listener, codec.decode_to_lighthouse)
+        }
         if nodes is not None:
             self._roles["node"] = (nodes, codec.decode_from_node)
         self._token = token
@@ -93,14 +95,19 @@ class LinkServer:
         if len(self._connections) >= LINKS_MAX:
             raise web.HTTPServiceUnavailable(text=f"{LINKS_MAX} links are open; this is the limit")
         websocket = web.WebSocketResponse(
-            timeout=CLOSE_GRACE_S, compress=False, max_msg_size=codec.FRAME_BYTES_MAX, autoping=False
+            timeout=CLOSE_GRACE_S,
+            compress=False,
+            max_msg_size=codec.FRAME_BYTES_MAX,
+            autoping=False,
         )
         try:
             is_upgrade = websocket.can_prepare(request).ok
         except ValueError:  # of a key that is not ASCII
             is_upgrade = False
         if not is_upgrade:
-            raise web.HTTPUpgradeRequired(text="this address speaks WebSocket\n", headers={"Upgrade": "websocket"})
+            raise web.HTTPUpgradeRequired(
+                text="this address speaks WebSocket\n", headers={"Upgrade": "websocket"}
+            )
         try:
             await websocket.prepare(request)
         except (ConnectionError, RuntimeError):  # the latter is uvloop's
@@ -153,7 +160,9 @@ class LinkServer:
 
     # ---- one connection
 
-    async def _authenticate(self, link: "_Link", websocket: web.WebSocketResponse) -> auth.Answer | Refused | None:
+    async def _authenticate(
+        self, link: "_Link", websocket: web.WebSocketResponse
+    ) -> auth.Answer | Refused | None:
         """The client's accepted Answer; None if the client disconnected."""
         self._handshakes[link] = None
         if len(self._handshakes) > HANDSHAKES_MAX:
@@ -165,11 +174,16 @@ class LinkServer:
         except asyncio.TimeoutError:
             return Refused(RefusalCode.BUSY, f"not authenticated within {self._handshake_s:g} s")
         except RemoteProtocolError as error:
-            return Refused(RefusalCode.BAD_VERSION, f"{error}: is this a client of the same release of everstep?")
+            return Refused(
+                RefusalCode.BAD_VERSION,
+                f"{error}: is this a client of the same release of everstep?",
+            )
         finally:
             self._handshakes.pop(link, None)
 
-    async def _shake_hands(self, link: "_Link", websocket: web.WebSocketResponse) -> auth.Answer | Refused | None:
+    async def _shake_hands(
+        self, link: "_Link", websocket: web.WebSocketResponse
+    ) -> auth.Answer | Refused | None:
         asked = auth.challenge(self._token)
         link.write(_frame(_BINARY, auth.encode(asked)))
         received = await websocket.receive()
@@ -182,7 +196,9 @@ class LinkServer:
         if isinstance(verdict, Refused):
             return verdict
         if answer.role not in self._roles:
-            return Refused(RefusalCode.BAD_CONFIG, f"there is nobody here to talk to a {answer.role}")
+            return Refused(
+                RefusalCode.BAD_CONFIG, f"there is nobody here to talk to a {answer.role}"
+            )
         if not self._may_speak():
             return Refused(RefusalCode.BUSY, "another lighthouse leads")
         refusal: Refused | None = self._roles[answer.role][0].admit(answer.job_id)
@@ -192,11 +208,18 @@ class LinkServer:
         return answer
 
     def _refuse(self, link: "_Link", refusal: Refused) -> None:
-        log.warning("client refused address=%s code=%s detail=%r", link.address, refusal.code.value, refusal.detail)
+        log.warning(
+            "client refused address=%s code=%s detail=%r",
+            link.address,
+            refusal.code.value,
+            refusal.detail,
+        )
         link.write(_frame(_BINARY, auth.encode(refusal)))
         link.close(refusal.code.value)
 
-    async def _serve(self, link: "_Link", websocket: web.WebSocketResponse, opening: auth.Answer) -> None:
+    async def _serve(
+        self, link: "_Link", websocket: web.WebSocketResponse, opening: auth.Answer
+    ) -> None:
         if self._is_closed:
             return
         self._links[link.number] = link
@@ -237,12 +260,19 @@ class LinkServer:
 
     def _write(self, link: "_Link", frame: bytes) -> None:
         if not link.write(frame):
-            log.warning("link dropped link=%d address=%s reason=%r", link.number, link.address, link.why_closed)
+            log.warning(
+                "link dropped link=%d address=%s reason=%r",
+                link.number,
+                link.address,
+                link.why_closed,
+            )
             link.transport.abort()
 
     def _drop(self, link: "_Link", reason: str) -> str:
         if link.number in self._links:
-            log.warning("link dropped link=%d address=%s reason=%r", link.number, link.address, reason)
+            log.warning(
+                "link dropped link=%d address=%s reason=%r", link.number, link.address, reason
+            )
         link.close(reason)
         return reason
 
@@ -251,7 +281,11 @@ class LinkServer:
             link.listener.closed(link.number, detail)
 
     def _fds(self) -> list[int]:
-        return [link.fd for link in tuple(self._connections) if link.fd >= 0 and not link.transport.is_closing()]
+        return [
+            link.fd
+            for link in tuple(self._connections)
+            if link.fd >= 0 and not link.transport.is_closing()
+        ]
 
 
 class _Link:
@@ -284,7 +318,9 @@ class _Link:
             return
         self.why_closed = reason or "closed"
         text = reason.encode()[:_CLOSE_BYTES_MAX].decode(errors="ignore").encode()
-        self.transport.write(_frame(_CLOSE, struct.pack("!H", aiohttp.WSCloseCode.POLICY_VIOLATION) + text))
+        self.transport.write(
+            _frame(_CLOSE, struct.pack("!H", aiohttp.WSCloseCode.POLICY_VIOLATION) + text)
+        )
         # Half-close only: closing over unread bytes resets the connection, and the last frames would be lost.
         if self.transport.can_write_eof():
             self.transport.write_eof()

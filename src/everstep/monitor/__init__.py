@@ -12,10 +12,18 @@ if TYPE_CHECKING:
     from everstep.monitor.events import WorkloadAction as WorkloadAction
     from everstep.monitor.events import WorkloadControlRequest as WorkloadControlRequest
 
-__all__ = ["RankMonitorClient", "RankMonitorClientError", "WorkloadAction", "WorkloadControlRequest"]
+__all__ = [
+    "RankMonitorClient",
+    "RankMonitorClientError",
+    "WorkloadAction",
+    "WorkloadControlRequest",
+]
 
 
 def __getattr__(name: str) -> object:
     if name not in __all__:
         raise AttributeError(f"module 'everstep.monitor' has no attribute {name!r}")
-    return getattr(importlib.import_module(f"everstep.monitor.{'client' if 'Client' in name else 'events'}"), name)
+    return getattr(
+        importlib.import_module(f"everstep.monitor.{'client' if 'Client' in name else 'events'}"),
+        name,
+    )

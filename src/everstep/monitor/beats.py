@@ -22,7 +22,15 @@ from time import monotonic_ns as clock
 from everstep.core.hangs.limits import ENOUGH, HEARTBEAT, OUTSIDE, WARM_UP, Observed, faded, merge
 from everstep.errors import ConfigError
 from everstep.monitor import page
-from everstep.monitor.page import NAME_BYTES_MAX, ROW_WORDS, ROWS, ROWS_MAX, W_BEAT, Words, show_stacks_on_request
+from everstep.monitor.page import (
+    NAME_BYTES_MAX,
+    ROW_WORDS,
+    ROWS,
+    ROWS_MAX,
+    W_BEAT,
+    Words,
+    show_stacks_on_request,
+)
 from everstep.worker_environment import monitor_paths
 
 WINDOW_NS = 60_000_000_000
@@ -81,7 +89,18 @@ class Track:
 class SectionHandle:
     """`with` it: one name on one thread, and the same object each time."""
 
-    __slots__ = ("_at", "_beats", "_ceiling", "_due", "_number", "is_open", "name", "opened_at", "thread", "track")
+    __slots__ = (
+        "_at",
+        "_beats",
+        "_ceiling",
+        "_due",
+        "_number",
+        "is_open",
+        "name",
+        "opened_at",
+        "thread",
+        "track",
+    )
 
     def __init__(self, beats: "Beats", name: str, at: int, thread: "_Thread") -> None:
         self._beats = beats
@@ -97,7 +116,9 @@ class SectionHandle:
 
     def __enter__(self) -> None:
         if self.is_open:
-            raise ConfigError(f"section {self.name!r} is open already: close it first, or give this one another name")
+            raise ConfigError(
+                f"section {self.name!r} is open already: close it first, or give this one another name"
+            )
         now = clock()
         thread = self.thread
         if not thread.depth and (now - thread.closed_at > thread.ceiling or now > thread.due):
@@ -212,7 +233,9 @@ class Beats:
         for row in self.open_rows():
             row.__exit__()
 
-    def describe(self, name: str, *, waits: bool = False, is_mixed: bool = False, is_judged: bool = False) -> None:
+    def describe(
+        self, name: str, *, waits: bool = False, is_mixed: bool = False, is_judged: bool = False
+    ) -> None:
         """Before its first use: the section is one of waiting for other ranks; anything may happen in it; somebody else
         finds out whether it lasts too long."""
         flags = {page.FLAG_WAITS: waits, page.FLAG_MIXED: is_mixed, page.FLAG_JUDGED: is_judged}
@@ -255,7 +278,11 @@ class Beats:
 
     def observed(self) -> dict[str, Observed]:
         """Intervals of this process, by key; where the count is 0 there are only the first ones yet."""
-        tracks = [(HEARTBEAT, self._beats), (OUTSIDE, self._outside), *((row.name, row.track) for row in self._rows)]
+        tracks = [
+            (HEARTBEAT, self._beats),
+            (OUTSIDE, self._outside),
+            *((row.name, row.track) for row in self._rows),
+        ]
         every: dict[str, Observed] = {}
         merge(every, [(key, track.observed) for key, track in tracks if track.observed.longest_s])
         return every
@@ -294,7 +321,9 @@ class Beats:
     def _new(self, name: str) -> SectionHandle:
         self._begin()
         if not name or name.startswith("<") or len(name.encode()) > NAME_BYTES_MAX:
-            raise ConfigError(f"a section's name has 1 to {NAME_BYTES_MAX} bytes, and no < first; not {name!r}")
+            raise ConfigError(
+                f"a section's name has 1 to {NAME_BYTES_MAX} bytes, and no < first; not {name!r}"
+            )
         with self._lock:
             if not hasattr(self._here, "thread"):
                 is_main = threading.current_thread() is threading.main_thread()
@@ -314,7 +343,9 @@ class Beats:
         section = SectionHandle(self, name, at, thread)
         words[at + page.R_SECTION] = 0
         words[at + page.R_THREAD] = thread.number
-        words[at + page.R_FLAGS] = self._flags.get(name, 0) | words[at + page.R_FLAGS] & page.FLAG_WARM
+        words[at + page.R_FLAGS] = (
+            self._flags.get(name, 0) | words[at + page.R_FLAGS] & page.FLAG_WARM
+        )
         page.write_name(words, number, name)
         if number == len(self._rows):
             self._rows.append(section)
@@ -332,7 +363,9 @@ class Beats:
             return len(self._rows)
         if not self._is_full:
             self._is_full = True
-            say(f"section {name!r} and those after it are not watched: there are {ROWS_MAX - 1} already")
+            say(
+                f"section {name!r} and those after it are not watched: there are {ROWS_MAX - 1} already"
+            )
         return None
 
     def _release(self, thread: _Thread) -> None:

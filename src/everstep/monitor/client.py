@@ -47,7 +47,10 @@ class SectionTimeouts:
 
     @property
     def were_calculated(self) -> bool:
-        return self.calculated_sections == frozenset(self.section) and self.is_out_of_section_calculated
+        return (
+            self.calculated_sections == frozenset(self.section)
+            and self.is_out_of_section_calculated
+        )
 
 
 class RankMonitorClient:
@@ -66,7 +69,9 @@ class RankMonitorClient:
             raise RankMonitorClientError("RankMonitorClient is already initialized")
         self.is_initialized = True
         if not attach():
-            say("this process has no rank monitor: heartbeats and sections are noted, and nobody looks at them")
+            say(
+                "this process has no rank monitor: heartbeats and sections are noted, and nobody looks at them"
+            )
         self._beats.say_over(False)
         if self._timeouts:
             tell(timeouts=self._timeouts)
@@ -99,7 +104,9 @@ class RankMonitorClient:
     @property
     def section_timeouts(self) -> SectionTimeouts:
         sections = {key: limit for key, limit in self._timeouts.items() if not key.startswith("<")}
-        return SectionTimeouts(sections, self._timeouts.get(OUTSIDE), frozenset(sections), OUTSIDE in self._timeouts)
+        return SectionTimeouts(
+            sections, self._timeouts.get(OUTSIDE), frozenset(sections), OUTSIDE in self._timeouts
+        )
 
     def calculate_and_set_hb_timeouts(self, skip_if_not_ready: bool = False) -> bool:
         """False: not one interval yet, and `skip_if_not_ready`."""
@@ -155,5 +162,7 @@ class RankMonitorClient:
         """At once. False where no launcher of ours hears it; said once."""
         is_heard = tell(action=req.action.name, reason=req.description[:REASON_CHARS_MAX])
         if not is_heard:
-            say(f"nobody hears the request {req.action.name}: this process was not started by `everstep run`")
+            say(
+                f"nobody hears the request {req.action.name}: this process was not started by `everstep run`"
+            )
         return is_heard

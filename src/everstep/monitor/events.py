@@ -58,9 +58,13 @@ class RankHung(Finding, frozen=True):
             lines.append(f"everstep: it waits for {self.names[self.culprit]}, {where}")
         lines += [f"everstep: {self.names[rank]} waits in {where}" for rank, where in self.waiting]
         if not self.stacks.get(self.rank):
-            lines.append("everstep: no stacks: its process could not show them (it is not Python, or just begins)")
+            lines.append(
+                "everstep: no stacks: its process could not show them (it is not Python, or just begins)"
+            )
         lines += [
-            f"everstep: stacks of {self.names[rank]}:\n{text.rstrip()}" for rank, text in self.stacks.items() if text
+            f"everstep: stacks of {self.names[rank]}:\n{text.rstrip()}"
+            for rank, text in self.stacks.items()
+            if text
         ]
         return "\n".join(lines) + "\n"
 

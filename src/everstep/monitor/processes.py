@@ -44,7 +44,9 @@ def process(pid: int) -> Process:
     fields = stat(f"/proc/{pid}/stat")
     if not fields:
         return Process(pid, "", 0, 0.0)
-    return Process(pid, fields[0], int(fields[2]), (int(fields[11]) + int(fields[12])) / _TICKS_PER_S)
+    return Process(
+        pid, fields[0], int(fields[2]), (int(fields[11]) + int(fields[12])) / _TICKS_PER_S
+    )
 
 
 def in_group(group: int) -> list[int]:
@@ -59,7 +61,9 @@ def blocking(pid: int, signal_number: int) -> frozenset[int]:
         threads = [int(name) for name in os.listdir(f"/proc/{pid}/task")]
     except OSError:
         return frozenset()
-    return frozenset(t for t in threads if has_signal(f"/proc/{pid}/task/{t}/status", "SigBlk", signal_number))
+    return frozenset(
+        t for t in threads if has_signal(f"/proc/{pid}/task/{t}/status", "SigBlk", signal_number)
+    )
 
 
 def has_signal(path: str, name: str, signal_number: int) -> bool:
@@ -89,7 +93,9 @@ def dump(source: StackSource, deadline: float) -> str:
     STARVED_S later at most on a machine so busy that the rank has not run since.
     """
     text = _await(_ask(source.pid, source.fd), deadline, STARVED_S)
-    children = [pid for pid in in_group(process(source.pid).group) if pid != source.pid][:CHILDREN_MAX]
+    children = [pid for pid in in_group(process(source.pid).group) if pid != source.pid][
+        :CHILDREN_MAX
+    ]
     for pid in children:
         if time.monotonic() < deadline and (more := _await(_ask(pid, source.fd), deadline)):
             text += f"Process {pid}, a child of it:\n{more}"
@@ -127,7 +133,9 @@ def _await(asked: _Asked | None, deadline: float, starved_s: float = 0.0) -> str
         if now >= deadline + starved_s or (now >= deadline and process(asked.pid).state != "R"):
             break
         time.sleep(LOOK_S)  # nothing sends an event
-    return os.pread(asked.fd, min(_written(asked), TEXT_BYTES_MAX), asked.from_byte).decode(errors="replace")
+    return os.pread(asked.fd, min(_written(asked), TEXT_BYTES_MAX), asked.from_byte).decode(
+        errors="replace"
+    )
 
 
 def _is_unfinished(asked: _Asked) -> bool:

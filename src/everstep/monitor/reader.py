@@ -135,7 +135,12 @@ class Monitor:
         return {VARIABLE: f"{folder}/{fd},{folder}/{self._wake_write}"}
 
     def add_rank(
-        self, rank: int, process: Watched, tell: Callable[[Finding], None], stderr: int | None = None, name: str = ""
+        self,
+        rank: int,
+        process: Watched,
+        tell: Callable[[Finding], None],
+        stderr: int | None = None,
+        name: str = "",
     ) -> None:
         """It runs since `process.started_at`. Its stacks go where `stderr` leads, which may be closed after this.
 
@@ -146,7 +151,9 @@ class Monitor:
             if rank not in self._pages:
                 return
             fd, words = self._pages[rank]
-            self._ranks[rank] = WatchedRank(process, fd, PageReader(words), log_fd, name or f"rank {rank}", tell)
+            self._ranks[rank] = WatchedRank(
+                process, fd, PageReader(words), log_fd, name or f"rank {rank}", tell
+            )
             self._judge.watch(rank, process.started_at, time.monotonic())
         self._wake()
 
@@ -189,7 +196,11 @@ class Monitor:
 
     def _timeout_ms(self) -> int | None:
         with self._lock:
-            moments = [m for m in (self._judge.next_deadline(), self._ending.next_deadline()) if m is not None]
+            moments = [
+                m
+                for m in (self._judge.next_deadline(), self._ending.next_deadline())
+                if m is not None
+            ]
         if not moments:
             return None
         return max(0, int((min(moments) - time.monotonic()) * 1000) + 1)
@@ -202,7 +213,9 @@ class Monitor:
             for rank in self._ending.tick(now):
                 self._judge.watch(rank, now, now)
             due = self._judge.due(now)
-            for finding in self._judge.receive({rank: self._ranks[rank].view() for rank in due}, now):
+            for finding in self._judge.receive(
+                {rank: self._ranks[rank].view() for rank in due}, now
+            ):
                 if not isinstance(finding, hang.Hung):
                     events.append(finding)
                     continue
@@ -229,15 +242,22 @@ class Monitor:
                 said = msgspec.json.decode(line, type=dict[str, Any])
             except msgspec.MsgspecError:
                 continue
-            rank = next((rank for rank, one in self._ranks.items() if one.process.pid == said.get("pid")), None)
+            rank = next(
+                (rank for rank, one in self._ranks.items() if one.process.pid == said.get("pid")),
+                None,
+            )
             match said:
                 case _ if rank is None:
                     early.append(line)
                 case {"timeouts": dict(timeouts)}:
                     limits = {key: limit for key, limit in timeouts.items() if _is_limit(limit)}
                     self._judge.set_timeouts(rank, limits, time.monotonic())
-                case {"action": str(action), "reason": str(reason)} if action in WorkloadAction.__members__:
-                    request = ControlRequested(rank, reason[:REASON_CHARS_MAX], WorkloadAction[action])
+                case {"action": str(action), "reason": str(reason)} if (
+                    action in WorkloadAction.__members__
+                ):
+                    request = ControlRequested(
+                        rank, reason[:REASON_CHARS_MAX], WorkloadAction[action]
+                    )
                     told.append((self._ranks[rank].tell, request))
         # A process may speak before it is added.
         self._heard = b"\n".join([*early, rest]) if len(self._ranks) < len(self._pages) else rest
@@ -288,7 +308,9 @@ class Ending:
         stacks = {rank: dump(watched.source, begun + DUMP_S)}
         others = [other for other in ranks if other != rank][:OTHERS_MAX]
         deadline = time.monotonic() + DUMP_OTHERS_S
-        stacks |= dict(zip(others, dump_all([ranks[other].source for other in others], deadline), strict=True))
+        stacks |= dict(
+            zip(others, dump_all([ranks[other].source for other in others], deadline), strict=True)
+        )
         culprit, waiting = _blame(hung, stacks)
         event = RankHung(
             rank,
@@ -323,12 +345,16 @@ class Ending:
                 os.close(fd)
 
 
-def _blame(hung: hang.Hung, stacks: Mapping[int, str]) -> tuple[int | None, tuple[tuple[int, str], ...]]:
+def _blame(
+    hung: hang.Hung, stacks: Mapping[int, str]
+) -> tuple[int | None, tuple[tuple[int, str], ...]]:
     """The rank that the others wait for: as the pages say, else as the stacks say; None when neither does."""
     if hung.waiting or hung.blamed_by is not None:
         return hung.rank, hung.waiting
     verdicts = {rank: waits_for_others(text) for rank, text in stacks.items()}
-    waiting = tuple((rank, "a collective") for rank, waits in verdicts.items() if waits and rank != hung.rank)
+    waiting = tuple(
+        (rank, "a collective") for rank, waits in verdicts.items() if waits and rank != hung.rank
+    )
     working = [rank for rank, waits in verdicts.items() if waits is False]
     if not waiting and not verdicts[hung.rank]:
         return (hung.rank if len(stacks) > 1 and None not in verdicts.values() else None), ()
@@ -384,7 +410,10 @@ class PageReader:
         rows = words[ROWS : ROWS + count * ROW_WORDS].tolist()
         beat, beats, beat_longest = words[page.W_BEAT : page.W_BEAT_LONGEST + 1].tolist()
         outsides, outside_longest = words[page.W_OUT_COUNT : page.W_OUT_LONGEST + 1].tolist()
-        seen: list[tuple[str, int, int]] = [(HEARTBEAT, beats, beat_longest), (OUTSIDE, outsides, outside_longest)]
+        seen: list[tuple[str, int, int]] = [
+            (HEARTBEAT, beats, beat_longest),
+            (OUTSIDE, outsides, outside_longest),
+        ]
         sections: list[Section] = []
         closed: dict[int, int] = {}  # by thread, the last end of a section
         passed = 0
@@ -398,12 +427,17 @@ class PageReader:
             if word & 1:
                 is_mixed, is_cold = bool(flags & page.FLAG_MIXED), not flags & page.FLAG_WARM
                 is_judged = bool(flags & page.FLAG_JUDGED)
-                sections.append(Section(name, (word >> 1) / 1e9, thread, waits, is_mixed, is_cold, is_judged))
+                sections.append(
+                    Section(name, (word >> 1) / 1e9, thread, waits, is_mixed, is_cold, is_judged)
+                )
             else:
                 closed[thread] = max(closed[thread], word >> 1)
                 passed = max(passed, word >> 1) if waits else passed
         observed: dict[str, Observed] = {}
-        merge(observed, [(key, Observed(count, longest_ns / 1e9)) for key, count, longest_ns in seen if count])
+        merge(
+            observed,
+            [(key, Observed(count, longest_ns / 1e9)) for key, count, longest_ns in seen if count],
+        )
         return View(
             heartbeat_at=beat / 1e9 if beat else None,
             sections=tuple(sections),

@@ -8,7 +8,15 @@ import msgspec
 import torch
 
 from everstep.errors import RecoveryFailed, StateMismatch
-from everstep.recovery.layout import Meshes, as_bytes, is_sharded, join, lay_out, local_of, sharded_node
+from everstep.recovery.layout import (
+    Meshes,
+    as_bytes,
+    is_sharded,
+    join,
+    lay_out,
+    local_of,
+    sharded_node,
+)
 from everstep.recovery.manifest import (
     DIGEST_BYTES,
     DTYPES,
@@ -54,7 +62,9 @@ class Arrival:
     nothing to copy.
     """
 
-    def __init__(self, expected: Mapping[str, object] | None = None, *, in_place: bool = False) -> None:
+    def __init__(
+        self, expected: Mapping[str, object] | None = None, *, in_place: bool = False
+    ) -> None:
         """Finds out how `expected` is laid out while the donors do the same."""
         self.expected = expected
         self.report = FetchReport()
@@ -86,7 +96,9 @@ class Arrival:
         try:
             self._place(said)
         except (RuntimeError, MemoryError) as error:  # torch's allocator raises RuntimeError
-            raise RecoveryFailed(f"no memory for a state of {said.total_bytes} bytes: {error}") from error
+            raise RecoveryFailed(
+                f"no memory for a state of {said.total_bytes} bytes: {error}"
+            ) from error
         self.chunks = Chunks(said.region_bytes, said.chunk_bytes)
         self.report.total_bytes, self.report.prepared_at = said.total_bytes, time.monotonic()
         self._uncounted = set(range(self.chunk_count))
@@ -105,7 +117,11 @@ class Arrival:
         """Whether this member's own state seems to have the same bytes there: a sample of them is equal."""
         assert self._manifest is not None
         sample = self._manifest.samples[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
-        return bool(sample) and self._copy_own(index, is_sample=True) and sample_of(self.chunk(index)) == sample
+        return (
+            bool(sample)
+            and self._copy_own(index, is_sample=True)
+            and sample_of(self.chunk(index)) == sample
+        )
 
     def own_digest(self, index: int) -> bytes:
         """Copy this member's own bytes into a chunk that it `may_have`. They stay if the donor has the same digest."""
@@ -133,7 +149,9 @@ class Arrival:
     def state(self) -> dict[str, object]:
         """The complete state. Raises RecoveryFailed if a chunk is missing."""
         if self._manifest is None or self._missing:
-            raise RecoveryFailed(f"{len(self._missing)} of {self.chunk_count} chunks have not landed")
+            raise RecoveryFailed(
+                f"{len(self._missing)} of {self.chunk_count} chunks have not landed"
+            )
         return build(self._manifest, self._tensor, Meshes(self.expected).build)
 
     def discard(self) -> None:
@@ -148,7 +166,12 @@ class Arrival:
             self._mine.append(mine)
             # A view must start at a whole element of its storage.
             itemsize = max((DTYPES[node.dtype].itemsize for node in tensors), default=1)
-            if mine is None or not self._in_place or mine.device.type != "cpu" or int(mine.storage_offset()) % itemsize:
+            if (
+                mine is None
+                or not self._in_place
+                or mine.device.type != "cpu"
+                or int(mine.storage_offset()) % itemsize
+            ):
                 mine = torch.empty(size, dtype=torch.uint8, device="cpu")
             self._regions.append(mine)
         self._memory = [memory_of(region) for region in self._regions]
@@ -181,7 +204,9 @@ def _tensors_by_region(manifest: Manifest) -> list[_TensorsOfRegion]:
     return [tuple(nodes) for nodes in found]
 
 
-def check_fit(theirs: Mapping[str, object], own: Mapping[str, object], same_keys_under: frozenset[str]) -> None:
+def check_fit(
+    theirs: Mapping[str, object], own: Mapping[str, object], same_keys_under: frozenset[str]
+) -> None:
     """`theirs` is a tree with TensorNodes as leaves. Raises StateMismatch naming what differs.
 
     Wherever this member has a tensor, the peer's must have its shape and dtype. What is at the top here must be there,
@@ -222,7 +247,9 @@ def _differences(theirs: object, own: object, path: str, is_exact: bool) -> Iter
             yield f"{path} has {len(own)} elements here and {len(theirs)} there"
         for index, (their, mine_) in enumerate(zip(theirs, own, strict=False)):
             yield from _differences(their, mine_, join(path, index), is_exact)
-    elif isinstance(own, Mapping) or (is_exact and isinstance(theirs, TensorNode | Sharded | Mapping)):
+    elif isinstance(own, Mapping) or (
+        is_exact and isinstance(theirs, TensorNode | Sharded | Mapping)
+    ):
         yield f"{path} is a {type(own).__name__} here and a {_named(theirs)} there"
 
 

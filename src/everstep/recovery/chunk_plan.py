@@ -78,10 +78,16 @@ class ChunkPlan:
         is_primary, is_check = donor == self.primary, False
         if is_primary and self._of_primary:
             run = _take_run(self._of_primary, RUN_CHUNKS_MAX)
-        elif is_primary and self._unchecked and (len(self._unchecked) >= RUN_CHUNKS_MAX or not self._free):
+        elif (
+            is_primary
+            and self._unchecked
+            and (len(self._unchecked) >= RUN_CHUNKS_MAX or not self._free)
+        ):
             run, is_check = _take_run(self._unchecked, RUN_CHUNKS_MAX), True
         elif self._free:
-            run = _take_run(self._free, min(RUN_CHUNKS_MAX, max(1, len(self._free) // (2 * len(self._donors)))))
+            run = _take_run(
+                self._free, min(RUN_CHUNKS_MAX, max(1, len(self._free) // (2 * len(self._donors))))
+            )
         else:
             return None
         self._donors[donor].work, self._donors[donor].since = Work(run, is_check), now
@@ -118,7 +124,11 @@ class ChunkPlan:
         """A donor to give up, because the idle `donor` would fetch the rest of its chunks much sooner."""
         slowest = max(range(len(self._donors)), key=lambda other: self._donors[other].needed_s(now))
         it, own_s = self._donors[slowest], self._donors[donor].chunk_s or 1.0
-        return slowest if it.needed_s(now) > SLOW_RATIO * len(it.work.chunks) * own_s + SLOW_S else None
+        return (
+            slowest
+            if it.needed_s(now) > SLOW_RATIO * len(it.work.chunks) * own_s + SLOW_S
+            else None
+        )
 
     def _took(self, donor: int, chunk: int, now: float) -> bool:
         """Returns False if the chunk no longer belongs to this donor."""

@@ -100,7 +100,9 @@ class Fetch:
         threads: list[threading.Thread] = []
         try:
             for donor in self._donors:
-                thread = threading.Thread(target=self._work, args=(donor,), name="everstep-fetch", daemon=True)
+                thread = threading.Thread(
+                    target=self._work, args=(donor,), name="everstep-fetch", daemon=True
+                )
                 thread.start()
                 threads.append(thread)
             with self._changed:
@@ -129,7 +131,9 @@ class Fetch:
 
     def list_fds(self) -> list[int]:
         """For the fork guard. Takes no lock: a forked child may find it held by a thread that it does not have."""
-        ends = [end for donor in self._donors for end in (donor.call, donor.sock) if end is not None]
+        ends = [
+            end for donor in self._donors for end in (donor.call, donor.sock) if end is not None
+        ]
         return [end.fileno() for end in ends if end.fileno() >= 0]
 
     @property
@@ -153,7 +157,9 @@ class Fetch:
         except (EverstepError, RemoteProtocolError) as error:
             self._lose(donor, error)
         except http.client.HTTPException as error:
-            self._lose(donor, RemoteProtocolError(f"{donor.url} does not speak our HTTP: {error!r}"))
+            self._lose(
+                donor, RemoteProtocolError(f"{donor.url} does not speak our HTTP: {error!r}")
+            )
         except Exception as error:  # boundary of a thread: raised by who waits for the fetch
             self._fault = self._fault or error
             self._shut()
@@ -168,7 +174,9 @@ class Fetch:
             self._disconnect(donor)
             donor.failures += 1
             if isinstance(error, TimeoutError) or donor.failures > self._retries:
-                raise RecoveryFailed(f"fetching live state from {donor.url} failed: {error}") from error
+                raise RecoveryFailed(
+                    f"fetching live state from {donor.url} failed: {error}"
+                ) from error
             with self._changed:
                 self.report.retries += not (self._is_over or donor.is_lost)
                 self._changed.wait_for(lambda: self._is_over, RETRY_S * (donor.failures - 1))
@@ -183,11 +191,15 @@ class Fetch:
             size = len(chunks) * DIGEST_BYTES
             if not work.is_check:
                 size += self._arrival.chunks.size(chunks.start, chunks.stop)
-            answer = _ask(connection, f"/{donor.snapshot_id}/{what}/{chunks.start}-{chunks.stop}", size)
+            answer = _ask(
+                connection, f"/{donor.snapshot_id}/{what}/{chunks.start}-{chunks.stop}", size
+            )
             if answer.status != http.HTTPStatus.OK:
                 raise RecoveryFailed(f"{donor.url} has withdrawn the state")
             if answer.length != size:
-                raise RemoteProtocolError(f"{donor.url} sends {answer.length} bytes instead of {size}")
+                raise RemoteProtocolError(
+                    f"{donor.url} sends {answer.length} bytes instead of {size}"
+                )
             (self._check if work.is_check else self._receive)(donor, answer, chunks)
 
     def _connect(self, donor: _Donor) -> http.client.HTTPConnection:
@@ -199,9 +211,13 @@ class Fetch:
             raise RecoveryFailed(f"the donor's address is {donor.url!r}: {error}") from error
         try:
             donor.call = Call((connection.host, connection.port), self._badge)
-            sock = complete(donor.call, time.monotonic() + self._stall_s, lambda: self._check_wanted(donor))
+            sock = complete(
+                donor.call, time.monotonic() + self._stall_s, lambda: self._check_wanted(donor)
+            )
         except NotProven as error:
-            raise RecoveryFailed(f"{donor.url} is no member of this job, as it seems: {error}") from error
+            raise RecoveryFailed(
+                f"{donor.url} is no member of this job, as it seems: {error}"
+            ) from error
         with self._changed:
             donor.call, donor.sock = None, sock
             self._check_wanted(donor)
@@ -213,10 +229,14 @@ class Fetch:
         if self._is_over or donor.is_lost:
             raise ConnectionAbortedError("cut off")
 
-    def _manifest(self, donor: _Donor, connection: http.client.HTTPConnection) -> tuple[Manifest, str]:
+    def _manifest(
+        self, donor: _Donor, connection: http.client.HTTPConnection
+    ) -> tuple[Manifest, str]:
         """As soon as the donor offers the state."""
         limits, give_up_at = Limits(), time.monotonic() + self._offer_s
-        while (answer := _ask(connection, "/manifest", limits.manifest_bytes)).status == http.HTTPStatus.NOT_FOUND:
+        while (
+            answer := _ask(connection, "/manifest", limits.manifest_bytes)
+        ).status == http.HTTPStatus.NOT_FOUND:
             if time.monotonic() >= give_up_at:
                 raise RecoveryFailed(f"{donor.url} does not offer the state")
             with self._changed:  # one that does not wait itself is not asked in a busy loop
@@ -248,9 +268,15 @@ class Fetch:
                 plan.damaged(donor.number, chunk, time.monotonic())
                 report.digest_errors += 1
                 donor.failures += 1
-                log.warning("recovery: chunk %d from %s arrived damaged; fetching it again", chunk, donor.url)
+                log.warning(
+                    "recovery: chunk %d from %s arrived damaged; fetching it again",
+                    chunk,
+                    donor.url,
+                )
                 if donor.failures > self._retries:
-                    raise RecoveryFailed(f"chunk {chunk} from {donor.url} arrived damaged, and so did those before it")
+                    raise RecoveryFailed(
+                        f"chunk {chunk} from {donor.url} arrived damaged, and so did those before it"
+                    )
 
     def _check(self, donor: _Donor, answer: http.client.HTTPResponse, chunks: range) -> None:
         """Compare what other donors have sent, or this member already had, with the primary's digests."""
@@ -262,7 +288,9 @@ class Fetch:
             truth = _read(answer, DIGEST_BYTES)
             with self._changed:
                 donor.failures = 0
-                self._tell(chunk, plan.checked(donor.number, chunk, digest, truth, time.monotonic()))
+                self._tell(
+                    chunk, plan.checked(donor.number, chunk, digest, truth, time.monotonic())
+                )
 
     def _tell(self, chunk: int, is_done: bool) -> None:
         """Under the lock."""
@@ -310,7 +338,9 @@ class Fetch:
                 if (work := plan.claim(donor.number, now)) is not None:
                     return work
                 if (slow := plan.slow_beside(donor.number, now)) is not None:
-                    error = RecoveryFailed(f"{self._donors[slow].url} is slow; others fetch what it was asked for")
+                    error = RecoveryFailed(
+                        f"{self._donors[slow].url} is slow; others fetch what it was asked for"
+                    )
                     self._lose(self._donors[slow], error)
                 self._changed.wait(LOOK_S)
             return None
@@ -350,11 +380,15 @@ def _cut(donor: _Donor) -> None:
             donor.sock.shutdown(socket.SHUT_RDWR)
 
 
-def _ask(connection: http.client.HTTPConnection, path: str, bytes_max: int) -> http.client.HTTPResponse:
+def _ask(
+    connection: http.client.HTTPConnection, path: str, bytes_max: int
+) -> http.client.HTTPResponse:
     connection.request("GET", path)
     answer = connection.getresponse()
     if answer.length is None or answer.length > bytes_max:
-        raise RemoteProtocolError(f"an answer of {answer.length} bytes; at most {bytes_max} are accepted")
+        raise RemoteProtocolError(
+            f"an answer of {answer.length} bytes; at most {bytes_max} are accepted"
+        )
     if answer.status != http.HTTPStatus.OK:
         answer.read()
     return answer

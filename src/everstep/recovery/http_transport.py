@@ -57,7 +57,9 @@ class HttpTransport:
         self._joiners: dict[socket.socket, tuple[str, threading.Thread]] = {}
         self._listener: socket.socket | None = None
         self._gate: Gate | None = None
-        self._acceptor = threading.Thread(target=self._accept, name="everstep-recovery", daemon=True)
+        self._acceptor = threading.Thread(
+            target=self._accept, name="everstep-recovery", daemon=True
+        )
         self._is_closed = False
         self._unguard: Callable[[], None] = lambda: None
 
@@ -66,7 +68,9 @@ class HttpTransport:
             family = socket.getaddrinfo(place.host, 0, type=socket.SOCK_STREAM)[0][0]
             self._listener = socket.create_server((place.host, 0), family=family, backlog=128)
         except (OSError, UnicodeError) as error:  # UnicodeError: of a host name
-            raise ConfigError(f"recovery cannot listen on {place.host}: {error}; choose another address") from error
+            raise ConfigError(
+                f"recovery cannot listen on {place.host}: {error}; choose another address"
+            ) from error
         self._token = place.token
         self._gate = Gate(self._listener, Badge(secret=place.token, purpose=PURPOSE))
         self._unguard = guard(self.list_fds)
@@ -81,7 +85,9 @@ class HttpTransport:
             self._replace(None)
 
     def fetch(self, transfer: Transfer, arrival: Arrival) -> Fetch:
-        return Fetch([donor.address for donor in transfer.donors], transfer.key, self._token, arrival)
+        return Fetch(
+            [donor.address for donor in transfer.donors], transfer.key, self._token, arrival
+        )
 
     def close(self) -> None:
         self._is_closed = True
@@ -102,12 +108,16 @@ class HttpTransport:
     def offered(self, key: str, wait_s: float = 0.0) -> Snapshot | None:
         """What is offered under this key, as soon as there is something."""
         with self._changed:
-            self._changed.wait_for(lambda: self._is_closed or (self._offer and self._offer[0] == key), wait_s)
+            self._changed.wait_for(
+                lambda: self._is_closed or (self._offer and self._offer[0] == key), wait_s
+            )
             return self._offer[1] if self._offer is not None and self._offer[0] == key else None
 
     def list_fds(self) -> list[int]:
         """For the fork guard. Takes no lock: a forked child may find it held by a thread that it does not have."""
-        fds = [sock.fileno() for sock in tuple(self._joiners)] + (self._gate.fds() if self._gate is not None else [])
+        fds = [sock.fileno() for sock in tuple(self._joiners)] + (
+            self._gate.fds() if self._gate is not None else []
+        )
         return [fd for fd in fds if fd >= 0]
 
     def _replace(self, offer: tuple[str, Snapshot] | None) -> None:
@@ -135,7 +145,9 @@ class HttpTransport:
                 self._admit(sock, about.decode(errors="replace"))
 
     def _admit(self, sock: socket.socket, key: str) -> None:
-        thread = threading.Thread(target=self._serve, args=(sock, key), name="everstep-recovery", daemon=True)
+        thread = threading.Thread(
+            target=self._serve, args=(sock, key), name="everstep-recovery", daemon=True
+        )
         with self._changed:
             if len(self._joiners) >= JOINERS_MAX or self._is_closed:
                 sock.close()
@@ -196,7 +208,9 @@ class _Requests(BaseHTTPRequestHandler):
         self.end_headers()
 
     def _send_chunks(self, snapshot: Snapshot, chunks: range) -> None:
-        self._begin(200, snapshot.chunks.size(chunks.start, chunks.stop) + len(chunks) * DIGEST_BYTES)
+        self._begin(
+            200, snapshot.chunks.size(chunks.start, chunks.stop) + len(chunks) * DIGEST_BYTES
+        )
         for index in chunks:
             pieces, computed = snapshot.chunk(index), xxhash.xxh3_64()
             for block in blocks_of(pieces if len(pieces) == 1 else [memoryview(b"".join(pieces))]):

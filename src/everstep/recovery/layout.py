@@ -53,7 +53,9 @@ def flatten(state: Mapping[str, object]) -> tuple[bytes, dict[str, torch.Tensor]
     """
     for name in state:
         if type(name) is not str:
-            raise ConfigError(f"the state's parts are called by name, not {name!r} of type {type(name).__name__}")
+            raise ConfigError(
+                f"the state's parts are called by name, not {name!r} of type {type(name).__name__}"
+            )
     tensors: dict[str, torch.Tensor] = {}
     return msgspec.msgpack.encode(_packed(dict(state), "", 0, tensors)), tensors
 
@@ -69,7 +71,11 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
         return value
     if type(value) is int:
         is_small = _INT64_MIN <= value <= _UINT64_MAX
-        return value if is_small else pack(INTEGER, value.to_bytes(value.bit_length() // 8 + 1, "little", signed=True))
+        return (
+            value
+            if is_small
+            else pack(INTEGER, value.to_bytes(value.bit_length() // 8 + 1, "little", signed=True))
+        )
     if type(value) is str:
         return _checked_text(value, path)
     if type(value) in (dict, OrderedDict, Counter, defaultdict):
@@ -77,7 +83,9 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
         return _packed_dict(value, path, depth, tensors)
     if type(value) in (list, tuple, torch.Size):
         assert isinstance(value, list | tuple)
-        items = [_packed(item, join(path, index), depth + 1, tensors) for index, item in enumerate(value)]
+        items = [
+            _packed(item, join(path, index), depth + 1, tensors) for index, item in enumerate(value)
+        ]
         return items if type(value) is list else pack(TUPLE, items)
     if isinstance(value, torch.Tensor):
         while path in tensors:  # a key may look like a path
@@ -85,27 +93,39 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
         _check_tensor(local_of(value), path)
         tensors[path] = value
         number = len(tensors) - 1
-        return pack(SHARDED, sharded_node(value, number)) if is_sharded(value) else pack(TENSOR, number)
+        return (
+            pack(SHARDED, sharded_node(value, number))
+            if is_sharded(value)
+            else pack(TENSOR, number)
+        )
     return _packed_array(value, path)
 
 
-def _packed_dict(value: dict[object, object], path: str, depth: int, tensors: dict[str, torch.Tensor]) -> object:
+def _packed_dict(
+    value: dict[object, object], path: str, depth: int, tensors: dict[str, torch.Tensor]
+) -> object:
     packed: dict[object, object] = {}
     for key, item in value.items():
         if type(key) is str:
             _checked_text(key, path)
         elif type(key) is not int or not _INT64_MIN <= key <= _UINT64_MAX:
-            raise ConfigError(f"{path or 'the state'} has the key {key!r} of type {type(key).__name__}; use str or int")
+            raise ConfigError(
+                f"{path or 'the state'} has the key {key!r} of type {type(key).__name__}; use str or int"
+            )
         packed[key] = _packed(item, join(path, key), depth + 1, tensors)
     if isinstance(value, OrderedDict):
         metadata = getattr(value, "_metadata", None)  # what torch hangs on a module's state_dict
-        return pack(ORDERED, (packed, _packed(metadata, join(path, "_metadata"), depth + 1, tensors)))
+        return pack(
+            ORDERED, (packed, _packed(metadata, join(path, "_metadata"), depth + 1, tensors))
+        )
     return pack(COUNTER, packed) if isinstance(value, Counter) else packed
 
 
 def _checked_text(text: str, path: str) -> str:
     if any("\ud800" <= character <= "\udfff" for character in text):
-        raise ConfigError(f"{path or 'the state'} contains text with lone surrogates, {text[:40]!r}; use bytes")
+        raise ConfigError(
+            f"{path or 'the state'} contains text with lone surrogates, {text[:40]!r}; use bytes"
+        )
     return text
 
 
@@ -114,13 +134,19 @@ def _check_tensor(tensor: torch.Tensor, path: str) -> None:
         raise ConfigError(f"{path} is a {type(tensor).__name__}; {_REMEDY}")
     if tensor.layout is not torch.strided or tensor.is_nested:
         layout = "torch.nested" if tensor.is_nested else tensor.layout
-        raise ConfigError(f"{path} is a tensor of layout {layout}; make it dense before it is registered")
+        raise ConfigError(
+            f"{path} is a tensor of layout {layout}; make it dense before it is registered"
+        )
     if tensor.dim() > DIMENSIONS_MAX:
         raise ConfigError(f"{path} has {tensor.dim()} dimensions; at most {DIMENSIONS_MAX} travel")
     if tensor.is_quantized or dtype_name(tensor.dtype) not in DTYPES:
-        raise ConfigError(f"{path} is a {dtype_name(tensor.dtype)} tensor, quantized; register its int_repr and scales")
+        raise ConfigError(
+            f"{path} is a {dtype_name(tensor.dtype)} tensor, quantized; register its int_repr and scales"
+        )
     if tensor.device.type == "meta":
-        raise ConfigError(f"{path} is on the meta device and has no bytes; materialize it before it is registered")
+        raise ConfigError(
+            f"{path} is on the meta device and has no bytes; materialize it before it is registered"
+        )
 
 
 def _packed_array(value: object, path: str) -> object:
@@ -129,14 +155,20 @@ def _packed_array(value: object, path: str) -> object:
         raise ConfigError(f"{path} is a {type(value).__name__}; {_REMEDY}")
     array = numpy.asarray(value)
     little = array.astype(array.dtype.newbyteorder("<"), copy=False)
-    if array.dtype.kind not in "biufc" or array.dtype.itemsize > (16 if array.dtype.kind == "c" else 8):
-        raise ConfigError(f"{path} is a numpy value of dtype {array.dtype}; only numbers, bool and complex travel")
+    if array.dtype.kind not in "biufc" or array.dtype.itemsize > (
+        16 if array.dtype.kind == "c" else 8
+    ):
+        raise ConfigError(
+            f"{path} is a numpy value of dtype {array.dtype}; only numbers, bool and complex travel"
+        )
     if array.nbytes > ARRAY_BYTES_MAX:
         raise ConfigError(
             f"{path} is a numpy array of {array.nbytes} bytes, and at most {ARRAY_BYTES_MAX} travel: register "
             "torch.from_numpy(array), which shares its memory"
         )
-    return pack(ARRAY, (little.dtype.str, array.shape, little.tobytes(), type(value) is not numpy.ndarray))
+    return pack(
+        ARRAY, (little.dtype.str, array.shape, little.tobytes(), type(value) is not numpy.ndarray)
+    )
 
 
 class _Placed(msgspec.Struct, frozen=True):
@@ -155,7 +187,9 @@ class _Placed(msgspec.Struct, frozen=True):
         return TensorNode(self.path, region, dtype_name(self.tensor.dtype), shape, strides, offset)
 
 
-def lay_out(state: Mapping[str, object], chunk_bytes: int = CHUNK_BYTES) -> tuple[Manifest, list[torch.Tensor]]:
+def lay_out(
+    state: Mapping[str, object], chunk_bytes: int = CHUNK_BYTES
+) -> tuple[Manifest, list[torch.Tensor]]:
     """The manifest, and what to copy each region from: a view of its bytes, or a tensor to be made contiguous.
 
     Raises ConfigError with the path of a value that cannot be sent. Does not read the tensors' bytes.
@@ -183,7 +217,9 @@ def as_bytes(source: torch.Tensor) -> torch.Tensor:
     if not source.is_contiguous():
         source = _as_plain(source).contiguous()
     return raw_view(
-        source, int(source.storage_offset()) * source.element_size(), source.numel() * source.element_size()
+        source,
+        int(source.storage_offset()) * source.element_size(),
+        source.numel() * source.element_size(),
     )
 
 
@@ -195,8 +231,12 @@ def raw_view(tensor: torch.Tensor, begin: int, size: int) -> torch.Tensor:
 
 def _as_plain(tensor: torch.Tensor) -> torch.Tensor:
     """The same view with integers of the same width: torch cannot copy every dtype, such as int4."""
-    view = torch.empty(0, dtype=_PLAIN.get(tensor.element_size(), tensor.dtype), device=tensor.device)
-    return view.set_(tensor.untyped_storage(), tensor.storage_offset(), tensor.shape, tensor.stride())
+    view = torch.empty(
+        0, dtype=_PLAIN.get(tensor.element_size(), tensor.dtype), device=tensor.device
+    )
+    return view.set_(
+        tensor.untyped_storage(), tensor.storage_offset(), tensor.shape, tensor.stride()
+    )
 
 
 def _place(number: int, path: str, tensor: torch.Tensor) -> _Placed:
@@ -204,10 +244,14 @@ def _place(number: int, path: str, tensor: torch.Tensor) -> _Placed:
     begin = int(tensor.storage_offset()) * tensor.element_size()
     covered = 0
     if tensor.numel():
-        covered = 1 + sum((n - 1) * stride for n, stride in zip(tensor.shape, tensor.stride(), strict=True))
+        covered = 1 + sum(
+            (n - 1) * stride for n, stride in zip(tensor.shape, tensor.stride(), strict=True)
+        )
     placed = _Placed(number, path, tensor, begin, begin + covered * tensor.element_size())
     if covered and placed.end > tensor.untyped_storage().nbytes():
-        raise ConfigError(f"{path} has had its storage taken away; gather it before it is registered")
+        raise ConfigError(
+            f"{path} has had its storage taken away; gather it before it is registered"
+        )
     return placed
 
 
@@ -226,7 +270,10 @@ def _overlapping(sharing: list[_Placed]) -> list[list[_Placed]]:
 
 def _region_of(tied: list[_Placed], region: int, nodes: dict[int, TensorNode]) -> torch.Tensor:
     first = tied[0]
-    if len(tied) == 1 and first.end - first.begin > first.tensor.numel() * first.tensor.element_size():
+    if (
+        len(tied) == 1
+        and first.end - first.begin > first.tensor.numel() * first.tensor.element_size()
+    ):
         # A sparse view that nothing else shares, such as a column: its elements are worth sending, the gaps are not.
         nodes[first.number] = contiguous_node(first.path, region, first.tensor)
         return first.tensor
@@ -283,7 +330,9 @@ class Meshes:
         """Raises StateMismatch if none of this member's tensors is spread like that."""
         like = self._found.get(node.spread)
         if like is None or not isinstance(local, torch.Tensor):
-            raise StateMismatch(f"the peer's state has a {node}; no tensor of this member's is spread like that")
+            raise StateMismatch(
+                f"the peer's state has a {node}; no tensor of this member's is spread like that"
+            )
         made: object = type(like).from_local(  # type: ignore[attr-defined]
             local,
             like.device_mesh,  # type: ignore[attr-defined]

@@ -117,13 +117,17 @@ class Chunks:
 
     def __init__(self, region_bytes: Sequence[int], chunk_bytes: int) -> None:
         self._regions = [region for region, size in enumerate(region_bytes) if size]
-        self._begins = list(itertools.accumulate((region_bytes[region] for region in self._regions), initial=0))
+        self._begins = list(
+            itertools.accumulate((region_bytes[region] for region in self._regions), initial=0)
+        )
         self.total_bytes = self._begins[-1]
         self._cuts = [0]
         was_large = False
         for begin, end in itertools.pairwise(self._begins):
             is_large = 16 * (end - begin) >= chunk_bytes
-            if begin > self._cuts[-1] and (is_large or was_large or end - self._cuts[-1] > chunk_bytes):
+            if begin > self._cuts[-1] and (
+                is_large or was_large or end - self._cuts[-1] > chunk_bytes
+            ):
                 self._cuts.append(begin)
             self._cuts.extend(range(self._cuts[-1] + chunk_bytes, end, chunk_bytes))
             was_large = is_large
@@ -159,14 +163,23 @@ _decoder = msgspec.msgpack.Decoder(Manifest)
 def decode(data: bytes | bytearray, limits: Limits) -> Manifest:
     """Raises RemoteProtocolError, and nothing else, for anything that is not a sound manifest within `limits`."""
     if len(data) > limits.manifest_bytes:
-        raise RemoteProtocolError(f"manifest of {len(data)} bytes; at most {limits.manifest_bytes} are accepted")
+        raise RemoteProtocolError(
+            f"manifest of {len(data)} bytes; at most {limits.manifest_bytes} are accepted"
+        )
     try:
         manifest = _decoder.decode(data)
         _check_header(manifest, limits)
         for node in manifest.tensors:
             _check_tensor(node, manifest.region_bytes)
         tree = build(manifest)
-    except (msgspec.MsgspecError, ValueError, TypeError, LookupError, RecursionError, MemoryError) as error:
+    except (
+        msgspec.MsgspecError,
+        ValueError,
+        TypeError,
+        LookupError,
+        RecursionError,
+        MemoryError,
+    ) as error:
         raise RemoteProtocolError(f"undecodable manifest: {str(error)[:200]}") from error
     if type(tree) is not dict or any(type(name) is not str for name in tree):
         raise RemoteProtocolError("the root of the state is not a dict of names")
@@ -206,7 +219,9 @@ def build(
     }
 
     def unpack(data: bytes | memoryview) -> Any:
-        return msgspec.msgpack.decode(data, ext_hook=lambda code, packed: makers[code](unpack(packed)))
+        return msgspec.msgpack.decode(
+            data, ext_hook=lambda code, packed: makers[code](unpack(packed))
+        )
 
     tree: dict[str, object] = unpack(manifest.tree)
     return tree
@@ -226,7 +241,9 @@ def _array(parts: tuple[str, tuple[int, ...], bytes, bool]) -> object:
     try:
         numpy = importlib.import_module("numpy")
     except ImportError as error:
-        raise ConfigError("the peer's state contains numpy values; install numpy here as well") from error
+        raise ConfigError(
+            "the peer's state contains numpy values; install numpy here as well"
+        ) from error
     if numpy.dtype(dtype).kind not in "biufc":  # the bytes of others are addresses
         raise ValueError(f"a numpy array of {dtype}")
     array = numpy.ndarray(shape, dtype, bytearray(data))
@@ -247,16 +264,22 @@ def _check_header(manifest: Manifest, limits: Limits) -> None:
         raise RemoteProtocolError("a region of negative size")
     payload_max = min(limits.payload_bytes, limits.chunks * manifest.chunk_bytes)
     if manifest.total_bytes > payload_max:
-        raise RemoteProtocolError(f"state of {manifest.total_bytes} bytes; at most {payload_max} are accepted")
+        raise RemoteProtocolError(
+            f"state of {manifest.total_bytes} bytes; at most {payload_max} are accepted"
+        )
     if manifest.samples:
         chunks = Chunks(manifest.region_bytes, manifest.chunk_bytes).count
         if len(manifest.samples) != chunks * DIGEST_BYTES:
-            raise RemoteProtocolError(f"samples of {len(manifest.samples)} bytes for {chunks} chunks")
+            raise RemoteProtocolError(
+                f"samples of {len(manifest.samples)} bytes for {chunks} chunks"
+            )
 
 
 def _check_shape(node: TensorNode | ShardedNode) -> None:
     if len(node.shape) > DIMENSIONS_MAX or len(node.strides) != len(node.shape):
-        raise RemoteProtocolError(f"a tensor of {len(node.shape)} dimensions with {len(node.strides)} strides")
+        raise RemoteProtocolError(
+            f"a tensor of {len(node.shape)} dimensions with {len(node.strides)} strides"
+        )
     if any(not 0 <= n <= _INT64_MAX for n in (*node.shape, *node.strides)):
         raise RemoteProtocolError(f"shape {node.shape} and strides {node.strides}")
     if math.prod(n or 1 for n in node.shape) * _ITEM_BYTES_MAX > _INT64_MAX:
@@ -266,11 +289,21 @@ def _check_shape(node: TensorNode | ShardedNode) -> None:
 def _check_tensor(node: TensorNode, region_bytes: tuple[int, ...]) -> None:
     _check_shape(node)
     dtype = DTYPES.get(node.dtype)
-    if dtype is None or not 0 <= node.region < len(region_bytes) or not 0 <= node.offset <= _INT64_MAX:
-        raise RemoteProtocolError(f"a {node.dtype[:40]!r} tensor at {node.offset} in region {node.region}")
-    last = node.offset + sum((max(n, 1) - 1) * stride for n, stride in zip(node.shape, node.strides, strict=True))
+    if (
+        dtype is None
+        or not 0 <= node.region < len(region_bytes)
+        or not 0 <= node.offset <= _INT64_MAX
+    ):
+        raise RemoteProtocolError(
+            f"a {node.dtype[:40]!r} tensor at {node.offset} in region {node.region}"
+        )
+    last = node.offset + sum(
+        (max(n, 1) - 1) * stride for n, stride in zip(node.shape, node.strides, strict=True)
+    )
     if (last + 1) * dtype.itemsize > _INT64_MAX:  # of an empty tensor too: torch computes with it
         raise RemoteProtocolError(f"the strides of a {node} overflow")
     end = node.offset if math.prod(node.shape) == 0 else last + 1
     if end * dtype.itemsize > region_bytes[node.region]:
-        raise RemoteProtocolError(f"a {node} reaches beyond its region of {region_bytes[node.region]} bytes")
+        raise RemoteProtocolError(
+            f"a {node} reaches beyond its region of {region_bytes[node.region]} bytes"
+        )

@@ -52,7 +52,9 @@ class Snapshot:
         with the path of a value that cannot travel.
         """
         if not CHUNK_BYTES_MIN <= chunk_bytes <= CHUNK_BYTES_MAX:
-            raise ConfigError(f"chunk_bytes={chunk_bytes}; use {CHUNK_BYTES_MIN} to {CHUNK_BYTES_MAX}")
+            raise ConfigError(
+                f"chunk_bytes={chunk_bytes}; use {CHUNK_BYTES_MIN} to {CHUNK_BYTES_MAX}"
+            )
         manifest, sources = lay_out(state, chunk_bytes)
         regions = [as_bytes(source) for source in sources]
         gpu = next((region.device for region in regions if region.is_cuda), None)
@@ -84,7 +86,9 @@ class Snapshot:
     def chunk(self, index: int) -> list[memoryview]:
         """Its bytes, in as many pieces as they lie in."""
         if self._copies is None:
-            return [self._memory[region][low:high] for region, low, high in self.chunks.pieces(index)]
+            return [
+                self._memory[region][low:high] for region, low, high in self.chunks.pieces(index)
+            ]
         return [memory_of(part) for part in self._copies.in_host_memory(self._parts(index))]
 
     def _parts(self, index: int, most: int = CHUNK_BYTES_MAX) -> list[torch.Tensor]:

@@ -21,7 +21,10 @@ BUCKET_BYTES = 25 << 20
 # fewer get no bucket of their own: the operation would cost more than its overlap saves
 REST_BYTES = 64 << 10
 _LARGE_GRADIENT = 1 << 17  # elements
-_DENSE, _SPARSE = 1.0, 2.0**-14  # 16,000 members' sparse gradients count less than one dense one, in any float
+_DENSE, _SPARSE = (
+    1.0,
+    2.0**-14,
+)  # 16,000 members' sparse gradients count less than one dense one, in any float
 
 
 class Bucket:
@@ -30,7 +33,9 @@ class Bucket:
     `what` the members compare before the reduction; None where the bucket before has said it for all.
     """
 
-    def __init__(self, parameters: Sequence[torch.nn.Parameter], what: str | None = "gradients") -> None:
+    def __init__(
+        self, parameters: Sequence[torch.nn.Parameter], what: str | None = "gradients"
+    ) -> None:
         self.parameters = list(parameters)
         self.what = what
         self.ids = frozenset(map(id, parameters))
@@ -58,7 +63,9 @@ class _Buffer:
         parts = [local_part(parameter.detach()) for parameter in parameters]
         numel = sum(part.numel() for part in parts)
         self._own_numbers = numel + len(parts)
-        self._all = torch.zeros(self._own_numbers + header_numbers, dtype=parts[0].dtype, device=parts[0].device)
+        self._all = torch.zeros(
+            self._own_numbers + header_numbers, dtype=parts[0].dtype, device=parts[0].device
+        )
         self._end = 0
         self.gradients = self._all[:numel]
         self.used = self._all[numel : self._own_numbers]
@@ -81,7 +88,9 @@ class _Buffer:
         if end != self._end:
             self._end = end
             self.room = self._all[self._own_numbers : end]
-            self.reduced = torch.view_as_real(self._all[:end]) if self._all.is_complex() else self._all[:end]
+            self.reduced = (
+                torch.view_as_real(self._all[:end]) if self._all.is_complex() else self._all[:end]
+            )
 
 
 class GradientReduction:
@@ -127,7 +136,9 @@ class GradientReduction:
             buffer.used.fill_(_DENSE)
         else:
             gradients = [g.to_dense() if g.is_sparse else g for g in local if g is not None]
-            views = [view for view, gradient in zip(views, local, strict=True) if gradient is not None]
+            views = [
+                view for view, gradient in zip(views, local, strict=True) if gradient is not None
+            ]
             buffer.gradients.zero_()
             counts = [0.0 if g is None else _SPARSE if g.is_sparse else _DENSE for g in local]
             buffer.used.copy_(torch.tensor(counts, device="cpu"))
@@ -167,7 +178,9 @@ class GradientReduction:
             copy_each(gradients, buffer.views)
             return
         counts = buffer.used.abs().tolist()
-        for parameter, view, count in zip(self._bucket.parameters, buffer.views, counts, strict=True):
+        for parameter, view, count in zip(
+            self._bucket.parameters, buffer.views, counts, strict=True
+        ):
             if 0.0 < count < _DENSE:
                 parameter.grad = view.to_sparse(1)  # as an embedding's: whole rows
             elif count:
@@ -199,7 +212,9 @@ def _are_all_dense(gradients: list[torch.Tensor | None]) -> TypeGuard[list[torch
     return all(gradient is not None and not gradient.is_sparse for gradient in gradients)
 
 
-def make_buckets(parameters: Sequence[torch.nn.Parameter], which: Sequence[bool] = ()) -> list[Bucket]:
+def make_buckets(
+    parameters: Sequence[torch.nn.Parameter], which: Sequence[bool] = ()
+) -> list[Bucket]:
     """Last parameters first: their gradients come first. One dtype and device a bucket; same everywhere.
 
     `which` of the module's they are.

@@ -56,7 +56,9 @@ _COMPLETE = ".metadata"
 _PREFIX = "step-"
 
 # A replica group saves alone, and means it.
-warnings.filterwarnings("ignore", message="torch.distributed is disabled, unavailable or uninitialized")
+warnings.filterwarnings(
+    "ignore", message="torch.distributed is disabled, unavailable or uninitialized"
+)
 
 MINUTES_MAX = 1e6
 
@@ -98,7 +100,9 @@ class Checkpointer(Checkpoints):
         elif every_minutes is None:
             every_minutes = 10.0
         if every_minutes is not None and not 0 < every_minutes <= MINUTES_MAX:
-            raise ConfigError(f"every_minutes={every_minutes} must be more than 0, and at most {MINUTES_MAX:g}")
+            raise ConfigError(
+                f"every_minutes={every_minutes} must be more than 0, and at most {MINUTES_MAX:g}"
+            )
         self._folder = CheckpointFolder(folder)
         self._every_steps = every_steps
         self._every_s = None if every_minutes is None else 60 * every_minutes
@@ -128,7 +132,12 @@ class Checkpointer(Checkpoints):
         state = self._folder.load(step, own)
         self._saved_step, self.saved_at = step, time.monotonic()
         took_s = time.monotonic() - started_at
-        log.warning("the job goes on at step %d, from %s (read in %.1f s)", step, self._folder.path(step), took_s)
+        log.warning(
+            "the job goes on at step %d, from %s (read in %.1f s)",
+            step,
+            self._folder.path(step),
+            took_s,
+        )
         return state
 
     @property
@@ -179,7 +188,9 @@ class Checkpointer(Checkpoints):
             if error is not None:
                 _log_failure(step, error)
             elif self._is_writer:
-                log.info("saved %s in %.1f s", self._folder.path(step), time.monotonic() - started_at)
+                log.info(
+                    "saved %s in %.1f s", self._folder.path(step), time.monotonic() - started_at
+                )
                 self.saved_at = started_at
             if self._is_writer:
                 # of one that has failed, too: it may have filled the disk
@@ -222,7 +233,9 @@ class CheckpointFolder:
         self._rank = rank
         if dist.is_initialized():
             alone = [dist.get_rank()] if ranks == 1 else None
-            self._ranks = dist.new_group(alone, backend="gloo", use_local_synchronization=ranks == 1)
+            self._ranks = dist.new_group(
+                alone, backend="gloo", use_local_synchronization=ranks == 1
+            )
         try:
             self._files, self._root = fsspec.core.url_to_fs(self.url)
             if "://" not in self.url:  # torch knows no `~`, and the script may go to another folder
@@ -246,7 +259,10 @@ class CheckpointFolder:
     def save(self, step: int, state: Mapping[str, object]) -> "Future[object]":
         """Copy the state, and write the copy in the background. Raises ConfigError for a value that cannot be saved."""
         tree, tensors = self._tree_of(state)
-        whole: dict[str, object] = {self._tree_name: tree, **(state if self._rank == 0 else tensors)}
+        whole: dict[str, object] = {
+            self._tree_name: tree,
+            **(state if self._rank == 0 else tensors),
+        }
         # of another training: half of it must not pass for this one
         if self._rank == 0 and self._is_complete(step):
             self._files.rm_file(self._complete(step))
@@ -266,7 +282,9 @@ class CheckpointFolder:
             state, tensors = _empty(manifest, own)
             load_into(tensors, checkpoint_id=path, process_group=self._ranks)
         except StateMismatch as error:
-            detail = str(error).rpartition("this member's: ")[2].replace("there", "in the checkpoint")
+            detail = (
+                str(error).rpartition("this member's: ")[2].replace("there", "in the checkpoint")
+            )
             raise ConfigError(
                 f"{path} was saved by another script, or before this one was changed: {detail}. Start the script as it "
                 "was then, or use another folder for checkpoints"
@@ -292,7 +310,10 @@ class CheckpointFolder:
     def _steps(self) -> list[int]:
         """The newest first; some may not be complete."""
         self._files.invalidate_cache()
-        names = [str(path).rstrip("/").rpartition("/")[2] for path in self._files.ls(self._root, detail=False)]
+        names = [
+            str(path).rstrip("/").rpartition("/")[2]
+            for path in self._files.ls(self._root, detail=False)
+        ]
         numbers = [name.removeprefix(_PREFIX) for name in names if name.startswith(_PREFIX)]
         return sorted((int(number) for number in numbers if number.isdecimal()), reverse=True)
 
@@ -312,9 +333,14 @@ class CheckpointFolder:
         """And the tensors, under the names that they are saved by."""
         tree, found = flatten(state)
         is_own = {path: self._rank > 0 and not is_sharded(tensor) for path, tensor in found.items()}
-        tensors = {f"rank{self._rank}.{path}" if is_own[path] else path: tensor for path, tensor in found.items()}
+        tensors = {
+            f"rank{self._rank}.{path}" if is_own[path] else path: tensor
+            for path, tensor in found.items()
+        }
         parts = [local_of(tensor) for tensor in found.values()]
-        nodes = tuple(contiguous_node(name, number, parts[number]) for number, name in enumerate(tensors))
+        nodes = tuple(
+            contiguous_node(name, number, parts[number]) for number, name in enumerate(tensors)
+        )
         sizes = tuple(part.numel() * part.element_size() for part in parts)
         return encode(Manifest(FORMAT, VERSION, CHUNK_BYTES_MAX, sizes, nodes, tree)), tensors
 
@@ -333,7 +359,9 @@ def _whole(value: object) -> Any:
     return [_whole(item) for item in value] if isinstance(value, list | tuple) else value
 
 
-def _counterparts(saved: object, own: object) -> Iterator[tuple[tuple[str, tuple[int, ...]], torch.Tensor]]:
+def _counterparts(
+    saved: object, own: object
+) -> Iterator[tuple[tuple[str, tuple[int, ...]], torch.Tensor]]:
     """This process's tensor for each that was sharded, by how it was, and its shape. An optimizer's are cut alike."""
     if isinstance(saved, Sharded) and isinstance(own, torch.Tensor):
         yield (saved.node.spread, saved.node.shape), own
@@ -345,18 +373,26 @@ def _counterparts(saved: object, own: object) -> Iterator[tuple[tuple[str, tuple
             yield from _counterparts(one, other)
 
 
-def _empty(manifest: Manifest, own: Mapping[str, object]) -> tuple[dict[str, object], dict[str, Any]]:
+def _empty(
+    manifest: Manifest, own: Mapping[str, object]
+) -> tuple[dict[str, object], dict[str, Any]]:
     """A state whose tensors are to be filled, and these by name."""
     tensors: dict[str, Any] = {}
     meshes, alike = Meshes(own), dict(_counterparts(build(manifest), own))
 
     def make_tensor(node: TensorNode) -> object:
-        return tensors.setdefault(node.path, torch.empty(node.shape, dtype=DTYPES[node.dtype], device="cpu"))
+        return tensors.setdefault(
+            node.path, torch.empty(node.shape, dtype=DTYPES[node.dtype], device="cpu")
+        )
 
     def make_sharded(node: ShardedNode, local: object) -> object:
         name = manifest.tensors[node.part].path
         like = alike.get((node.spread, node.shape))
-        tensors[name] = meshes.build(node, local) if like is None else torch.empty_like(like, dtype=tensors[name].dtype)
+        tensors[name] = (
+            meshes.build(node, local)
+            if like is None
+            else torch.empty_like(like, dtype=tensors[name].dtype)
+        )
         return tensors[name]
 
     return build(manifest, make_tensor, make_sharded), tensors

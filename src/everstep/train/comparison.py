@@ -15,7 +15,13 @@ from torch import Tensor
 from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import MemberId
-from everstep.train.watched import Digest, WatchedParameters, is_dense, local_values, values_in_memory
+from everstep.train.watched import (
+    Digest,
+    WatchedParameters,
+    is_dense,
+    local_values,
+    values_in_memory,
+)
 
 NOTHING = 1 << 62  # more than any digest
 WITHIN_STEPS = 100
@@ -52,7 +58,9 @@ class Comparison:
     `host`: the type of device whose memory is read directly; tests name another to have all digested as on a GPU.
     """
 
-    def __init__(self, within: int = WITHIN_STEPS, *, levels: bool = False, host: str = "cpu") -> None:
+    def __init__(
+        self, within: int = WITHIN_STEPS, *, levels: bool = False, host: str = "cpu"
+    ) -> None:
         if within < 0:
             raise ValueError(f"within={within} steps; use 1 or more, or 0 for no comparison")
         self._within = within
@@ -89,7 +97,9 @@ class Comparison:
         if step not in self._under_way:  # else an aborted step is made again, with the same weights
             layout = self._parameters.layout(step)
             digest = Digest(layout.pieces(step % layout.parts), layout.digest + step)
-            self._under_way = {at: earlier for at, earlier in self._under_way.items() if at == step - 1}
+            self._under_way = {
+                at: earlier for at, earlier in self._under_way.items() if at == step - 1
+            }
             self._under_way[step] = digest
         before = self._under_way.get(step - 1)
         return before.value() if before is not None else NOTHING
@@ -114,19 +124,27 @@ class Comparison:
         compared = step if layout.is_on_host else step - 1
         began, equal = self._first_step, compared - layout.parts  # when this part was compared last
         known = [began, equal if began is not None and equal >= began else None, self._levelled_at]
-        header = torch.tensor([layout.digest >> 1, *(-1 if at is None else at for at in known)], device="cpu")
+        header = torch.tensor(
+            [layout.digest >> 1, *(-1 if at is None else at for at in known)], device="cpu"
+        )
         layouts, begins, equals, levelled = group.allgather(header).T.tolist()
         # who joined has compared less than others
         equal = max(levelled) if max(levelled) >= 0 else max(equals)
         when = (
-            f"since a step between {equal} and {step}" if equal >= 0 else f"at step {step}, when it was first compared"
+            f"since a step between {equal} and {step}"
+            if equal >= 0
+            else f"at step {step}, when it was first compared"
         )
         if len(set(layouts)) > 1:
             rows, what = first_difference(group, layout.texts, names)
             return _real(rows, names, f"{what}, {when}")
-        digests = [Digest(layout.whole(index), seed=0).value() for index in range(len(layout.watched))]
+        digests = [
+            Digest(layout.whole(index), seed=0).value() for index in range(len(layout.watched))
+        ]
         values = group.allgather(torch.tensor([0, *digests], device="cpu"))[:, 1:].tolist()
-        differing = [index for index, column in enumerate(zip(*values, strict=True)) if len(set(column)) > 1]
+        differing = [
+            index for index, column in enumerate(zip(*values, strict=True)) if len(set(column)) > 1
+        ]
         self._under_way.clear()
         if not differing:
             if self._levelled_at is not None:
@@ -140,18 +158,28 @@ class Comparison:
         for watched in (layout.watched[index] for index in differing):
             if not differs_by_rounding(group, watched.parameter, step - equal):
                 return _real(list(map(tuple, values)), names, f"{watched.name} differs, {when}")
-        text = _ROUNDING.format(layout.watched[differing[0]].name, when, names[0]) if self._levelled_at is None else ""
+        text = (
+            _ROUNDING.format(layout.watched[differing[0]].name, when, names[0])
+            if self._levelled_at is None
+            else ""
+        )
         self._levelled_at = step
         return Finding(Verdict.ROUNDING, text=text)
 
-    def find_odd(self, group: ProcessGroupWithVotes, members: Sequence[MemberId], next_: str) -> tuple[list[int], str]:
+    def find_odd(
+        self, group: ProcessGroupWithVotes, members: Sequence[MemberId], next_: str
+    ) -> tuple[list[int], str]:
         """Whose script differs from the majority's, by rank, and a sentence; `next_`: what this member is about to do.
 
         Where there is no majority, the member that has been in the job for longest is right.
         """
         watched = self._parameters.look_again().watched
-        own = [f"{it.name} {'trained' if it.parameter.requires_grad else 'frozen'}" for it in watched]
-        rows, what = first_difference(group, [*own, f"{next_} next"], [it.replica_id for it in members])
+        own = [
+            f"{it.name} {'trained' if it.parameter.requires_grad else 'frozen'}" for it in watched
+        ]
+        rows, what = first_difference(
+            group, [*own, f"{next_} next"], [it.replica_id for it in members]
+        )
         by_age = sorted(range(len(rows)), key=lambda rank: members[rank].incarnation)
         ((common, _),) = Counter(rows[rank] for rank in by_age).most_common(1)
         return [rank for rank, row in enumerate(rows) if row != common], what
@@ -194,7 +222,11 @@ def _real(rows: Sequence[Hashable], names: Sequence[str], what: str) -> Finding:
     if 2 * count <= len(rows):
         return Finding(Verdict.NO_MAJORITY, text=_NO_MAJORITY.format(_listed(names), what))
     differing = tuple(rank for rank, row in enumerate(rows) if row != common)
-    return Finding(Verdict.SOME_DIFFER, differing, _SOME_DIFFER.format(_listed([names[it] for it in differing]), what))
+    return Finding(
+        Verdict.SOME_DIFFER,
+        differing,
+        _SOME_DIFFER.format(_listed([names[it] for it in differing]), what),
+    )
 
 
 _NO_MAJORITY = (
@@ -220,7 +252,9 @@ def first_difference(
     length = int(group.allgather(torch.tensor([len(own)], device="cpu")).max())
     digests = [xxhash.xxh3_64_intdigest(text.encode()) >> 1 for text in own]
     rows = group.allgather(torch.tensor(digests + [0] * (length - len(own)), device="cpu")).tolist()
-    first = next(index for index, column in enumerate(zip(*rows, strict=True)) if len(set(column)) > 1)
+    first = next(
+        index for index, column in enumerate(zip(*rows, strict=True)) if len(set(column)) > 1
+    )
     text = own[first] if first < len(own) else "nothing"
     encoded = text.encode()[:TEXT_BYTES].ljust(TEXT_BYTES)
     gathered = group.allgather(torch.frombuffer(bytearray(encoded), dtype=torch.uint8)).tolist()
@@ -258,15 +292,24 @@ def differs_by_rounding(group: ProcessGroupWithVotes, parameter: Tensor, steps: 
     values, gradient = local_values(parameter), parameter.grad
     assert values is not None, "there was something to compare"
     have_gradients = group.allgather(torch.tensor([int(gradient is not None)], device="cpu"))
-    if not (values.is_floating_point() or values.is_complex()) or len(set(have_gradients.flatten().tolist())) > 1:
+    if (
+        not (values.is_floating_point() or values.is_complex())
+        or len(set(have_gradients.flatten().tolist())) > 1
+    ):
         return False
     spread, largest = _spread(group, values)
     eps = torch.finfo(values.dtype).eps
     is_small = spread <= VALUES_SLACK * eps * math.sqrt(max(1, steps)) * max(largest, LARGEST_MIN)
-    own = None if gradient is None else local_values(gradient.to_dense() if gradient.is_sparse else gradient)
+    own = (
+        None
+        if gradient is None
+        else local_values(gradient.to_dense() if gradient.is_sparse else gradient)
+    )
     if own is not None:
         spread, largest = _spread(group, own)
-        is_small = is_small and spread <= (2 * torch.finfo(own.dtype).eps + GRADIENT_SLACK) * largest
+        is_small = (
+            is_small and spread <= (2 * torch.finfo(own.dtype).eps + GRADIENT_SLACK) * largest
+        )
     return is_small
 
 
@@ -276,7 +319,9 @@ def _spread(group: ProcessGroupWithVotes, values: Tensor) -> tuple[float, float]
     Exact, so the same on all members. Infinities and NaN are the largest number.
     """
     values, found = values.detach(), []
-    flat = (torch.view_as_real(values.resolve_conj()) if values.is_complex() else values).reshape(-1)
+    flat = (torch.view_as_real(values.resolve_conj()) if values.is_complex() else values).reshape(
+        -1
+    )
     for chunk in torch.split(flat, CHUNK_ELEMENTS):
         numbers = torch.nan_to_num(chunk.double(), nan=torch.finfo(torch.float64).max)
         extremes = torch.cat([numbers, -numbers])

@@ -34,7 +34,14 @@ PASSES_MANY = 100  # backward passes in a step that are worth a warning
 # What torch's own class is told about collecting gradients and sharing buffers. Here that works by itself.
 NOT_NEEDED = frozenset(
     {
-        *("device_ids", "output_device", "dim", "broadcast_buffers", "bucket_cap_mb", "find_unused_parameters"),
+        *(
+            "device_ids",
+            "output_device",
+            "dim",
+            "broadcast_buffers",
+            "bucket_cap_mb",
+            "find_unused_parameters",
+        ),
         *("check_reduction", "gradient_as_bucket_view", "static_graph"),
     }
 )
@@ -58,17 +65,30 @@ class DistributedDataParallel(torch.nn.Module):
     would change the training, and for a module with nothing to train.
     """
 
-    def __init__(self, manager: Manager, module: torch.nn.Module, *, name: str = "model", **not_needed: object) -> None:
+    def __init__(
+        self,
+        manager: Manager,
+        module: torch.nn.Module,
+        *,
+        name: str = "model",
+        **not_needed: object,
+    ) -> None:
         super().__init__()
         check_manager("DistributedDataParallel", manager)
         unknown = sorted(not_needed.keys() - NOT_NEEDED)
         if unknown:
-            raise ConfigError(f"es.DistributedDataParallel has nothing like {', '.join(unknown)}: leave it out")
+            raise ConfigError(
+                f"es.DistributedDataParallel has nothing like {', '.join(unknown)}: leave it out"
+            )
         parameters = list(module.parameters())
         if not any(parameter.requires_grad for parameter in parameters):
-            raise ConfigError("the module has no parameter that requires a gradient; there is nothing to train")
+            raise ConfigError(
+                "the module has no parameter that requires a gradient; there is nothing to train"
+            )
         if manager.backend == "gloo" and any(parameter.is_cuda for parameter in parameters):
-            raise ConfigError("the model is on a GPU, and gloo reduces on the CPU: use Manager(backend='nccl')")
+            raise ConfigError(
+                "the model is on a GPU, and gloo reduces on the CPU: use Manager(backend='nccl')"
+            )
         on_meta = [name for name, parameter in module.named_parameters() if parameter.is_meta]
         if on_meta:
             raise ConfigError(
@@ -76,7 +96,9 @@ class DistributedDataParallel(torch.nn.Module):
                 "the module before you wrap it"
             )
         if any(isinstance(part, torch.nn.SyncBatchNorm) for part in module.modules()):
-            log.warning("SyncBatchNorm takes its statistics over the ranks of each replica group, not over all groups")
+            log.warning(
+                "SyncBatchNorm takes its statistics over the ranks of each replica group, not over all groups"
+            )
         self.module = module
         self._reducer = Reducer(manager, module, name)
         state = FlatState(module) if flat_parameters(module) else module
@@ -209,7 +231,9 @@ class Reducer:
         if not self._has_begun:
             self._has_begun = True
             if fsdp2_parts(self._module) != self._fsdp2_parts:
-                raise ConfigError("fully_shard() was called after es.DistributedDataParallel(): shard the module first")
+                raise ConfigError(
+                    "fully_shard() was called after es.DistributedDataParallel(): shard the module first"
+                )
         if self.differing:
             self._manager.live_state.load_again(self._name)
         self._manager.start_step()
@@ -292,7 +316,11 @@ class Reducer:
         here.arrived.add(id(parameter))
         if parameter.is_cuda:
             here.streams.add(torch.cuda.current_stream(parameter.device))
-        while self._overlaps and here.launched < len(here.buckets) and here.buckets[here.launched].ids <= here.arrived:
+        while (
+            self._overlaps
+            and here.launched < len(here.buckets)
+            and here.buckets[here.launched].ids <= here.arrived
+        ):
             self._reduce_next(here)
 
     def _note_end(self) -> None:
@@ -375,7 +403,9 @@ class _SameBatches:
 
 
 def _is_same(own: torch.Tensor, average: torch.Tensor) -> bool:
-    return own.shape == average.shape and torch.allclose(own, average, rtol=8 * torch.finfo(own.dtype).eps, atol=0.0)
+    return own.shape == average.shape and torch.allclose(
+        own, average, rtol=8 * torch.finfo(own.dtype).eps, atol=0.0
+    )
 
 
 def _some_of_gradient(parameter: torch.Tensor) -> torch.Tensor:
@@ -396,7 +426,9 @@ class _BackwardPass:
         self.streams: set[torch.cuda.Stream] = set()
 
 
-_followers: "weakref.WeakKeyDictionary[torch.nn.Module, weakref.ref[Reducer]]" = weakref.WeakKeyDictionary()
+_followers: "weakref.WeakKeyDictionary[torch.nn.Module, weakref.ref[Reducer]]" = (
+    weakref.WeakKeyDictionary()
+)
 
 
 class BeforeForward:

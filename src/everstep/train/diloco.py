@@ -71,7 +71,9 @@ class DiLoCo:
         if not 0.0 <= alpha < 1.0:
             raise ConfigError(f"alpha={alpha} is not within 0 and 1")
         if isinstance(module, DistributedDataParallel) or isinstance(optimizer, Optimizer):
-            raise ConfigError("Everstep's own wrappers average in every step: pass torch's module and optimizer")
+            raise ConfigError(
+                "Everstep's own wrappers average in every step: pass torch's module and optimizer"
+            )
         self._manager = manager
         self._optimizer = optimizer
         self._delay = delay
@@ -81,13 +83,19 @@ class DiLoCo:
         self._own = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._agreed = torch.nn.ParameterList(parameter.detach().clone() for parameter in self._own)
         self.outer_optimizer = outer_optimizer([*self._agreed])
-        self._fragments = [_Fragment(*pairs) for pairs in _split(self._own, [*self._agreed], fragments)]
+        self._fragments = [
+            _Fragment(*pairs) for pairs in _split(self._own, [*self._agreed], fragments)
+        ]
         module.register_forward_pre_hook(
             BeforeForward(weakref.ref(manager), manager.start_step, module), prepend=True
         )  # joins, recovers
         # By functions, so that only the weights agreed on are compared between groups.
-        manager.register_state_dict_fn(f"{name}.model", module.load_state_dict, lambda: module.state_dict())
-        manager.register_state_dict_fn(f"{name}.inner", optimizer.load_state_dict, lambda: optimizer.state_dict())
+        manager.register_state_dict_fn(
+            f"{name}.model", module.load_state_dict, lambda: module.state_dict()
+        )
+        manager.register_state_dict_fn(
+            f"{name}.inner", optimizer.load_state_dict, lambda: optimizer.state_dict()
+        )
         manager.register_state_dict_fn(f"{name}.agreed", self._load_agreed, self._save_agreed)
         manager.register(f"{name}.outer", self.outer_optimizer)
 
@@ -149,7 +157,9 @@ class LocalSGD(DiLoCo):
         sync_every: int,
         name: str = "local_sgd",
     ) -> None:
-        super().__init__(manager, module, optimizer, sync_every=sync_every, outer_optimizer=whole_way, name=name)
+        super().__init__(
+            manager, module, optimizer, sync_every=sync_every, outer_optimizer=whole_way, name=name
+        )
 
 
 def whole_way(parameters: Parameters) -> torch.optim.Optimizer:
@@ -191,15 +201,21 @@ def _split(
             places.append(int((before + each.numel() / 2) * fragments / total))
             before += each.numel()
     else:
-        place_of = {id(each): place for place, part in enumerate(fragments) for each in part.parameters()}
+        place_of = {
+            id(each): place for place, part in enumerate(fragments) for each in part.parameters()
+        }
         places = [place_of.get(id(each), -1) for each in own]
         if -1 in places:
-            raise ConfigError("a parameter that is trained belongs to none of the fragments: it would differ for ever")
+            raise ConfigError(
+                "a parameter that is trained belongs to none of the fragments: it would differ for ever"
+            )
     count = fragments if isinstance(fragments, int) else len(fragments)
     parts: list[tuple[Parameters, Parameters]] = [([], []) for _ in range(count)]
     for each, its_agreed, place in zip(own, agreed, places, strict=True):
         parts[place][0].append(each)
         parts[place][1].append(its_agreed)
     if not all(part[0] for part in parts):
-        raise ConfigError(f"the model has no {count} fragments with something to train in each: use fewer")
+        raise ConfigError(
+            f"the model has no {count} fragments with something to train in each: use fewer"
+        )
     return parts

@@ -34,7 +34,14 @@ SHARE_TIMEOUT_S = 60.0
 SHARE_TIMEOUT_FACTOR = 5.0
 _KEYS = "evaluation "
 _KEPT = (  # settings of a DataLoader that hold for any batches
-    *("num_workers", "collate_fn", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context"),
+    *(
+        "num_workers",
+        "collate_fn",
+        "pin_memory",
+        "timeout",
+        "worker_init_fn",
+        "multiprocessing_context",
+    ),
     *("generator", "prefetch_factor", "persistent_workers"),
 )
 
@@ -52,14 +59,20 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
 @functools.lru_cache
 def _warn_of_missing(member: MemberId) -> None:
     """Once: a trainer evaluates several times between two steps."""
-    log.warning("evaluating the share of group %s, which is gone or did not come", member.replica_id)
+    log.warning(
+        "evaluating the share of group %s, which is gone or did not come", member.replica_id
+    )
 
 
 class Evaluation:
     """One evaluation. `members` made the last step. `name` is the same on all of them, and of no other evaluation."""
 
     def __init__(
-        self, presence: Presence, members: tuple[MemberId, ...], name: str, settle: Callable[[], None]
+        self,
+        presence: Presence,
+        members: tuple[MemberId, ...],
+        name: str,
+        settle: Callable[[], None],
     ) -> None:
         self._presence = presence
         self._settle = settle
@@ -73,17 +86,23 @@ class Evaluation:
     def run(self, loader: Iterable[Any], measure: Callable[[Any], Any]) -> torch.Tensor:
         """Each share is every n-th batch."""
         if iter(loader) is loader:
-            raise ConfigError("evaluate() may have to read batches again: give it a DataLoader or a list, no iterator")
+            raise ConfigError(
+                "evaluate() may have to read batches again: give it a DataLoader or a list, no iterator"
+            )
         # known where the loader is torch's: then only a share's batches are read
         indices = indices_of(loader)
         if indices is not None and isinstance(getattr(loader, "sampler", None), RandomSampler):
-            raise ConfigError("each group would evaluate other samples: make the loader with shuffle=False")
+            raise ConfigError(
+                "each group would evaluate other samples: make the loader with shuffle=False"
+            )
         order = 0 if indices is None else xxhash.xxh3_64_intdigest(repr(indices).encode())
 
         def evaluate(number: int) -> Share:
             count = len(self._members)
             if indices is None:
-                return Share(order, *self._sum(itertools.islice(loader, number, None, count), measure))
+                return Share(
+                    order, *self._sum(itertools.islice(loader, number, None, count), measure)
+                )
             return Share(order, *self._sum(like(loader, indices[number::count]), measure))
 
         started_at = time.monotonic()
@@ -91,14 +110,18 @@ class Evaluation:
         if len(self._members) > 1:
             timeout_s = max(SHARE_TIMEOUT_S, SHARE_TIMEOUT_FACTOR * (time.monotonic() - started_at))
             shares |= self._exchange(shares[self._rank], timeout_s)
-            missing = self._missing_on_a_rank([n for n in range(len(self._members)) if n not in shares])
+            missing = self._missing_on_a_rank(
+                [n for n in range(len(self._members)) if n not in shares]
+            )
             shares = {number: share for number, share in shares.items() if number not in missing}
         for number, member in enumerate(self._members):
             if number not in shares:
                 _warn_of_missing(member)
                 shares[number] = evaluate(number)
             elif shares[number].order != order:
-                raise ConfigError(f"group {member.replica_id} evaluates other batches: give all the same loader")
+                raise ConfigError(
+                    f"group {member.replica_id} evaluates other batches: give all the same loader"
+                )
         totals = [
             torch.tensor(share.sums, dtype=torch.float64, device="cpu").view(share.shape)
             for _, share in sorted(shares.items())
@@ -108,7 +131,9 @@ class Evaluation:
             raise ConfigError("there is nothing to evaluate: the loader has no batch")
         return torch.stack(totals).sum(0)
 
-    def _sum(self, batches: Iterable[Any], measure: Callable[[Any], Any]) -> tuple[tuple[int, ...], tuple[float, ...]]:
+    def _sum(
+        self, batches: Iterable[Any], measure: Callable[[Any], Any]
+    ) -> tuple[tuple[int, ...], tuple[float, ...]]:
         """Its shape, and its numbers; none without a batch."""
         total: torch.Tensor | None = None
         with torch.no_grad():
@@ -130,13 +155,17 @@ class Evaluation:
                     first, second = sorted((number, self._rank))
                     # each rank of a group has its own
                     name = f"{self._presence.rank_prefix} {first} {second}"
-                    meetings[number] = self._meet(stack, first, name, int(number < self._rank), 2, value)
+                    meetings[number] = self._meet(
+                        stack, first, name, int(number < self._rank), 2, value
+                    )
             self._presence.mark(Activity.WAITING)
             stack.callback(self._presence.mark, Activity.COMPUTING)
             deadline = time.monotonic() + timeout_s
             for number, take in meetings.items():
                 if values := take(number, deadline):
-                    found[number] = msgspec.msgpack.decode(values[int(number > self._rank)], type=Share)
+                    found[number] = msgspec.msgpack.decode(
+                        values[int(number > self._rank)], type=Share
+                    )
         return found
 
     def _missing_on_a_rank(self, missing: list[int]) -> list[int]:
@@ -145,10 +174,13 @@ class Evaluation:
         if size == 1:
             return missing
         with contextlib.ExitStack() as stack:
-            take = self._meet(stack, self._rank, "ranks", place, size, msgspec.msgpack.encode(missing))
+            take = self._meet(
+                stack, self._rank, "ranks", place, size, msgspec.msgpack.encode(missing)
+            )
             every = take(self._rank, math.inf)  # a rank that dies ends its group
         return sorted(
-            {number for value in every for number in msgspec.msgpack.decode(value, type=list[int])} or missing
+            {number for value in every for number in msgspec.msgpack.decode(value, type=list[int])}
+            or missing
         )
 
     def _meet(
@@ -158,9 +190,14 @@ class Evaluation:
         rank = self._quorum.rank_of(self._members[host]) if self._quorum is not None else None
         if self._quorum is None or rank is None:
             return lambda *_: []
-        key, address = f"{_KEYS}{self._name} {name}", host_and_port(self._quorum.members[rank].store)
+        key, address = (
+            f"{_KEYS}{self._name} {name}",
+            host_and_port(self._quorum.members[rank].store),
+        )
         try:
-            client = connect_store(address, lambda: self._is_gone(host), token=self._presence.token, keys=_KEYS)
+            client = connect_store(
+                address, lambda: self._is_gone(host), token=self._presence.token, keys=_KEYS
+            )
             stack.callback(client.close)
             client.bring(key, place, size, value, BRING_S)
         except (StepInterrupted, TimeoutError):
@@ -202,6 +239,10 @@ def like(loader: Any, batches: Iterable[list[int]]) -> DataLoader[Any]:
 
 def indices_of(loader: Any) -> list[list[int]] | None:
     """Of the samples in each of its batches; None where only the loader itself knows."""
-    if type(loader) is not DataLoader or loader.batch_sampler is None or isinstance(loader.dataset, IterableDataset):
+    if (
+        type(loader) is not DataLoader
+        or loader.batch_sampler is None
+        or isinstance(loader.dataset, IterableDataset)
+    ):
         return None
     return [*loader.batch_sampler]

@@ -72,7 +72,9 @@ class RankPresence(Presence):
         if self._settings.lighthouse is not None:
             return address_towards(self._settings.lighthouse)
         store = self._settings.group.store
-        return address_towards(f"http://{store[0]}:{store[1]}") if store is not None else "127.0.0.1"
+        return (
+            address_towards(f"http://{store[0]}:{store[1]}") if store is not None else "127.0.0.1"
+        )
 
     # ---- where the ranks find their leader
 
@@ -126,7 +128,9 @@ class RankPresence(Presence):
         """Wait until every rank has left. Then the leader says Goodbye for the group."""
         self.feed(Leave(reason))
         if not self._wait_until(lambda: self._has_everyone_left, LEAVE_S):
-            raise GroupFailed(f"the other ranks of this replica group were not done within {LEAVE_S:g} s of this one")
+            raise GroupFailed(
+                f"the other ranks of this replica group were not done within {LEAVE_S:g} s of this one"
+            )
 
     def ask_to_leave(self, grace_s: float) -> None:
         """Any thread, and signal handlers. The channel's thread asks, at the next heartbeat of a follower."""
@@ -158,7 +162,8 @@ class RankPresence(Presence):
                 self._fetch.abort()
             self.changed.notify_all()
         self.log.error(
-            "replica group failed cause=%s; this process ends; whatever started the group starts it again", detail
+            "replica group failed cause=%s; this process ends; whatever started the group starts it again",
+            detail,
         )
         self._exit_timer = threading.Timer(EXIT_GRACE_S, _exit)
         self._exit_timer.daemon = True
@@ -186,7 +191,9 @@ class LeaderPresence(RankPresence):
         self._store_of_ranks.set(self._name_there, f"{address} {secret}")
         missing = self._channel.wait_complete(self._settings.connect_timeout_s + MEET_S)
         if missing:
-            raise GroupFailed(f"ranks {missing} of this replica group did not come; is WORLD_SIZE={self.group_size}?")
+            raise GroupFailed(
+                f"ranks {missing} of this replica group did not come; is WORLD_SIZE={self.group_size}?"
+            )
         workers = (self._worker, *self._channel.workers())
         self._config = dataclasses.replace(self._config, workers=workers if any(workers) else ())
         super()._start()
@@ -220,7 +227,9 @@ class LeaderPresence(RankPresence):
     def _close_servers(self) -> None:
         if self._channel is not None and not self._has_everyone_left:
             why = self._ended_by or self._error
-            detail = f"rank 0 ended: {type(why).__name__}: {why}" if why is not None else "rank 0 ended"
+            detail = (
+                f"rank 0 ended: {type(why).__name__}: {why}" if why is not None else "rank 0 ended"
+            )
             self._channel.send(GroupEnds(detail[:500]))
         super()._close_servers()
 
@@ -229,7 +238,9 @@ class LeaderPresence(RankPresence):
     def on_rank(self, rank: int, message: ToLeader) -> None:
         if self._driver is not None:
             self._take_message(FromRank(rank, message))
-        elif isinstance(message, RankDid) and isinstance(message.event, AskToLeave):  # the machine is not made yet
+        elif isinstance(message, RankDid) and isinstance(
+            message.event, AskToLeave
+        ):  # the machine is not made yet
             self._asked_grace_s = message.event.grace_s
 
     def on_rank_lost(self, rank: int, detail: str) -> None:
@@ -257,7 +268,9 @@ class FollowerPresence(RankPresence):
         try:
             self._channel.connect(self._locate_leader, timeout_s)
         except OSError as error:
-            raise GroupFailed(f"the leader (rank 0) of this replica group was not found: {error}") from error
+            raise GroupFailed(
+                f"the leader (rank 0) of this replica group was not found: {error}"
+            ) from error
         if not self._wait_until(lambda: self.follower.has_view, 2 * timeout_s):
             raise GroupFailed("the leader (rank 0) of this replica group never joined the job")
 
@@ -302,5 +315,7 @@ class FollowerPresence(RankPresence):
 
 
 def _exit() -> None:
-    log.error("the script did not end within %g s of the failure of its group: exiting", EXIT_GRACE_S)
+    log.error(
+        "the script did not end within %g s of the failure of its group: exiting", EXIT_GRACE_S
+    )
     os._exit(1)

@@ -59,7 +59,10 @@ class Contributions(Mapping[MemberId, Contribution]):
     """Who put what into a step, in rank order. Counting them costs nothing; each is read when it is asked for."""
 
     def __init__(
-        self, members: Sequence[MemberId] = (), content: bytes = b"", dtype: torch.dtype = torch.int64
+        self,
+        members: Sequence[MemberId] = (),
+        content: bytes = b"",
+        dtype: torch.dtype = torch.int64,
     ) -> None:
         """`content` is the matrix."""
         self._members = members
@@ -131,7 +134,9 @@ class Contributions(Mapping[MemberId, Contribution]):
 
 
 def _contribution(columns: list[list[int]]) -> Contribution:
-    return Contribution(*(sum(limb << LIMB_BITS * i for i, limb in enumerate(limbs)) for limbs in columns))
+    return Contribution(
+        *(sum(limb << LIMB_BITS * i for i, limb in enumerate(limbs)) for limbs in columns)
+    )
 
 
 class StepHeader:
@@ -187,7 +192,11 @@ class StepHeader:
 
 
 def _limbs(*columns: int) -> list[int]:
-    return [column >> shift & _LIMB_MASK for column in columns for shift in range(0, LIMB_BITS * _LIMBS, LIMB_BITS)]
+    return [
+        column >> shift & _LIMB_MASK
+        for column in columns
+        for shift in range(0, LIMB_BITS * _LIMBS, LIMB_BITS)
+    ]
 
 
 def bytes_of(tensor: torch.Tensor) -> bytes:

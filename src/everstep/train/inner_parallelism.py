@@ -20,7 +20,9 @@ class FlatState:
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         """The live tensors."""
-        shards = {f"flat_param.{number}": shard for number, shard in enumerate(flat_shards(self._module))}
+        shards = {
+            f"flat_param.{number}": shard for number, shard in enumerate(flat_shards(self._module))
+        }
         return {**shards, **dict(self._module.named_buffers())}
 
     def load_state_dict(self, state: dict[str, torch.Tensor]) -> None:
@@ -40,7 +42,9 @@ def parameters_in_order(module: torch.nn.Module) -> list[torch.nn.Parameter]:
     return list(dict.fromkeys(parameter for unit in units for parameter in unit))
 
 
-def _collect(module: torch.nn.Module, unit: list[torch.nn.Parameter], units: list[list[torch.nn.Parameter]]) -> None:
+def _collect(
+    module: torch.nn.Module, unit: list[torch.nn.Parameter], units: list[list[torch.nn.Parameter]]
+) -> None:
     if _is_a(module, "FSDPModule"):
         unit = []
         units.append(unit)
@@ -55,10 +59,15 @@ def changes_gradients_at_the_end(module: torch.nn.Module) -> bool:
     FSDP2 calls a parameter's hooks when its gradient is complete; but some versions of torch do so while it is still
     on its way from a GPU to the CPU (CPUOffloadPolicy).
     """
-    if fsdp2_parts(module) and torch.cuda.is_available() and not all(p.is_cuda for p in module.parameters()):
+    if (
+        fsdp2_parts(module)
+        and torch.cuda.is_available()
+        and not all(p.is_cuda for p in module.parameters())
+    ):
         return True
     return any(
-        isinstance(part, torch.nn.parallel.DistributedDataParallel) or _is_a(part, "FullyShardedDataParallel")
+        isinstance(part, torch.nn.parallel.DistributedDataParallel)
+        or _is_a(part, "FullyShardedDataParallel")
         for part in module.modules()
     )
 

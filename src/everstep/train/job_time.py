@@ -58,4 +58,6 @@ class JobTimes:
         self._time = self._time.after(before, self._spent, self._share, time.time())
 
     def _spent_now(self) -> Spent:
-        return self._replica.ledger.spent(time.monotonic()) if self._replica is not None else Spent()
+        return (
+            self._replica.ledger.spent(time.monotonic()) if self._replica is not None else Spent()
+        )

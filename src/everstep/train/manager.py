@@ -46,7 +46,9 @@ def check_manager(call: str, manager: object) -> None:
     """Everything that belongs to a Manager takes it first; torch's own classes of the same names take no such thing."""
     if not isinstance(manager, Manager):
         got = type(manager).__name__
-        raise ConfigError(f"{call} takes the Manager first, and got a {got}: write es.{call}(manager, …)")
+        raise ConfigError(
+            f"{call} takes the Manager first, and got a {got}: write es.{call}(manager, …)"
+        )
 
 
 class Manager:
@@ -176,14 +178,18 @@ class Manager:
             collective_timeout_s=settings.collective_timeout_s,
         )
         is_by_environment = self._arguments["group_size"] is None
-        self._trains_apart = settings.lighthouse is None and settings.group.size > 1 and is_by_environment
+        self._trains_apart = (
+            settings.lighthouse is None and settings.group.size > 1 and is_by_environment
+        )
         self.rank_name = f"{settings.replica_group_id}/{settings.group.rank}"
         presence = make_presence(settings, config, self._host)
         presence.__enter__()
         self._presence = presence
         self._times.begin(presence.replica)
         recovery = Recovery(presence, self.live_state)
-        self._stepper = Stepper(presence, recovery, self._comparison, self._contribution, self._turns.ends_iteration)
+        self._stepper = Stepper(
+            presence, recovery, self._comparison, self._contribution, self._turns.ends_iteration
+        )
         self._hook = register_optimizer_step_pre_hook(self._check_decided)
         if self._sigterm is not None:
             self._sigterm.install()
@@ -276,10 +282,15 @@ class Manager:
                 "values call manager.register_state_dict_fn(name, load, save) (docs/checkpoints.md)"
             )
         self._comparison.watch(name, stateful)
-        self.live_state.register(name, stateful.state_dict, stateful.load_state_dict, may_replace=self.has_begun)
+        self.live_state.register(
+            name, stateful.state_dict, stateful.load_state_dict, may_replace=self.has_begun
+        )
 
     def register_state_dict_fn(
-        self, key: str, load_state_dict: Callable[[Any], object], state_dict: Callable[[], Mapping[str, object]]
+        self,
+        key: str,
+        load_state_dict: Callable[[Any], object],
+        state_dict: Callable[[], Mapping[str, object]],
     ) -> None:
         self._comparison.watch(key, state_dict)
         self.live_state.register(key, state_dict, load_state_dict, may_replace=self.has_begun)
@@ -293,7 +304,9 @@ class Manager:
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Continue from a checkpoint: before the manager starts."""
         if self._presence is not None:
-            raise ConfigError("load the manager's state before it starts: it tells the lighthouse its step then")
+            raise ConfigError(
+                "load the manager's state before it starts: it tells the lighthouse its step then"
+            )
         check_count("step", state_dict["step"], 0, 1 << 48)
         self._last_step = state_dict["step"]
         self._batches_committed = state_dict["batches_committed"]
@@ -349,7 +362,9 @@ class Manager:
                 return None
             if replica.lineage == genesis(replica.lineage.history, replica.step):
                 return replica.rank if replica.is_settled else None
-            made_it = [member for member in replica.quorum.member_ids if member in self._last_members]
+            made_it = [
+                member for member in replica.quorum.member_ids if member in self._last_members
+            ]
             return made_it.index(replica.member) if replica.member in made_it else None
 
     def is_participating(self) -> bool:
@@ -389,7 +404,11 @@ class Manager:
         if not self.has_begun:
             for prepare in self._preparations:
                 prepare()
-        elif self._steps().is_left_out and self.group_place()[1] == 1 and not self._turns.ends_iteration():
+        elif (
+            self._steps().is_left_out
+            and self.group_place()[1] == 1
+            and not self._turns.ends_iteration()
+        ):
             self._sits_out = self._sits_out or STEPS_KEPT
         if self._sits_out:
             return
@@ -425,7 +444,9 @@ class Manager:
         if op not in _REDUCE_OPS:
             raise ConfigError(f"op={op!r} is no reduction; use one of {', '.join(_REDUCE_OPS)}")
         if op == "avg" and not (tensor.is_floating_point() or tensor.is_complex()):
-            raise ConfigError(f"the average of {tensor.dtype} is no {tensor.dtype}; reduce a float, or use op='sum'")
+            raise ConfigError(
+                f"the average of {tensor.dtype} is no {tensor.dtype}; reduce a float, or use op='sum'"
+            )
         return self.issue(TensorReduction(tensor, _REDUCE_OPS[op], is_average=op == "avg"))
 
     @property
@@ -487,11 +508,18 @@ class Manager:
         if decision.committed:
             self._batches_committed += decision.participants
             is_first = next(iter(decision.contributions), None) == self._here().replica.member
-            self.live_state.checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first)
+            self.live_state.checkpoints.step_committed(
+                decision.step, is_due=decision.saves, is_first=is_first
+            )
             self._last_members, self._evaluations = tuple(decision.contributions), 0
-            self._times.step_committed(decision.participants / max(decision.participants, self.announced_groups))
+            self._times.step_committed(
+                decision.participants / max(decision.participants, self.announced_groups)
+            )
             self._here().replica.saved_at = self.live_state.checkpoints.saved_at
-        elif decision.why not in (self._said_why, _BETWEEN_STEPS):  # once, however often a loop repeats its mistake
+        elif decision.why not in (
+            self._said_why,
+            _BETWEEN_STEPS,
+        ):  # once, however often a loop repeats its mistake
             self._here().log.warning("step %d not committed: %s", decision.step + 1, decision.why)
         # a loop may do so in every iteration
         if not decision.committed or self._said_why != _SKIPPED:
@@ -609,7 +637,9 @@ class Manager:
         if type(self.live_state.checkpoints) is not Checkpoints:
             raise ConfigError("this manager has a Checkpointer already")
         if self.has_begun:
-            raise ConfigError("make the Checkpointer before the first step: the job may begin with a checkpoint")
+            raise ConfigError(
+                "make the Checkpointer before the first step: the job may begin with a checkpoint"
+            )
         self.live_state.checkpoints = checkpoints
         if self._presence is not None:
             self._open_checkpoints()
@@ -663,7 +693,11 @@ class Manager:
         if not self.has_open_step and backward_pass_id() < 0:
             return
         stepped = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-        if any(reducer.averages(parameter) for parameter in stepped[:1] for reducer in self._reducers.values()):
+        if any(
+            reducer.averages(parameter)
+            for parameter in stepped[:1]
+            for reducer in self._reducers.values()
+        ):
             raise ConfigError(
                 f"{type(optimizer).__name__} steps weights that Everstep trains, before the replica groups have agreed "
                 "on the step: wrap it, optimizer = es.Optimizer(manager, optimizer), and step it after backward()"
@@ -728,7 +762,9 @@ class Manager:
 
     def _here(self) -> Presence:
         if self._presence is None:
-            raise ConfigError("the Manager is not started: use `with es.Manager() as manager:`, or call start()")
+            raise ConfigError(
+                "the Manager is not started: use `with es.Manager() as manager:`, or call start()"
+            )
         return self._presence
 
     def _steps(self) -> Stepper:

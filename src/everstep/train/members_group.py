@@ -71,7 +71,9 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
         def take() -> None:
             if not all(int(row[0, 0]) for row in rows):
-                self._manager.report_error(RuntimeError(f"{members[root]}, which was to broadcast, has failed"))
+                self._manager.report_error(
+                    RuntimeError(f"{members[root]}, which was to broadcast, has failed")
+                )
                 return
             for row, tensor in zip(rows, tensors, strict=True):
                 hand_out(row, [tensor])
@@ -139,7 +141,12 @@ def _check_count(count: int, members: Sequence[str]) -> None:
 class Ended(torch.distributed.Work):
     """torch's handle of an operation. What was asked for is there when `wait` returns, or the step is aborted."""
 
-    def __init__(self, handles: "Sequence[AllReduce]", outputs: Any, take: Callable[[], object] = lambda: None) -> None:
+    def __init__(
+        self,
+        handles: "Sequence[AllReduce]",
+        outputs: Any,
+        take: Callable[[], object] = lambda: None,
+    ) -> None:
         """`take` puts what was reduced where the script sees it."""
         super().__init__()
         self._handles = handles
@@ -168,7 +175,9 @@ _HEAD_BYTES = 16  # 1 where a row was filled; keeps what follows aligned for eve
 
 def _rows_for(count: int, tensor: Tensor, own: int | None) -> Tensor:
     """Tensors of any dtype travel as bytes: each member fills a row of its own, to which the others add zeros."""
-    content = tensor.detach().clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
+    content = (
+        tensor.detach().clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
+    )
     rows = content.new_zeros(count, _HEAD_BYTES - (-len(content) // _HEAD_BYTES) * _HEAD_BYTES)
     if own is not None:
         rows[own, 0] = 1

@@ -22,7 +22,9 @@ class ModuleBuffers:
     """
 
     def __init__(self, module: torch.nn.Module) -> None:
-        ignored = {*getattr(module, "_ddp_params_and_buffers_to_ignore", ())} & dict(module.named_buffers()).keys()
+        ignored = {*getattr(module, "_ddp_params_and_buffers_to_ignore", ())} & dict(
+            module.named_buffers()
+        ).keys()
         found = [
             (f"{path}.{name}".lstrip("."), owner, name)
             for path, owner in module.named_modules()
@@ -120,7 +122,9 @@ class InitialValues(ModuleBuffers):
 class _Values:
     """A copy of the buffers in one flat tensor, after a byte for each that says whether it is there."""
 
-    def __init__(self, layout: Sequence[tuple[torch.Size, torch.dtype]], device: torch.device) -> None:
+    def __init__(
+        self, layout: Sequence[tuple[torch.Size, torch.dtype]], device: torch.device
+    ) -> None:
         sizes = [len(layout), *(shape.numel() * dtype.itemsize for shape, dtype in layout)]
         starts = [0]
         for size in sizes:

@@ -23,7 +23,8 @@ STEPPED_TWICE_MAX = 3
 
 def _of_wrapped(name: str) -> Any:
     return property(
-        lambda self: getattr(self._optimizer, name), lambda self, value: setattr(self._optimizer, name, value)
+        lambda self: getattr(self._optimizer, name),
+        lambda self, value: setattr(self._optimizer, name, value),
     )
 
 
@@ -88,14 +89,18 @@ class Optimizer(torch.optim.Optimizer):
         if self._changes_nothing():
             step_optimizer(self._optimizer)
             why = "this step changed no weight: it only made the optimizer's state"
-            return StepResult(False, self._manager.current_step(), self._manager.num_participants(), why, loss)
+            return StepResult(
+                False, self._manager.current_step(), self._manager.num_participants(), why, loss
+            )
         self._manager.live_state.check_place(self._name, self._load_as_joiner)
         if self._other:
             raise ConfigError(
                 f"{self._name!r} is {self._kind} in this group, and {self._other} in the others: make optimizers and "
                 "schedulers alike in every group, those of a later phase when manager.current_step() says so"
             )
-        if self._skip_nonfinite and not all(bool(torch.isfinite(it).all()) for it in self._gradients()):
+        if self._skip_nonfinite and not all(
+            bool(torch.isfinite(it).all()) for it in self._gradients()
+        ):
             self._manager.report_error(FloatingPointError("an averaged gradient is not finite"))
         if self._checked_at != self._manager.reducers_made or not self._checked_at:
             self._manager.check_averaged(p for group in self.param_groups for p in group["params"])
@@ -107,7 +112,9 @@ class Optimizer(torch.optim.Optimizer):
             step_optimizer(self._optimizer)
             for scheduler in self._schedulers:
                 scheduler.step()  # type: ignore[attr-defined]
-            self._stepped_to = [getattr(scheduler, "last_epoch", 0) for scheduler in self._schedulers]
+            self._stepped_to = [
+                getattr(scheduler, "last_epoch", 0) for scheduler in self._schedulers
+            ]
         self._script_schedulers.step_decided(decision.committed)
         return decision if loss is None else dataclasses.replace(decision, loss=loss)
 
@@ -128,7 +135,11 @@ class Optimizer(torch.optim.Optimizer):
 
     def _state_for_joiners(self) -> dict[str, Any]:
         schedulers = self._script_schedulers.state_dict()
-        return {"kind": self._kind, "schedulers": schedulers, "optimizer": self._optimizer.state_dict()}
+        return {
+            "kind": self._kind,
+            "schedulers": schedulers,
+            "optimizer": self._optimizer.state_dict(),
+        }
 
     @property
     def _kind(self) -> str:
@@ -142,7 +153,9 @@ class Optimizer(torch.optim.Optimizer):
             return  # the script is about to change it, or to make a new one
         state = theirs["optimizer"]
         self._script_schedulers.load_state_dict(theirs["schedulers"])
-        settings = [map(_settings, groups) for groups in (self.param_groups, state.get("param_groups", ()))]
+        settings = [
+            map(_settings, groups) for groups in (self.param_groups, state.get("param_groups", ()))
+        ]
         differing = [
             f"{name}={own[name]} ({theirs[name]} there)"
             for own, theirs in zip(*settings, strict=False)
@@ -159,14 +172,21 @@ class Optimizer(torch.optim.Optimizer):
 
     def _changes_nothing(self) -> bool:
         """torch.distributed.checkpoint makes an optimizer's state so, often on one member alone: no step of the job."""
-        if self._manager.has_open_step or any(float(group.get("lr", 1.0)) for group in self.param_groups):
+        if self._manager.has_open_step or any(
+            float(group.get("lr", 1.0)) for group in self.param_groups
+        ):
             return False
         gradients = self._gradients()
         return bool(gradients) and not any(bool(gradient.any()) for gradient in gradients)
 
     def _gradients(self) -> list[torch.Tensor]:
         """This rank's parts: a rank that objects does so for all."""
-        return [local_part(p.grad) for group in self.param_groups for p in group["params"] if p.grad is not None]
+        return [
+            local_part(p.grad)
+            for group in self.param_groups
+            for p in group["params"]
+            if p.grad is not None
+        ]
 
     # ---- the wrapped optimizer's
 
@@ -208,8 +228,14 @@ def _itself(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
 
 def _settings(group: dict[str, Any]) -> dict[str, Any]:
     """Such as the learning rate; those that compare as plain values."""
-    plain = {name: list(value) if isinstance(value, tuple) else value for name, value in group.items()}
-    return {name: value for name, value in plain.items() if name != "params" and isinstance(value, float | int | list)}
+    plain = {
+        name: list(value) if isinstance(value, tuple) else value for name, value in group.items()
+    }
+    return {
+        name: value
+        for name, value in plain.items()
+        if name != "params" and isinstance(value, float | int | list)
+    }
 
 
 class ScriptSchedulers:
@@ -232,8 +258,16 @@ class ScriptSchedulers:
         if self._found is None:
             # Not gc.get_objects: a tuple that another thread is just making must not be referred to by anybody.
             attributes = [it for it in gc.get_referrers(*self._optimizers) if type(it) is dict]
-            alive = [it for it in gc.get_referrers(*self._optimizers, *attributes) if issubclass(type(it), LRScheduler)]
-            own = [it for it in alive if any(vars(it).get("optimizer") is optimizer for optimizer in self._optimizers)]
+            alive = [
+                it
+                for it in gc.get_referrers(*self._optimizers, *attributes)
+                if issubclass(type(it), LRScheduler)
+            ]
+            own = [
+                it
+                for it in alive
+                if any(vars(it).get("optimizer") is optimizer for optimizer in self._optimizers)
+            ]
             # their state is in the outer's
             inner = [it for outer in own for it in vars(outer).get("_schedulers", ())]
             # By their types: the garbage collector knows them in another order after each of its runs.
@@ -260,7 +294,10 @@ class ScriptSchedulers:
         self._before = None
         if self.find() and is_committed == (self._follows_steps is None):
             groups = self._optimizers[0].param_groups
-            settings = [{name: copy.copy(value) for name, value in g.items() if name != "params"} for g in groups]
+            settings = [
+                {name: copy.copy(value) for name, value in g.items() if name != "params"}
+                for g in groups
+            ]
             self._before = self._states(), settings
 
     def _states(self) -> list[Any]:

@@ -57,7 +57,13 @@ from everstep.core.messages import (
 )
 from everstep.core.types import Quorum, QuorumId, RefusalCode, host_and_port
 from everstep.error_file import forget_error, handled_error, is_failure, write_error, write_hang
-from everstep.errors import ConfigError, EverstepError, LighthouseRefused, LighthouseUnreachable, ReplicasDiffer
+from everstep.errors import (
+    ConfigError,
+    EverstepError,
+    LighthouseRefused,
+    LighthouseUnreachable,
+    ReplicasDiffer,
+)
 from everstep.exit_codes import ExitCode
 from everstep.inprocess.interrupt import fail_function
 from everstep.link.auth import Credentials
@@ -167,10 +173,18 @@ class Presence:
         """Open what every rank has. Returns the address of its live state."""
         group: ReconfigurableProcessGroup = GlooProcessGroup(bind_host=host, threads=2)
         if self._settings.backend == "nccl":
-            device = torch.device("cuda", torch.cuda.current_device() if torch.cuda.is_available() else 0)
-            group = ProcessGroupByDevice(group, NcclProcessGroup(device, environ=self._settings.nccl_environment))
+            device = torch.device(
+                "cuda", torch.cuda.current_device() if torch.cuda.is_available() else 0
+            )
+            group = ProcessGroupByDevice(
+                group, NcclProcessGroup(device, environ=self._settings.nccl_environment)
+            )
         self.group = ProcessGroupWithVotes(group)
-        place = Place(host=host, token=self._settings.token or b"", timeout_s=self._settings.collective_timeout_s)
+        place = Place(
+            host=host,
+            token=self._settings.token or b"",
+            timeout_s=self._settings.collective_timeout_s,
+        )
         return open_transport(self.transport, place)
 
     def _machine(self, config: ReplicaConfig) -> Replica | Follower:
@@ -180,17 +194,25 @@ class Presence:
         self._replica = self._machine(config)
         self._replica.ledger.begin(time.monotonic())
         self.steps_file.open()
-        self._driver = Driver(self._replica, self._perform, lock=self.changed, on_crash=self.on_failed)
+        self._driver = Driver(
+            self._replica, self._perform, lock=self.changed, on_crash=self.on_failed
+        )
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         farewell = None
         if error is None:
             self.steps_file.finish()
         try:
-            if error is None or isinstance(error, KeyboardInterrupt | ReplicasDiffer) or not is_failure(error):
+            if (
+                error is None
+                or isinstance(error, KeyboardInterrupt | ReplicasDiffer)
+                or not is_failure(error)
+            ):
                 self._leave(DONE if error is None else type(error).__name__)
             else:
-                farewell = Goodbye(f"{type(error).__name__}: {error}"[:DETAIL_CHARS_MAX], is_failure=True)
+                farewell = Goodbye(
+                    f"{type(error).__name__}: {error}"[:DETAIL_CHARS_MAX], is_failure=True
+                )
         finally:
             if error is not None:  # before the others hear of it: theirs are consequences
                 write_error(error, error.__traceback__)
@@ -288,8 +310,12 @@ class Presence:
             self.log.warning(text, fields["steps"])
         # a warning: it explains the script's end where nobody has set up logging
         if event == "left":
-            then = "the others go on" if fields["others"] else "no other group stays, so the job ends"
-            self.log.warning("this group leaves the job at step %d, as asked; %s", fields["step"], then)
+            then = (
+                "the others go on" if fields["others"] else "no other group stays, so the job ends"
+            )
+            self.log.warning(
+                "this group leaves the job at step %d, as asked; %s", fields["step"], then
+            )
         quorum = self.replica.quorum
         if self._worker or quorum is None:
             return
@@ -306,7 +332,12 @@ class Presence:
 
     def _where(self) -> tuple[str, str, int, int]:
         step = self._replica.step if self._replica is not None else 0
-        return self._settings.job_id, self._config.replica_id, self._settings.group.rank, max(step, 0)
+        return (
+            self._settings.job_id,
+            self._config.replica_id,
+            self._settings.group.rank,
+            max(step, 0),
+        )
 
     # ---- with the other ranks of the replica group (group_presence.py); a group of one has nobody to tell
 
@@ -423,7 +454,9 @@ def address_towards(lighthouse: str) -> str:
     try:
         return route_to((host, parts.port or 80))
     except OSError as error:
-        raise ConfigError(f"the lighthouse's host {host!r} is unknown or unreachable: {error}") from error
+        raise ConfigError(
+            f"the lighthouse's host {host!r} is unknown or unreachable: {error}"
+        ) from error
 
 
 class Phases:
@@ -547,7 +580,9 @@ class DrainOnSigterm:
         """Works only on the main thread, and only for signals that the script does not handle itself."""
         if threading.current_thread() is threading.main_thread():
             free = (signal.SIGTERM, signal.SIGUSR1)
-            self._installed = [number for number in free if signal.getsignal(number) is signal.SIG_DFL]
+            self._installed = [
+                number for number in free if signal.getsignal(number) is signal.SIG_DFL
+            ]
             self._pid = os.getpid()
             for number in self._installed:
                 signal.signal(number, self._on_signal)

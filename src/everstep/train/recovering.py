@@ -10,10 +10,27 @@ import msgspec
 
 from everstep.collectives.process_group import Membership
 from everstep.collectives.step_journal import StepJournal
-from everstep.core.member.replica_events import BarrierEnded, CollectiveFailed, Recover, StateRecovered
-from everstep.core.recovery import DETAIL_CHARS_MAX, Claim, RecoveryOutcome, RecoveryPlan, RecoveryReport
+from everstep.core.member.replica_events import (
+    BarrierEnded,
+    CollectiveFailed,
+    Recover,
+    StateRecovered,
+)
+from everstep.core.recovery import (
+    DETAIL_CHARS_MAX,
+    Claim,
+    RecoveryOutcome,
+    RecoveryPlan,
+    RecoveryReport,
+)
 from everstep.core.types import NO_ROUND, Lineage, Quorum, QuorumId
-from everstep.errors import ConfigError, PeerLost, RecoveryFailed, RemoteProtocolError, StepInterrupted
+from everstep.errors import (
+    ConfigError,
+    PeerLost,
+    RecoveryFailed,
+    RemoteProtocolError,
+    StepInterrupted,
+)
 from everstep.recovery import Arrival, FetchReport, Meeting, Peer, Snapshot, Transfer
 from everstep.train.presence import Presence
 
@@ -132,7 +149,10 @@ _GIVE_NAMES = "{!r} is registered already; give the second object a name of its 
 
 @contextlib.contextmanager
 def watched(
-    first: RecoveryReport, names: Mapping[str, str], fetch: FetchReport, show: Callable[[RecoveryReport], object]
+    first: RecoveryReport,
+    names: Mapping[str, str],
+    fetch: FetchReport,
+    show: Callable[[RecoveryReport], object],
 ) -> Iterator[None]:
     """Within it a fetch runs: calls `show` at its start, a few times a second on a thread, and at its end.
 
@@ -168,7 +188,11 @@ def watched(
     try:
         yield
     except BaseException as error:
-        outcome = RecoveryOutcome.CUT_SHORT if isinstance(error, StepInterrupted) else RecoveryOutcome.FAILED
+        outcome = (
+            RecoveryOutcome.CUT_SHORT
+            if isinstance(error, StepInterrupted)
+            else RecoveryOutcome.FAILED
+        )
         detail = _first_line(error)
         raise
     finally:
@@ -305,11 +329,15 @@ class Recovery:
             prefix=presence.rank_prefix,
             token=presence.token,
         )
-        own = RankClaim(claim, presence.group_size, presence.own_recovery, transport=presence.transport.name)
+        own = RankClaim(
+            claim, presence.group_size, presence.own_recovery, transport=presence.transport.name
+        )
         claims = tuple(map(_unpack, group.configure(membership, _pack(own))))
         _check_alike(claims, rank)
         self._quorum, self._rank = quorum, rank
-        self._addresses = [c.recovery or m.recovery for c, m in zip(claims, quorum.members, strict=True)]
+        self._addresses = [
+            c.recovery or m.recovery for c, m in zip(claims, quorum.members, strict=True)
+        ]
         units = [c.claim.units for c in claims]
         if min(units) < max(units):
             journal.level(group, claim.units, min(units), max(units))
@@ -365,14 +393,18 @@ class Recovery:
         with contextlib.ExitStack() as lent:
             if joiners:
                 with presence.section("snapshot"):
-                    transfers = [self._transfer(plan.lineage, each, plan.donors_of(each)) for each in joiners]
+                    transfers = [
+                        self._transfer(plan.lineage, each, plan.donors_of(each)) for each in joiners
+                    ]
                     snapshot = Snapshot.lend(self._state.save())
                     lent.callback(presence.transport.withdraw, transfers[0].key)
                     lent.callback(snapshot.revoke)  # before that
                     presence.transport.offer(snapshot, transfers)
                 names = ",".join(transfer.joiner.name for transfer in transfers)
                 said = f"step={plan.lineage.step} to={names} bytes={snapshot.total_bytes}"
-                presence.log.debug("offering %s snapshot_ms=%.1f", said, (time.monotonic() - started_at) * 1e3)
+                presence.log.debug(
+                    "offering %s snapshot_ms=%.1f", said, (time.monotonic() - started_at) * 1e3
+                )
                 started_at = time.monotonic()
             with presence.changed:
                 presence.replica.book(presence.replica.next_move(), started_at)
@@ -390,8 +422,12 @@ class Recovery:
         except StepInterrupted:
             return  # frozen: the machine has left this quorum already
         except (RecoveryFailed, RemoteProtocolError) as error:
-            presence.log.warning("recovery failed: %s; trying again in %.2f s", error, self._fetch_again_s)
-            presence.feed(CollectiveFailed(quorum_id, move.source, f"recovery: {_first_line(error)}"))
+            presence.log.warning(
+                "recovery failed: %s; trying again in %.2f s", error, self._fetch_again_s
+            )
+            presence.feed(
+                CollectiveFailed(quorum_id, move.source, f"recovery: {_first_line(error)}")
+            )
             with presence.changed:
                 presence.changed.wait(self._fetch_again_s)
             self._fetch_again_s = min(2 * self._fetch_again_s, FETCH_AGAIN_S[1])
@@ -415,7 +451,9 @@ class Recovery:
         is_in_place = self._may_overwrite(move)
         fetch = presence.transport.fetch(transfer, Arrival(own, in_place=is_in_place))
         report = fetch.report
-        first = RecoveryReport(quorum_id=move.quorum.id, step=step, transport=presence.transport.name)
+        first = RecoveryReport(
+            quorum_id=move.quorum.id, step=step, transport=presence.transport.name
+        )
         with presence.fetching(fetch, move.quorum.id), watched(first, names, report, self._show):
             self._is_torn |= is_in_place
             state = fetch.run()
@@ -455,7 +493,9 @@ class Recovery:
         started_at = time.monotonic()
         self._state.load(state)
         self._is_torn, self._has_begun = False, self._presence.replica.evictions
-        self._presence.log.info("recovered %s apply_ms=%.1f", said, (time.monotonic() - started_at) * 1e3)
+        self._presence.log.info(
+            "recovered %s apply_ms=%.1f", said, (time.monotonic() - started_at) * 1e3
+        )
 
 
 def _first_line(error: BaseException) -> str:

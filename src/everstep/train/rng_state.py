@@ -24,11 +24,15 @@ class RngState:
         manager.register("rng", self)
 
     def state_dict(self) -> dict[str, object]:
-        return {"owner": self._manager.rank_name} | {name: get() for name, get, _, _ in _generators()}
+        return {"owner": self._manager.rank_name} | {
+            name: get() for name, get, _, _ in _generators()
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         own = self._manager.rank_name
-        seed = xxhash.xxh3_64_intdigest(repr((own, state["python"], state["torch"].tolist())).encode())
+        seed = xxhash.xxh3_64_intdigest(
+            repr((own, state["python"], state["torch"].tolist())).encode()
+        )
         for name, _, set_, begin in _generators():
             if state["owner"] != own:
                 begin(seed % (1 << 32))
@@ -36,7 +40,9 @@ class RngState:
                 set_(state[name])
 
 
-def _generators() -> Iterator[tuple[str, Callable[[], Any], Callable[[Any], object], Callable[[int], object]]]:
+def _generators() -> Iterator[
+    tuple[str, Callable[[], Any], Callable[[Any], object], Callable[[int], object]]
+]:
     """The name of each, and what reads its state, sets it, and begins with a seed."""
     # the GPUs' seeds, too
     yield "torch", torch.get_rng_state, torch.set_rng_state, torch.manual_seed

@@ -198,7 +198,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def batches(self, loader: Any) -> Iterator[Any]:
         """The loader's batches that are this member's to train on, until the epoch ends."""
         if self._global_batch_size is not None:
-            raise ConfigError("with global_batch_size a step has several batches: iterate over sampler.steps(loader)")
+            raise ConfigError(
+                "with global_batch_size a step has several batches: iterate over sampler.steps(loader)"
+            )
         return self._batches(loader)
 
     def steps(self, loader: Any) -> Iterator[Iterator[Any]]:
@@ -207,9 +209,15 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         The last one's averages the gradients over all batches of the step, whoever had them: do not divide the loss.
         """
         ranks = self._shard[1]
-        if self._global_batch_size is not None and self._global_batch_size % (self._batch_size * ranks):
-            each = f"batch_size={self._batch_size}" + (f" on each of a group's {ranks} ranks" if ranks > 1 else "")
-            raise ConfigError(f"global_batch_size={self._global_batch_size} must be a multiple of {each}")
+        if self._global_batch_size is not None and self._global_batch_size % (
+            self._batch_size * ranks
+        ):
+            each = f"batch_size={self._batch_size}" + (
+                f" on each of a group's {ranks} ranks" if ranks > 1 else ""
+            )
+            raise ConfigError(
+                f"global_batch_size={self._global_batch_size} must be a multiple of {each}"
+            )
         return in_steps(self._manager, self._batches(loader), lambda number: number < self._share)
 
     def _batches(self, loader: Any) -> Generator[Any, None, None]:
@@ -243,7 +251,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def __iter__(self) -> Iterator[list[int]]:
         """For the DataLoader: ends when the epoch's samples are drawn."""
         if not self._is_wrapped:
-            raise ConfigError("iterate over sampler.batches(loader): the loader itself may fetch for other members")
+            raise ConfigError(
+                "iterate over sampler.batches(loader): the loader itself may fetch for other members"
+            )
         while not self._ends_here():
             self._manager.start_step()
             self._stream.skip_to(self._epoch * self._length)
@@ -290,7 +300,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if state["seed"] != self._seed:
-            raise ConfigError(f"this sampler has seed={self._seed}, the state was made with seed={state['seed']}")
+            raise ConfigError(
+                f"this sampler has seed={self._seed}, the state was made with seed={state['seed']}"
+            )
         self._stream.cursor = state["cursor"]
         self._stream.holes = list(state["holes"])
         self._contributors = list(state["contributors"])
@@ -298,7 +310,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._forget_moved()
         epoch = min(self._job_epoch, self._epochs - 1)
         if epoch > self._epoch:  # within `epochs`: this group was away
-            log.warning("epoch %d ends here as epoch %d, in which the other groups are", self._epoch, epoch)
+            log.warning(
+                "epoch %d ends here as epoch %d, in which the other groups are", self._epoch, epoch
+            )
             self._epoch = epoch
 
     # ---- for the manager
@@ -308,7 +322,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if not self._used:  # a second optimizer's step, on the last batch
             return Contribution(weight=min(self._share, 1))
         if not self._share:
-            return Contribution(slot=self._slot, slots=self._slots, batch_size=self._batch_size, weight=0)
+            return Contribution(
+                slot=self._slot, slots=self._slots, batch_size=self._batch_size, weight=0
+            )
         ids = b"".join(position.to_bytes(8, "little") for block in self._used for position in block)
         return Contribution(
             digest=xxhash.xxh3_64_intdigest(ids) & _DIGEST_MASK,
@@ -404,7 +420,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return step * blocks + draw * slots + slot
 
     def _blocks_a_step(self, slots: int) -> int:
-        return slots if self._global_batch_size is None else self._global_batch_size // self._batch_size
+        return (
+            slots
+            if self._global_batch_size is None
+            else self._global_batch_size // self._batch_size
+        )
 
     def _is_beyond_epoch(self, number: int) -> bool:
         """By the first position that all members' batches of that number take: they agree on where the epoch ends."""
@@ -462,7 +482,9 @@ def in_steps(
             manager.skip_open_step()  # a GradScaler has skipped its update
 
 
-def _one_step(manager: Manager, batches: Iterator[Any], wants_more: Callable[[int], bool]) -> Iterator[Any]:
+def _one_step(
+    manager: Manager, batches: Iterator[Any], wants_more: Callable[[int], bool]
+) -> Iterator[Any]:
     for number, batch in enumerate(batches, start=1):
         manager.accumulated, manager.accumulates = number, wants_more(number)
         yield batch

@@ -65,7 +65,9 @@ class ShardedLoader(Generic[Shard]):
         if not len(shards):
             raise ConfigError("the list of shards is empty")
         if not callable(open_shard):
-            raise ConfigError(f"open_shard must be a function of a shard, not a {type(open_shard).__name__}")
+            raise ConfigError(
+                f"open_shard must be a function of a shard, not a {type(open_shard).__name__}"
+            )
         if batches_per_step is not None:
             check_count("batches_per_step", batches_per_step, 1, 1 << 20)
         self._manager = manager
@@ -92,7 +94,9 @@ class ShardedLoader(Generic[Shard]):
 
     def __iter__(self) -> Iterator[Any]:
         if self._batches_per_step is not None:
-            raise ConfigError("with batches_per_step a step has several batches: iterate over loader.steps()")
+            raise ConfigError(
+                "with batches_per_step a step has several batches: iterate over loader.steps()"
+            )
         return self._batches()
 
     def steps(self) -> Iterator[Iterator[Any]]:
@@ -101,8 +105,12 @@ class ShardedLoader(Generic[Shard]):
         The last one's averages the gradients over all batches of the step, whoever had them: do not divide the loss.
         """
         if self._batches_per_step is not None and self._batches_per_step % self._place()[1]:
-            raise ConfigError(f"batches_per_step={self._batches_per_step} must be a multiple of a group's ranks")
-        return in_steps(self._manager, self._batches(), lambda number: number < self._share and self._has_more())
+            raise ConfigError(
+                f"batches_per_step={self._batches_per_step} must be a multiple of a group's ranks"
+            )
+        return in_steps(
+            self._manager, self._batches(), lambda number: number < self._share and self._has_more()
+        )
 
     def state_dict(self) -> dict[str, object]:
         return {
@@ -188,7 +196,11 @@ class ShardedLoader(Generic[Shard]):
             with self._manager.section("loader"):  # the others wait, and may have to for long
                 open_ = functools.partial(self._open_shard, self._shards[shard])
                 found = self._open[shard] = _OpenShard(
-                    open_, begins_at, self._states.get(shard), place=self._place(), state_every=self.STATE_EVERY
+                    open_,
+                    begins_at,
+                    self._states.get(shard),
+                    place=self._place(),
+                    state_every=self.STATE_EVERY,
                 )
         return found
 
@@ -233,15 +245,23 @@ class ShardedLoader(Generic[Shard]):
         self._reduce(sizes, ReduceOp.MAX)
         width, slots = sizes.tolist()
         if width:
-            self._exchange = torch.zeros(slots, _LENGTH_BYTES + width, dtype=torch.uint8, device="cpu")
+            self._exchange = torch.zeros(
+                slots, _LENGTH_BYTES + width, dtype=torch.uint8, device="cpu"
+            )
             row = len(own).to_bytes(_LENGTH_BYTES, "little") + own
-            self._exchange[self._slot, : len(row)] = torch.frombuffer(bytearray(row), dtype=torch.uint8)
+            self._exchange[self._slot, : len(row)] = torch.frombuffer(
+                bytearray(row), dtype=torch.uint8
+            )
             self._reduce(self._exchange, ReduceOp.SUM)
 
     def _own_state(self) -> bytes:
         for shard, drawn in reversed([*zip(self._path or [], self._reduced, strict=False)]):
             found = self._open.get(shard)
-            if found is not None and found.state is not None and found.state[0] <= found.committed + drawn:
+            if (
+                found is not None
+                and found.state is not None
+                and found.state[0] <= found.committed + drawn
+            ):
                 return pack([shard, *found.state])
         return b""
 
@@ -280,7 +300,9 @@ class ShardedLoader(Generic[Shard]):
             if size:
                 shard, batches, state = unpack(content[_LENGTH_BYTES : _LENGTH_BYTES + size])
                 self._states[shard] = batches, state
-        self._states = {shard: state for shard, state in self._states.items() if shard in self._queue.begun}
+        self._states = {
+            shard: state for shard, state in self._states.items() if shard in self._queue.begun
+        }
 
 
 class ShardQueue:
@@ -367,11 +389,16 @@ class _OpenShard:
                 self._batches: Iterator[Any] = itertools.chain(first, batches)
                 self._go_to(begins_at)
                 return
-            log.warning("a loader did not go on where its state was taken, and is read again from its beginning")
+            log.warning(
+                "a loader did not go on where its state was taken, and is read again from its beginning"
+            )
             self._loader = loader = open_()
         indices = indices_of(loader)
         if indices is not None:  # it can begin anywhere, and leave out what is the other ranks'
-            steps = [indices[i : i + self._ranks] for i in range(begins_at * self._ranks, len(indices), self._ranks)]
+            steps = [
+                indices[i : i + self._ranks]
+                for i in range(begins_at * self._ranks, len(indices), self._ranks)
+            ]
             loader = like(loader, [step[self._rank % len(step)] for step in steps])
             self._read, self._rank, self._ranks = begins_at, 0, 1
         self._batches = iter(loader)
@@ -405,7 +432,9 @@ class _OpenShard:
     def _read_on(self) -> bool:
         # After the first one as well, so that errors show at once.
         is_due = self._read == 1 or (self._read > 0 and self._read % self._state_every == 0)
-        is_due = is_due and self._is_stateful and (self.state is None or self.state[0] != self._read)
+        is_due = (
+            is_due and self._is_stateful and (self.state is None or self.state[0] != self._read)
+        )
         of_loader = self._loader.state_dict() if is_due else None
         batches = list(itertools.islice(self._batches, self._ranks))
         if is_due:
@@ -430,7 +459,9 @@ def _digest(batches: list[Any]) -> int:
 def pack(state: object) -> bytes:
     """The state of a loader, for other members to keep. Made of what live state may hold; else raises ConfigError."""
     snapshot = Snapshot.lend({"loader": state})
-    payload = b"".join(piece for index in range(snapshot.chunk_count) for piece in snapshot.chunk(index))
+    payload = b"".join(
+        piece for index in range(snapshot.chunk_count) for piece in snapshot.chunk(index)
+    )
     return msgspec.msgpack.encode((snapshot.manifest_bytes, payload))
 
 

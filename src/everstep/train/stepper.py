@@ -56,7 +56,9 @@ class StepResult:
     why: str = ""
     loss: Any = None
     # For Everstep itself:
-    contributions: Contributions = dataclasses.field(default_factory=Contributions, repr=False, compare=False)
+    contributions: Contributions = dataclasses.field(
+        default_factory=Contributions, repr=False, compare=False
+    )
     saves: bool = dataclasses.field(default=False, repr=False)  # a checkpoint is due
     # this group lost its place, and its state with it
     is_left_out: bool = dataclasses.field(default=False, repr=False)
@@ -302,7 +304,11 @@ class Stepper:
         self._journal.hand_over(given)
 
     def _vote(self, quorum: Quorum, must_be_no: bool) -> None:
-        is_short = f"{len(quorum.members)} replica groups are fewer than min_replicas" if must_be_no else ""
+        is_short = (
+            f"{len(quorum.members)} replica groups are fewer than min_replicas"
+            if must_be_no
+            else ""
+        )
         ballot = self._ballot(self._objection or is_short)
         cast: list[VoteCast] = []
 
@@ -318,11 +324,20 @@ class Stepper:
         self._presence.phases.enter(VOTE)
         number = _number(cast[0].proposal)
         settings = self._comparison.settings()
-        numbers = [int(cast[0].is_ok), -number, number, settings, -settings, *_extremes(cast[0].weights)]
+        numbers = [
+            int(cast[0].is_ok),
+            -number,
+            number,
+            settings,
+            -settings,
+            *_extremes(cast[0].weights),
+        ]
         what = "the end of the step"
         is_ok, highest, lowest, *settings_and_weights = self._presence.group.least(what, numbers)
         are_equal = _are_equal(*settings_and_weights[:2]) and _are_equal(*settings_and_weights[2:])
-        ended = VoteEnded(quorum.id, bool(is_ok), _quorum_id(lowest), _quorum_id(-highest), are_equal=are_equal)
+        ended = VoteEnded(
+            quorum.id, bool(is_ok), _quorum_id(lowest), _quorum_id(-highest), are_equal=are_equal
+        )
         self._presence.feed(ended)
 
     def _compare(self, quorum: Quorum) -> None:
@@ -339,11 +354,15 @@ class Stepper:
         if _are_equal(*group.least("the weights", _extremes(self._weights()))):
             self._presence.feed(Compared(quorum.id, Difference.NONE, ""))
             return
-        finding = self._comparison.investigate(group, self._replica.step, [it.replica_id for it in members])
+        finding = self._comparison.investigate(
+            group, self._replica.step, [it.replica_id for it in members]
+        )
         if finding.text:
             self._presence.log.warning("%s", finding.text)
         difference = Difference.NONE
-        if finding.verdict is Verdict.ROUNDING or (finding.verdict is Verdict.NO_MAJORITY and self._comparison.levels):
+        if finding.verdict is Verdict.ROUNDING or (
+            finding.verdict is Verdict.NO_MAJORITY and self._comparison.levels
+        ):
             self._comparison.level(self._presence.group)
         elif finding.verdict is Verdict.NO_MAJORITY:
             difference = Difference.NO_MAJORITY
@@ -354,7 +373,11 @@ class Stepper:
         self._presence.feed(Compared(quorum.id, difference, finding.text if is_told else ""))
 
     def _ballot(self, objection: str) -> Ballot:
-        first, contributions, digest = self._journal.units[0], self.contributions, self._journal.made_by()
+        first, contributions, digest = (
+            self._journal.units[0],
+            self.contributions,
+            self._journal.made_by(),
+        )
         assert first.issued_in is not None
         for header in self._headers:
             digest = header.digest(digest)
@@ -372,7 +395,9 @@ class Stepper:
         """Digest of a part of what this rank trains; None where there is nobody to compare it with."""
         if self._presence.group.size == 1:
             return None
-        digest = self._comparison.digest(self._begun.batch.step) if self._begun is not None else NOTHING
+        digest = (
+            self._comparison.digest(self._begun.batch.step) if self._begun is not None else NOTHING
+        )
         return None if digest == NOTHING else digest
 
     # ---- decisions
@@ -394,7 +419,13 @@ class Stepper:
         outcome = self._presence.agree(Outcome(is_committed, step, why, saves))
         contributions = self.contributions if outcome.committed else Contributions()
         self._journal.clear()
-        self._headers, self._begun, self._objection, self._is_at_vote, self._digest = [], None, "", False, None
+        self._headers, self._begun, self._objection, self._is_at_vote, self._digest = (
+            [],
+            None,
+            "",
+            False,
+            None,
+        )
         self._presence.phases.step_ended()
         self._replica.step_ended()
         return StepResult(

@@ -25,7 +25,16 @@ from everstep.collectives.process_group import Membership, ReduceOp, Work
 from everstep.config import is_loopback
 from everstep.errors import ConfigError, RecoveryFailed, RemoteProtocolError, StepInterrupted
 from everstep.peer_auth import sign
-from everstep.recovery import Arrival, FetchReport, HttpTransport, Limits, Place, RecoveryTransport, Snapshot, Transfer
+from everstep.recovery import (
+    Arrival,
+    FetchReport,
+    HttpTransport,
+    Limits,
+    Place,
+    RecoveryTransport,
+    Snapshot,
+    Transfer,
+)
 from everstep.recovery.manifest import DIGEST_BYTES
 from everstep.recovery.snapshot import digest_of
 
@@ -56,7 +65,9 @@ class GroupTransport:
             if transfer.rank == transfer.donors[0].rank:
                 pair = _Pair(self._place, transfer, DONOR)
                 arguments = pair, snapshot, transfer.joiner.name
-                thread = threading.Thread(target=_give, args=arguments, name="everstep-recovery-group", daemon=True)
+                thread = threading.Thread(
+                    target=_give, args=arguments, name="everstep-recovery-group", daemon=True
+                )
                 self._giving[pair] = thread
                 thread.start()
 
@@ -97,13 +108,21 @@ class _Pair:
         """Connect, and prove to each other who they are."""
         self.group.configure(self._membership)
         # The key belongs to this transfer only, so a proof from another transfer is worth nothing.
-        proofs = [sign(self._token, b"live state", self.key.encode(), bytes([rank])) for rank in (JOINER, DONOR)]
+        proofs = [
+            sign(self._token, b"live state", self.key.encode(), bytes([rank]))
+            for rank in (JOINER, DONOR)
+        ]
         said = bytearray(
-            b"".join(proof if rank == self._rank else bytes(len(proof)) for rank, proof in enumerate(proofs))
+            b"".join(
+                proof if rank == self._rank else bytes(len(proof))
+                for rank, proof in enumerate(proofs)
+            )
         )
         self.group.allreduce(_as_tensor(said), ReduceOp.MAX).wait()  # of one proof and zeros
         if said != b"".join(proofs):
-            raise RemoteProtocolError("the other end of a transfer did not prove that it knows the job token")
+            raise RemoteProtocolError(
+                "the other end of a transfer did not prove that it knows the job token"
+            )
 
     def send(self, buffer: bytearray) -> Work:
         """Do not change the buffer until the operation has been waited for."""
@@ -133,7 +152,9 @@ def _give(pair: _Pair, snapshot: Snapshot, joiner: str) -> None:
         pair.send(manifest).wait()
         if snapshot.chunk_count:
             _send_chunks(pair, snapshot)
-    except StepInterrupted:  # the joiner has the state, or is gone, or this donor had to go on without it
+    except (
+        StepInterrupted
+    ):  # the joiner has the state, or is gone, or this donor had to go on without it
         _log.debug("serving %s over a process group has ended", joiner)
     except (RemoteProtocolError, ConfigError) as error:
         _log.warning("serving %s over a process group failed: %s", joiner, error)
@@ -142,7 +163,10 @@ def _give(pair: _Pair, snapshot: Snapshot, joiner: str) -> None:
 
 
 def _send_chunks(pair: _Pair, snapshot: Snapshot) -> None:
-    held, follows = pair.receive_now(snapshot.chunk_count * DIGEST_BYTES), bytearray(snapshot.chunk_count)
+    held, follows = (
+        pair.receive_now(snapshot.chunk_count * DIGEST_BYTES),
+        bytearray(snapshot.chunk_count),
+    )
     for index in range(snapshot.chunk_count):
         digest = held[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
         follows[index] = not any(digest) or digest != snapshot.digest(index)
@@ -183,7 +207,9 @@ class GroupFetch:
             self._pair.meet()
             size = int.from_bytes(self._pair.receive_now(_SIZE_BYTES), "little")
             if not 0 < size <= Limits().manifest_bytes:
-                raise RemoteProtocolError(f"a manifest of {size} bytes; at most {Limits().manifest_bytes} are accepted")
+                raise RemoteProtocolError(
+                    f"a manifest of {size} bytes; at most {Limits().manifest_bytes} are accepted"
+                )
             self._arrival.begin(self._pair.receive_now(size))
             if self._arrival.chunk_count:
                 self._receive_chunks()
@@ -202,7 +228,10 @@ class GroupFetch:
 
     def _receive_chunks(self) -> None:
         arrival, count = self._arrival, self._arrival.chunk_count
-        held = [arrival.own_digest(i) if arrival.may_have(i) else bytes(DIGEST_BYTES) for i in range(count)]
+        held = [
+            arrival.own_digest(i) if arrival.may_have(i) else bytes(DIGEST_BYTES)
+            for i in range(count)
+        ]
         self._pair.send(bytearray(b"".join(held))).wait()
         coming = deque[tuple[int, bytearray, Work]]()
         for index, does_follow in enumerate(self._pair.receive_now(count)):
@@ -231,7 +260,10 @@ def _as_tensor(buffer: bytearray) -> Tensor:
     return torch.frombuffer(buffer, dtype=torch.uint8)
 
 
-_OURS: dict[str, Callable[[], RecoveryTransport]] = {"http": HttpTransport, "process_group": GroupTransport}
+_OURS: dict[str, Callable[[], RecoveryTransport]] = {
+    "http": HttpTransport,
+    "process_group": GroupTransport,
+}
 
 
 def transport_for(choice: object) -> RecoveryTransport:

@@ -52,7 +52,9 @@ def is_dense(values: Tensor) -> bool:
 class Piece:
     """A range of a parameter's bytes, in the order of its memory."""
 
-    def __init__(self, parameter: Tensor, values: Tensor, size: int, where: slice, *, is_on_host: bool) -> None:
+    def __init__(
+        self, parameter: Tensor, values: Tensor, size: int, where: slice, *, is_on_host: bool
+    ) -> None:
         self._parameter = parameter
         self._where = where
         self._address = values.data_ptr()
@@ -66,7 +68,11 @@ class Piece:
     def is_current(self) -> bool:
         """The parameter's values still lie where they did."""
         values = self._parameter if self._is_plain else local_values(self._parameter)
-        return values is not None and values.data_ptr() == self._address and values.nbytes == self._size
+        return (
+            values is not None
+            and values.data_ptr() == self._address
+            and values.nbytes == self._size
+        )
 
     def read(self) -> Tensor:
         """As a flat uint8 tensor on their device."""
@@ -109,10 +115,14 @@ class Layout:
         sizes = [values.nbytes if values is not None else 0 for values in self._values]
         self._begins = list(accumulate(sizes, initial=0))
         self.parts = max(1, min(parts_max, -(-self._begins[-1] // PART_BYTES_MIN)))
-        self._hollow = [each.parameter for each, size in zip(watched, sizes, strict=True) if not size]
+        self._hollow = [
+            each.parameter for each, size in zip(watched, sizes, strict=True) if not size
+        ]
         self._pieces: dict[int, list[Piece]] = {}
         self._host = host
-        self.is_on_host = all(values is None or values.device.type == host for values in self._values)
+        self.is_on_host = all(
+            values is None or values.device.type == host for values in self._values
+        )
 
     def pieces(self, part: int) -> list[Piece]:
         """What it consists of; looked up once."""
@@ -135,13 +145,17 @@ class Layout:
 
     def is_current(self, part: int) -> bool:
         """What this part is read from is where it was, and no parameter has got its first values since."""
-        has_grown = self._hollow and any(local_values(parameter) is not None for parameter in self._hollow)
+        has_grown = self._hollow and any(
+            local_values(parameter) is not None for parameter in self._hollow
+        )
         return not has_grown and all(piece.is_current() for piece in self.pieces(part))
 
     def _piece(self, index: int, values: Tensor, begin: int, end: int) -> Piece:
         size = self._begins[index + 1] - self._begins[index]
         is_on_host = values.device.type == self._host
-        return Piece(self.watched[index].parameter, values, size, slice(begin, end), is_on_host=is_on_host)
+        return Piece(
+            self.watched[index].parameter, values, size, slice(begin, end), is_on_host=is_on_host
+        )
 
     def _ranges(self, part: int) -> Iterator[tuple[int, int, int]]:
         total = self._begins[-1]
@@ -223,7 +237,11 @@ class WatchedParameters:
 
     def _look(self) -> list[object]:
         in_modules = (table.values() for table in self._tables)
-        in_optimizers = (group["params"] for optimizer in self._optimizers.values() for group in optimizer.param_groups)
+        in_optimizers = (
+            group["params"]
+            for optimizer in self._optimizers.values()
+            for group in optimizer.param_groups
+        )
         return list(chain(chain.from_iterable(in_modules), chain.from_iterable(in_optimizers)))
 
     def _all(self) -> Iterator[tuple[str, Tensor]]:
@@ -269,7 +287,9 @@ class _Copy:
     def __init__(self, number: Tensor) -> None:
         self._number = torch.empty((), dtype=torch.int64, pin_memory=number.is_cuda, device="cpu")
         self._number.copy_(number, non_blocking=number.is_cuda)
-        self._arrival = torch.cuda.current_stream(number.device).record_event() if number.is_cuda else None
+        self._arrival = (
+            torch.cuda.current_stream(number.device).record_event() if number.is_cuda else None
+        )
 
     def read(self) -> int:
         if self._arrival is not None:
@@ -316,7 +336,9 @@ def _weights(device: torch.device) -> Tensor:
     """Odd numbers without a pattern, one for each row of a batch; the same on every member."""
     count = BATCH_BYTES // (_COLUMNS * _WORD_BYTES)
     digests = (xxhash.xxh3_64_intdigest(number.to_bytes(4, "little")) for number in range(count))
-    return torch.tensor([(digest >> 1) | 1 for digest in digests], dtype=torch.int64, device="cpu").to(device)
+    return torch.tensor(
+        [(digest >> 1) | 1 for digest in digests], dtype=torch.int64, device="cpu"
+    ).to(device)
 
 
 def _numbers(setting: Any) -> list[float]:

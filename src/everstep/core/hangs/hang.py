@@ -83,7 +83,9 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_given_sign(self) -> bool:
-        return self.heartbeat_at is not None or bool(self.sections) or self.outside_since is not None
+        return (
+            self.heartbeat_at is not None or bool(self.sections) or self.outside_since is not None
+        )
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -178,7 +180,9 @@ class HangJudge:
         self._look_soon(now)
 
     def next_deadline(self) -> float | None:
-        self._wake_at = min((one.look_at for one in self._ranks.values() if not one.is_hung), default=None)
+        self._wake_at = min(
+            (one.look_at for one in self._ranks.values() if not one.is_hung), default=None
+        )
         return self._wake_at
 
     def due(self, now: float) -> list[int]:
@@ -193,7 +197,11 @@ class HangJudge:
 
     def receive(self, views: Mapping[int, View], now: float) -> list[Finding]:
         """What a look at these ranks has shown. `now` is a time before the first of them was read."""
-        seen = {rank: self._ranks[rank] for rank in views if rank in self._ranks and not self._ranks[rank].is_hung}
+        seen = {
+            rank: self._ranks[rank]
+            for rank in views
+            if rank in self._ranks and not self._ranks[rank].is_hung
+        }
         shortest = self.limits.shortest()
         for rank, one in seen.items():
             view = views[rank]
@@ -223,7 +231,9 @@ class HangJudge:
         view, policy = one.view, self._policy
         clocks: list[Clock] = []
 
-        def add(mechanism: Mechanism, since: float, limit_s: float | None, section: str = "") -> None:
+        def add(
+            mechanism: Mechanism, since: float, limit_s: float | None, section: str = ""
+        ) -> None:
             if limit_s is not None:
                 clocks.append(Clock(mechanism, since, limit_s, section))
 
@@ -235,9 +245,15 @@ class HangJudge:
             return clocks
         if not view.has_given_sign:
             add(Mechanism.INITIAL, one.spawned_at, policy.initial_s)
-        if view.heartbeat_at is not None and not (view.sections and self.limits.is_learned(HEARTBEAT)):
+        if view.heartbeat_at is not None and not (
+            view.sections and self.limits.is_learned(HEARTBEAT)
+        ):
             is_learned = self.limits.is_learned(HEARTBEAT)
-            since = max(view.heartbeat_at, view.outside_since or 0.0) if is_learned else view.heartbeat_at
+            since = (
+                max(view.heartbeat_at, view.outside_since or 0.0)
+                if is_learned
+                else view.heartbeat_at
+            )
             add(Mechanism.HEARTBEAT, since, self.limits.limit(HEARTBEAT))
         for section in view.sections:
             if section.is_judged and self.limits.is_learned(section.name):
@@ -249,7 +265,9 @@ class HangJudge:
         return clocks
 
     def _deadline(self, one: _Rank, clock: Clock, share: float = 1.0) -> float:
-        return max(clock.since, one.excused_at) + clock.limit_s * share + self._forgiven(clock.since)
+        return (
+            max(clock.since, one.excused_at) + clock.limit_s * share + self._forgiven(clock.since)
+        )
 
     def _soft(self, one: _Rank, clock: Clock) -> float:
         return self._deadline(one, clock, self._policy.soft_share)
@@ -270,7 +288,9 @@ class HangJudge:
             (policy.stopped_s, LOOK_SUSPECT),
             (policy.uninterruptible_s, share),
         ]
-        interval = min([LOOK_MAX_S, *(limit * part for limit, part in intervals if limit is not None)])
+        interval = min(
+            [LOOK_MAX_S, *(limit * part for limit, part in intervals if limit is not None)]
+        )
         next_soft = max(min([*soft, now + interval]), now + LOOK_MIN_S)
         one.look_at = min([*hard, next_soft])
 
@@ -296,7 +316,11 @@ class HangJudge:
         holders = self._holders(rank, clock)
         if not holders:
             return [self._hang(rank, clock, now, None)]
-        over = [(holder, expired) for holder in holders if (expired := self._expired(self._ranks[holder], now))]
+        over = [
+            (holder, expired)
+            for holder in holders
+            if (expired := self._expired(self._ranks[holder], now))
+        ]
         if over:
             return [self._hang(holder, expired, now, None) for holder, expired in over]
         blamed = [holder for holder in holders if not self._has_limit(self._ranks[holder])]
@@ -307,20 +331,37 @@ class HangJudge:
         if clock.mechanism in (Mechanism.STOPPED, Mechanism.UNINTERRUPTIBLE):
             return []
         able = {other: it for other, it in self._ranks.items() if other != rank and not it.is_hung}
-        able = {other: it for other, it in able.items() if it.view.has_given_sign and not it.view.is_over}
-        return [other for other, it in able.items() if self._is_held_by(self._ranks[rank], it, clock)]
+        able = {
+            other: it
+            for other, it in able.items()
+            if it.view.has_given_sign and not it.view.is_over
+        }
+        return [
+            other for other, it in able.items() if self._is_held_by(self._ranks[rank], it, clock)
+        ]
 
     def _has_limit(self, one: _Rank) -> bool:
         """It has a limit, or was deliberately given none."""
-        return bool(self._clocks(one)) or any(self.limits.is_unlimited_on_purpose(s.name) for s in one.view.sections)
+        return bool(self._clocks(one)) or any(
+            self.limits.is_unlimited_on_purpose(s.name) for s in one.view.sections
+        )
 
     def _hang(self, rank: int, clock: Clock, now: float, blamed_by: int | None) -> Hung:
         one = self._ranks[rank]
         one.is_hung = True
-        held = [other for other, it in self._ranks.items() if other != rank and self._is_held_by(it, one, clock)]
+        held = [
+            other
+            for other, it in self._ranks.items()
+            if other != rank and self._is_held_by(it, one, clock)
+        ]
         for other in held:
             self._ranks[other].excused_at = now
-        waiting = tuple((o, section.name) for o in held for section in self._ranks[o].view.sections if section.waits)
+        waiting = tuple(
+            (o, section.name)
+            for o in held
+            for section in self._ranks[o].view.sections
+            if section.waits
+        )
         why = "another rank waits for it: " if blamed_by is not None else ""
         return Hung(rank, why + clock.told(now), clock, waiting, blamed_by)
 

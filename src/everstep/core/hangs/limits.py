@@ -83,19 +83,30 @@ class Limits:
         They may rest on a single interval, so the lowest learned limit applies to them, too.
         """
         floor_s = self._policy.floor_s
-        self._of[rank] = {key: limit if limit is None else max(floor_s, limit) for key, limit in timeouts.items()}
+        self._of[rank] = {
+            key: limit if limit is None else max(floor_s, limit) for key, limit in timeouts.items()
+        }
         self._combine()
 
     def note(self, rank: object, observed: Mapping[str, Observed]) -> None:
         """Until a new process has seen ENOUGH of a kind, what the rank's last one saw counts too."""
         seen, before = dict(observed), self._seen.get(rank, {})
-        merge(seen, [(key, one) for key, one in before.items() if key not in seen or seen[key].count < ENOUGH])
+        merge(
+            seen,
+            [
+                (key, one)
+                for key, one in before.items()
+                if key not in seen or seen[key].count < ENOUGH
+            ],
+        )
         if seen != before and self._policy.learns:
             self._seen[rank] = seen
             every: dict[str, Observed] = {}
             for of_rank in self._seen.values():
                 merge(every, of_rank.items())
-            self._longest = {key: one.longest_s for key, one in every.items() if one.count >= ENOUGH}
+            self._longest = {
+                key: one.longest_s for key, one in every.items() if one.count >= ENOUGH
+            }
 
     def forget(self, rank: object) -> None:
         """The rank's process has ended. What it saw still counts."""

@@ -7,7 +7,9 @@ import re
 from collections.abc import Sequence
 
 OURS = __file__.rpartition("/core/")[0]
-_LIBRARY = re.compile(rf"<frozen|.*/(site-packages|dist-packages|lib/python3[^/]*)/|{re.escape(OURS)}/")
+_LIBRARY = re.compile(
+    rf"<frozen|.*/(site-packages|dist-packages|lib/python3[^/]*)/|{re.escape(OURS)}/"
+)
 _FRAME = re.compile(r'^  File "(?P<file>[^"]*)", line (?P<line>\d+) in (?P<function>.*)$')
 CHILDREN = "\nProcess "  # DataLoader workers, say: their stacks come after the rank's own
 _THREAD = re.compile(r"^(Current thread|Thread) ", re.MULTILINE)
@@ -25,7 +27,10 @@ _WRAPS = ("forward", "_run_ddp_forward")  # of DistributedDataParallel and its l
 
 def own_line(places: Sequence[tuple[str, str]]) -> str:
     """The first of these places that is in no library, as "train.py:48"; "" if there is none. Innermost first."""
-    return next((f"{file.rpartition('/')[2]}:{line}" for file, line in places if not _LIBRARY.match(file)), "")
+    return next(
+        (f"{file.rpartition('/')[2]}:{line}" for file, line in places if not _LIBRARY.match(file)),
+        "",
+    )
 
 
 def main_thread(stacks: str) -> list[tuple[str, str, str]]:

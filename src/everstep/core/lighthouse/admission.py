@@ -18,7 +18,14 @@ from everstep.core.messages import (
     whole,
 )
 from everstep.core.status.events import EventKind, of_member
-from everstep.core.types import NAMES_MAX, REPLICA_ID_CHARS_MAX, MemberId, Newest, Quorum, RefusalCode
+from everstep.core.types import (
+    NAMES_MAX,
+    REPLICA_ID_CHARS_MAX,
+    MemberId,
+    Newest,
+    Quorum,
+    RefusalCode,
+)
 
 NAMELESS = "default"  # the id of a job that was given none
 HEARD_S = 6.0  # who is refused asks again within two seconds
@@ -44,7 +51,10 @@ class Admission:
         self._waits_as: dict[str, MemberId] = {}  # who was last a joiner under a replica_id
 
     def hello(self, link: int, hello: Hello, now: float) -> list[Effect]:
-        refusal, out = self._why_refuse(hello, now) or self._why_another_job(hello, now), list[Effect]()
+        refusal, out = (
+            self._why_refuse(hello, now) or self._why_another_job(hello, now),
+            list[Effect](),
+        )
         if refusal is None and hello.report.has_state:
             refusal, out = self._judge_stranger(hello, now)
         if refusal is not None:
@@ -59,7 +69,10 @@ class Admission:
         # else it was given up, and not heard of since
         if not is_same and self._detector.is_watched(other.member):
             return self._contend(link, hello, other, now)
-        stale, why = other.link, "the member connected anew" if is_same else "silent; superseded by a newer process"
+        stale, why = (
+            other.link,
+            "the member connected anew" if is_same else "silent; superseded by a newer process",
+        )
         self._roster.disconnect(stale)
         return [Close(stale, why), *self._admit(link, hello, now)]
 
@@ -67,13 +80,23 @@ class Admission:
         report, state = hello.report, self._state
         name = report.member.replica_id
         if not name or len(name) > REPLICA_ID_CHARS_MAX:
-            return Refused(RefusalCode.BAD_CONFIG, f"replica_id must have 1 to {REPLICA_ID_CHARS_MAX} characters")
+            return Refused(
+                RefusalCode.BAD_CONFIG,
+                f"replica_id must have 1 to {REPLICA_ID_CHARS_MAX} characters",
+            )
         if 0 < hello.expected_replicas < max(hello.min_replicas, self._config.min_replicas):
             wanted = max(hello.min_replicas, self._config.min_replicas)
             detail = f"min_replicas is {wanted} but the job has only {hello.expected_replicas} replica groups"
-            return Refused(RefusalCode.BAD_CONFIG, f"{detail}: lower --min-replicas or raise NUM_REPLICA_GROUPS")
+            return Refused(
+                RefusalCode.BAD_CONFIG,
+                f"{detail}: lower --min-replicas or raise NUM_REPLICA_GROUPS",
+            )
         is_known = hello.lighthouse == state.lighthouse
-        if report.has_state and state.current is None and (state.gives_up or (state.ended and is_known)):
+        if (
+            report.has_state
+            and state.current is None
+            and (state.gives_up or (state.ended and is_known))
+        ):
             # A process that went on under a new incarnation would found the next history with stale weights.
             why = GIVEN_UP if state.gives_up else "the job ended while this group was away"
             return Refused(RefusalCode.JOB_ENDED, why)
@@ -94,8 +117,12 @@ class Admission:
         self._announced = max(hello.expected_replicas, self._announced if groups else 0)
         # one that may be dead already makes room
         since = now - 2 * self._config.heartbeat_interval_s
-        others = (peer for group, peer in groups.items() if group != name and peer.heard_at >= since)
-        here = (peer for peer in others if not peer.leaving and peer.member not in self._state.leaving)
+        others = (
+            peer for group, peer in groups.items() if group != name and peer.heard_at >= since
+        )
+        here = (
+            peer for peer in others if not peer.leaving and peer.member not in self._state.leaving
+        )
         first = next(here, None)
         if first is None:
             return None
@@ -123,7 +150,10 @@ class Admission:
                 f"replica_id {name} is in use by another live process of job {self._config.job_id!r}; give each group "
                 "its own REPLICA_GROUP_ID, and each job its own EVERSTEP_JOB_ID, or stop the other process"
             )
-            return [Send(Refused(RefusalCode.REPLICA_ID_TAKEN, detail), (link,)), Close(link, detail)]
+            return [
+                Send(Refused(RefusalCode.REPLICA_ID_TAKEN, detail), (link,)),
+                Close(link, detail),
+            ]
         why = f"replica_id {name} is connected from another process; checking that it lives"
         return [Send(Waiting(why), (link,)), Close(link, why)]
 
@@ -151,7 +181,9 @@ class Admission:
         quorum_id = hello.report.quorum_id
         if hello.report.has_state and quorum_id is not None:
             current = self._state.current
-            if quorum_id in self._state.proposals or (current is not None and quorum_id == current.id):
+            if quorum_id in self._state.proposals or (
+                current is not None and quorum_id == current.id
+            ):
                 peer.known[quorum_id] = None
             out += self._hello_with_state(peer, now)
         else:
@@ -178,7 +210,9 @@ class Admission:
     def _hello_with_state(self, peer: Peer, now: float) -> list[Effect]:
         state, report, member = self._state, peer.hello.report, peer.member
         is_known = member in state.known_members
-        if not is_known or (member in state.suspects and not (state.is_current(member) and state.round is not None)):
+        if not is_known or (
+            member in state.suspects and not (state.is_current(member) and state.round is not None)
+        ):
             return self._evict_on_hello(peer)
         out: list[Effect] = self._changes.clear(member, "it connected again")
         assert report.quorum_id is not None
@@ -187,9 +221,13 @@ class Admission:
         if not state.is_current(member):
             return out  # the learned quorum is one without it; it was told
         if state.round is not None:
-            out += self._changes.restate_round(now) if learned else self._changes.notice_again(member)
+            out += (
+                self._changes.restate_round(now) if learned else self._changes.notice_again(member)
+            )
         elif report.is_unsettled or report.quorum_id != state.current.id or state.dead():
-            out += self._changes.open_round(state.dead(), Cause.OUT_OF_STEP, f"{member} reconnected out of step", now)
+            out += self._changes.open_round(
+                state.dead(), Cause.OUT_OF_STEP, f"{member} reconnected out of step", now
+            )
         elif learned:
             out += self._changes.switch_joiners()
         else:
@@ -206,8 +244,12 @@ class Admission:
                 return list(self._changes.notice_again(member))
             if state.is_founding:
                 # Who was told to found it is not known for certain: the answers tell whether anybody did.
-                return self._changes.open_round((), Cause.OUT_OF_STEP, f"{member} holds no state yet", now)
-            switch = Send(Switch(state.current.id, whole(state.current)), self._roster.links_of([member]))
+                return self._changes.open_round(
+                    (), Cause.OUT_OF_STEP, f"{member} holds no state yet", now
+                )
+            switch = Send(
+                Switch(state.current.id, whole(state.current)), self._roster.links_of([member])
+            )
             peer.known[state.current.id] = None
             return [switch, *self._changes.resend_proposal(member)]
         older = self._waits_as.get(member.replica_id)
@@ -219,11 +261,15 @@ class Admission:
         if state.round is not None and state.round.reported_why:
             out += self._roster.send(Waiting(state.round.reported_why), [member])
         pause = state.paths.pause_of(member.replica_id)
-        return [*out, *self._roster.send(Waiting(pause.why), [member])] if pause is not None else out
+        return (
+            [*out, *self._roster.send(Waiting(pause.why), [member])] if pause is not None else out
+        )
 
     def _evict_on_hello(self, peer: Peer) -> list[Effect]:
         detail = f"{peer.member} was left out of the quorum while it was away; it recovers and joins again"
-        evicted = of_member(EventKind.MEMBER_EVICTED, peer.member, quorum=self._state.current, evidence=detail)
+        evicted = of_member(
+            EventKind.MEMBER_EVICTED, peer.member, quorum=self._state.current, evidence=detail
+        )
         return [*self._changes.tell_evicted(peer.member, detail), evicted]
 
     # ---- strangers
@@ -244,16 +290,23 @@ class Admission:
             return None, []
         out: list[Effect] = []
         if is_old and state.current is not None:
-            out += self._forget_journal(f"{report.member} knows quorum {newest}, the journal ends at {state.newest}")
+            out += self._forget_journal(
+                f"{report.member} knows quorum {newest}, the journal ends at {state.newest}"
+            )
         name = report.member.replica_id
         if name not in state.strangers:
-            fields: dict[str, object] = {"group": name, "step": report.step, "quorum": str(report.quorum_id)}
+            fields: dict[str, object] = {
+                "group": name,
+                "step": report.step,
+                "quorum": str(report.quorum_id),
+            }
             out.append(Log("stranger refused", fields | {"its_lighthouse": hello.lighthouse}))
         state.strangers[name] = Stranger(hello, now)
         quorum, why = self._quorum_to_take_over(now)
         if quorum is None:
             detail = (
-                f"{name} holds state that this lighthouse's journal does not know. It trains on, and asks again. {why}"
+                f"{name} holds state that this lighthouse's journal does not know. "
+                f"It trains on, and asks again. {why}"
             )
             return Refused(RefusalCode.STRANGER, detail), out
         return None, out + self._take_over(quorum, now)
@@ -265,7 +318,9 @@ class Admission:
         out: list[Effect] = [Log("journal is out of date", {"why": why})]
         for peer in list(self._roster.peers()):
             if peer.link is not None:
-                out.append(Close(peer.link, "the lighthouse's journal is out of date: say Hello again"))
+                out.append(
+                    Close(peer.link, "the lighthouse's journal is out of date: say Hello again")
+                )
             self._detector.forget(peer.member)
             self._roster.forget(peer.member)
         for member in state.known_members:
@@ -278,11 +333,21 @@ class Admission:
     def _quorum_to_take_over(self, now: float) -> tuple[Quorum | None, str]:
         """The newest quorum of the unknown members if it is complete, else None and the reason to wait."""
         state = self._state
-        if state.current is not None and any(m not in state.may_return_until for m in state.current.member_ids):
+        if state.current is not None and any(
+            m not in state.may_return_until for m in state.current.member_ids
+        ):
             command = f"everstep new-history --job {state.config.job_id}"
-            return None, f"The lighthouse serves members of another history; if that is over, `{command}` gives it up."
-        here = {s.hello.report.member: s for s in state.strangers.values() if now < s.heard_at + HEARD_S}
-        newest = max((s.hello.report.quorum_id for s in here.values() if s.hello.report.quorum_id), default=None)
+            return (
+                None,
+                f"The lighthouse serves members of another history; if that is over, `{command}` gives it up.",
+            )
+        here = {
+            s.hello.report.member: s for s in state.strangers.values() if now < s.heard_at + HEARD_S
+        }
+        newest = max(
+            (s.hello.report.quorum_id for s in here.values() if s.hello.report.quorum_id),
+            default=None,
+        )
         if newest is None:
             return None, "It does not say which quorum it was in."
         lists = (s.hello.quorum for s in here.values())
@@ -291,7 +356,9 @@ class Admission:
             return None, f"The lighthouse has yet to learn who is in its quorum {newest}."
         # for certain: replaced, or the operator says so
         gone = {*self._roster.groups, *state.given_up}
-        missing = [m.replica_id for m in quorum.member_ids if m not in here and m.replica_id not in gone]
+        missing = [
+            m.replica_id for m in quorum.member_ids if m not in here and m.replica_id not in gone
+        ]
         if not missing:
             return quorum, ""
         names = ", ".join(missing[:NAMED_MAX])
@@ -306,18 +373,29 @@ class Admission:
         holder = next(h for h in strangers if h.report.quorum_id == quorum.id)
         assert holder.report.lineage is not None
         ids = [i for h in strangers for i in (h.report.quorum_id, h.report.newest) if i is not None]
-        incarnations = [m.incarnation for m in (*quorum.member_ids, *(h.report.member for h in strangers))]
-        state.take_over(quorum, holder.lighthouse, holder.report.lineage.history, max(ids), max(incarnations))
+        incarnations = [
+            m.incarnation for m in (*quorum.member_ids, *(h.report.member for h in strangers))
+        ]
+        state.take_over(
+            quorum, holder.lighthouse, holder.report.lineage.history, max(ids), max(incarnations)
+        )
         for member in quorum.member_ids:
             state.may_return_until[member] = now + state.config.return_timeout_s
-            self._detector.watch(member, now + state.config.return_timeout_s - state.config.heartbeat_timeout_s)
+            self._detector.watch(
+                member, now + state.config.return_timeout_s - state.config.heartbeat_timeout_s
+            )
         out: list[Effect] = [state.persist()]
         # its incarnation may have been another's in what was forgotten
         for joiner in list(self._joiners):
             del self._joiners[joiner]
-            out += self._changes.tell_evicted(joiner, "the lighthouse has taken over a job that was running")
+            out += self._changes.tell_evicted(
+                joiner, "the lighthouse has taken over a job that was running"
+            )
         fields: dict[str, object] = {"quorum": str(quorum.id), "members": len(quorum.members)}
-        return [*out, Log("job taken over", fields | {"history": state.history, "epoch": state.epoch})]
+        return [
+            *out,
+            Log("job taken over", fields | {"history": state.history, "epoch": state.epoch}),
+        ]
 
 
 def _of_another_job(why: str, to_join: str) -> Refused:

@@ -20,7 +20,17 @@ import msgspec
 
 from everstep.core.lighthouse.lighthouse_state import JobState, Peer
 from everstep.core.lighthouse.reconfiguration import Reconfigurer
-from everstep.core.messages import OF_THE_SCRIPT, Activity, Cause, Close, Effect, Heartbeat, Log, Publish, SendToNodes
+from everstep.core.messages import (
+    OF_THE_SCRIPT,
+    Activity,
+    Cause,
+    Close,
+    Effect,
+    Heartbeat,
+    Log,
+    Publish,
+    SendToNodes,
+)
 from everstep.core.rendezvous.node_messages import (
     Fence,
     FromAgent,
@@ -107,7 +117,9 @@ class WorkerBook:
                 # it may ask again, where its link broke before it had the answer
                 self._missing[group] = nonce
             return self._missing.get(group) == nonce and now < self._missing_until
-        is_of_that_run = any(self.agent_of.get(worker) in self._finished_under for worker in workers)
+        is_of_that_run = any(
+            self.agent_of.get(worker) in self._finished_under for worker in workers
+        )
         return is_of_that_run and group not in self._finishers
 
     def ended(self, worker: str, detail: str) -> bool:
@@ -123,7 +135,11 @@ class WorkerBook:
         """Why the first of these processes ended; "" while all of them live."""
         for rank, worker in enumerate(workers):
             if worker in self._ended:
-                return self._ended[worker] if len(workers) == 1 else f"rank {rank}: {self._ended[worker]}"
+                return (
+                    self._ended[worker]
+                    if len(workers) == 1
+                    else f"rank {rank}: {self._ended[worker]}"
+                )
         return ""
 
     def condemn(self, workers: Iterable[str]) -> list[str]:
@@ -196,15 +212,25 @@ class Agents:
         if not self._book.ended(report.worker, report.detail[:DETAIL_CHARS_MAX]):
             return []  # said before
         peer = self._roster.running_as(report.worker)
-        fields: dict[str, object] = {"worker": report.worker, "cause": self._book.why_ended([report.worker])}
-        out: list[Effect] = [Log("worker ended", fields | {"member": str(peer.member) if peer is not None else "none"})]
+        fields: dict[str, object] = {
+            "worker": report.worker,
+            "cause": self._book.why_ended([report.worker]),
+        }
+        out: list[Effect] = [
+            Log(
+                "worker ended",
+                fields | {"member": str(peer.member) if peer is not None else "none"},
+            )
+        ]
         if peer is None or peer.leaving:
             return out
         if not report.is_clean or peer.link is None:
             return out + self.end(peer, self._book.why_ended(peer.hello.workers), now)
         if len(peer.hello.workers) == 1:  # else the leader of the group says Goodbye
             # Time for its Goodbye: its link ends when all that it said has come, unless a forked child keeps it open.
-            self._detector.ends(peer.member, "it ended without a Goodbye", now + self._state.config.leave_grace_s)
+            self._detector.ends(
+                peer.member, "it ended without a Goodbye", now + self._state.config.leave_grace_s
+            )
         return out
 
     def end(self, peer: Peer, why: str, now: float) -> list[Effect]:
@@ -228,7 +254,11 @@ class Agents:
     def has_ended(self, member: MemberId) -> Peer | None:
         """Returns the member's peer if one of its processes is known to have ended."""
         peer = self._roster.of(member)
-        return peer if peer is not None and not peer.leaving and self._book.why_ended(peer.hello.workers) else None
+        return (
+            peer
+            if peer is not None and not peer.leaving and self._book.why_ended(peer.hello.workers)
+            else None
+        )
 
     # ---- it is silent
 
@@ -242,7 +272,9 @@ class Agents:
             return []
         peer.unvouched = dict.fromkeys(peer.hello.workers)
         pairs = zip(peer.hello.workers, agents, strict=True)
-        return [SendToNodes(VouchFor(worker), (link,)) for worker, link in pairs if link is not None]
+        return [
+            SendToNodes(VouchFor(worker), (link,)) for worker, link in pairs if link is not None
+        ]
 
     def _vouched(self, worker: str, process_state: str, now: float) -> list[Effect]:
         peer = self._roster.running_as(worker)
@@ -267,7 +299,9 @@ class Agents:
         beat = peer.heartbeat
         silent_s = now - peer.heard_at
         is_known = beat.activity in OF_THE_SCRIPT
-        activity, before_s = (beat.activity, beat.activity_s) if is_known else (Activity.COMPUTING, 0.0)
+        activity, before_s = (
+            (beat.activity, beat.activity_s) if is_known else (Activity.COMPUTING, 0.0)
+        )
         goes_on = msgspec.structs.replace(beat, activity=activity, activity_s=before_s + silent_s)
         return self._judge(peer, goes_on, now)
 
@@ -280,7 +314,11 @@ class Agents:
             self._book.left_out[member.replica_id] = None
             peer = self._roster.of(member)
             if cause not in NOT_FENCED:
-                theirs = [w for w in self._state.workers_of(member) if w and self._roster.running_as(w) is peer]
+                theirs = [
+                    w
+                    for w in self._state.workers_of(member)
+                    if w and self._roster.running_as(w) is peer
+                ]
                 if cause is not Cause.SUPERSEDED:
                     self._note_how_others_went_on(member)
                 out += self._fence(self._book.condemn(theirs))
@@ -292,7 +330,10 @@ class Agents:
         for worker in workers:
             link = self._book.agent_of.get(worker)
             if link is not None:
-                out += [SendToNodes(Fence(worker), (link,)), Log("worker fenced", {"worker": worker})]
+                out += [
+                    SendToNodes(Fence(worker), (link,)),
+                    Log("worker fenced", {"worker": worker}),
+                ]
         return out
 
     # ---- one line an incident
@@ -300,7 +341,9 @@ class Agents:
     def _note_how_others_went_on(self, member: MemberId) -> None:
         """Keep it until the group's agent reports the failure. If the whole node died, report that instead."""
         workers, group = [*filter(None, self._state.workers_of(member))], member.replica_id
-        link = next((link for link in map(self._book.agent_of.get, workers) if link is not None), None)
+        link = next(
+            (link for link in map(self._book.agent_of.get, workers) if link is not None), None
+        )
         if workers:
             self._went_on[group] = self._state.went_on, link
         # else it may have ended, and started again, unheard
@@ -310,7 +353,9 @@ class Agents:
 
     def _say_gone(self, group: str) -> None:
         what = f"group {group} died (its node cannot be reached)"
-        self._untold.append(WorkersFailed(group=group, what=what, then="", cause="its node cannot be reached"))
+        self._untold.append(
+            WorkersFailed(group=group, what=what, then="", cause="its node cannot be reached")
+        )
 
     def came(self, group: str) -> None:
         """A new process of this group said Hello. If its agent disconnects now, the group is not lost."""
@@ -320,7 +365,9 @@ class Agents:
     def _is_awaited(self, failed: WorkersFailed) -> bool:
         """It failed while no lighthouse led. This one still waits for its return, and then opens the round."""
         current, away = self._state.current, self._state.may_return_until
-        return current is not None and any(m.replica_id == failed.group and current.is_member(m) for m in away)
+        return current is not None and any(
+            m.replica_id == failed.group and current.is_member(m) for m in away
+        )
 
     def tell_failures(self) -> list[Effect]:
         """Tell every agent, once it is decided how the others go on, or that they cannot."""
@@ -330,7 +377,10 @@ class Agents:
         if round_ is None and any(map(self._is_awaited, self._untold)):
             return []
         out: list[Effect] = []
-        steps = ((max(it.heartbeat.step, it.hello.report.step), it.hello.start_step) for it in self._roster.peers())
+        steps = (
+            (max(it.heartbeat.step, it.hello.report.step), it.hello.start_step)
+            for it in self._roster.peers()
+        )
         has_begun = any(step > start_step for step, start_step in steps)
         here = {peer.member.replica_id for peer in self._roster.peers() if peer.link is not None}
         is_anybody_left = bool(here - {failed.group for failed in self._untold})
@@ -338,7 +388,9 @@ class Agents:
             went_on, _ = self._went_on.pop(failed.group, ("", None))
             went_on = went_on if is_anybody_left else NOBODY_LEFT if has_begun else ""
             do_wait = round_ is not None and not here <= {failed.group}
-            others = f"others wait: {round_.reported_why}" if round_ is not None and do_wait else went_on
+            others = (
+                f"others wait: {round_.reported_why}" if round_ is not None and do_wait else went_on
+            )
             text = "; ".join(filter(None, (failed.what, others, failed.then)))
             self._told += 1
             incident = Incident(text, 0 if has_begun else failed.ends_with, self._told)

@@ -52,26 +52,41 @@ class BrokenPaths:
             self._complaints[reporter, peer] = None
 
     def judge(
-        self, answered: Collection[MemberId], step: int, now: float, comes_first: Callable[[MemberId], int]
+        self,
+        answered: Collection[MemberId],
+        step: int,
+        now: float,
+        comes_first: Callable[[MemberId], int],
     ) -> dict[MemberId, str]:
         """Returns whom to leave out, and why. Call it once a round, when the round is decided.
 
         `answered` are the members that live. Of two, the one with the higher `comes_first` is left out. Members without
         state must rank above those with it: the last one with the state must stay.
         """
-        complaints = [both for both in self._complaints if both[0] in answered and both[1] in answered]
+        complaints = [
+            both for both in self._complaints if both[0] in answered and both[1] in answered
+        ]
         self._complaints.clear()
         # A step of the round itself may have been committed since.
         before = {pair: since for pair, since in self._broken.items() if step <= since + 1}
         self._broken = before | {_pair(*both): step for both in complaints}
-        pairs = [both for both in complaints if _pair(*both) in before or any(self._has_paused(m, now) for m in both)]
+        pairs = [
+            both
+            for both in complaints
+            if _pair(*both) in before or any(self._has_paused(m, now) for m in both)
+        ]
         out: dict[MemberId, str] = {}
         while pairs:
             # Whom most cannot reach: one that is cut off from all others must not cost them theirs.
             breaks = collections.Counter(name for pair in self._broken for name in pair)
             member = max(
                 (member for both in pairs for member in both),
-                key=lambda m: (comes_first(m), breaks[m.replica_id], self._has_paused(m, now), m.incarnation),
+                key=lambda m: (
+                    comes_first(m),
+                    breaks[m.replica_id],
+                    self._has_paused(m, now),
+                    m.incarnation,
+                ),
             )
             other = next(b if a == member else a for a, b in pairs if member in (a, b))
             out[member] = self._leave_out(member, other, now)
@@ -84,13 +99,17 @@ class BrokenPaths:
 
     def end_pauses(self, now: float) -> bool:
         """Returns whether a group may join again."""
-        ended = [pause for pause in self._pauses.values() if not pause.is_over and now >= pause.until]
+        ended = [
+            pause for pause in self._pauses.values() if not pause.is_over and now >= pause.until
+        ]
         for pause in ended:
             pause.is_over = True
         return bool(ended)
 
     def next_deadline(self) -> float | None:
-        return min((pause.until for pause in self._pauses.values() if not pause.is_over), default=None)
+        return min(
+            (pause.until for pause in self._pauses.values() if not pause.is_over), default=None
+        )
 
     def _has_paused(self, member: MemberId, now: float) -> bool:
         """The path has not worked for long enough since its last pause."""
@@ -99,11 +118,17 @@ class BrokenPaths:
 
     def _leave_out(self, member: MemberId, other: MemberId, now: float) -> str:
         name = member.replica_id
-        pause_s = min(2 * self._pauses[name].pause_s, PAUSE_MAX_S) if self._has_paused(member, now) else self._pause_s
+        pause_s = (
+            min(2 * self._pauses[name].pause_s, PAUSE_MAX_S)
+            if self._has_paused(member, now)
+            else self._pause_s
+        )
         self._pauses.pop(name, None)
         self._pauses[name] = Pause(other.replica_id, now + pause_s, pause_s)
         self._broken = {pair: step for pair, step in self._broken.items() if name not in pair}
-        return f"{member} and {other} do not reach each other; {member} makes way, for {pause_s:g} s"
+        return (
+            f"{member} and {other} do not reach each other; {member} makes way, for {pause_s:g} s"
+        )
 
 
 def _pair(a: MemberId, b: MemberId) -> Pair:

@@ -50,18 +50,26 @@ def count_round(view: RoundView) -> Pending | Lost | Won:
     needed = [m for m in view.current.member_ids if m not in view.suspects]
     missing = [m for m in needed if m not in view.reports]
     if missing:
-        return Pending(f"{len(missing)} of {len(needed)} members have not answered, {missing[0]} among them")
+        return Pending(
+            f"{len(missing)} of {len(needed)} members have not answered, {missing[0]} among them"
+        )
     survivors = tuple(m for m in needed if view.reports[m].has_state)
     if not survivors:
         # A step commits only with every member's contribution. One that never had the state never contributed.
-        never_had_it = any(view.reports[m].never_had_state for m in view.current.member_ids if m in view.reports)
+        never_had_it = any(
+            view.reports[m].never_had_state for m in view.current.member_ids if m in view.reports
+        )
         return Lost(is_unused=view.is_founding and never_had_it)
     if view.may_return and all(m in view.departed for m in survivors):
         back = next(iter(view.may_return))
-        return Pending(f"only members that leave the job answer, and others may come back, {back} among them")
+        return Pending(
+            f"only members that leave the job answer, and others may come back, {back} among them"
+        )
     for proposal in view.proposals:
         if proposal.id > view.current.id and not _is_held_back(proposal, survivors, view):
-            return Pending(f"proposal {proposal.id} may be in force among members that do not answer")
+            return Pending(
+                f"proposal {proposal.id} may be in force among members that do not answer"
+            )
     return Won(survivors)
 
 
@@ -79,7 +87,9 @@ def _is_held_back(proposal: Quorum, survivors: Sequence[MemberId], view: RoundVi
     if any(m in view.reports and view.reports[m].never_had_state for m in members):
         return True
     reports = [view.reports[survivor] for survivor in survivors]
-    return any(report.phase is not Phase.VOTING or report.voted_for != proposal.id for report in reports)
+    return any(
+        report.phase is not Phase.VOTING or report.voted_for != proposal.id for report in reports
+    )
 
 
 class Resolution(msgspec.Struct, frozen=True, kw_only=True):
@@ -106,7 +116,9 @@ def resolve(reports: Sequence[Report]) -> Resolution:
             raise LocalProtocolError(f"survivors on different lineages: {latest[0]} and {report}")
     for report in behind:
         _check_that_it_can_follow(report, latest[0])
-    return Resolution(step=step, attempt=attempt, action=Action.GO_ON if behind else _action_of(latest))
+    return Resolution(
+        step=step, attempt=attempt, action=Action.GO_ON if behind else _action_of(latest)
+    )
 
 
 def contradicting(reports: Sequence[Report]) -> list[Report]:
@@ -131,18 +143,26 @@ def _action_of(reports: Sequence[Report]) -> Action:
     if not all(report.phase is Phase.VOTING for report in reports):
         return Action.GO_ON
     if len({report.tag for report in reports}) > 1:
-        raise LocalProtocolError(f"survivors voted on different results: {[report.tag for report in reports]}")
+        raise LocalProtocolError(
+            f"survivors voted on different results: {[report.tag for report in reports]}"
+        )
     return Action.COMMIT if all(report.vote for report in reports) else Action.ABORT
 
 
 def _check_that_it_can_follow(report: Report, other: Report) -> None:
     """The others know the result of the vote, and this member does not yet: it must be able to commit or abort late."""
     if report.phase is not Phase.VOTING or report.tag is None or report.lineage is None:
-        raise LocalProtocolError(f"{report.member} is behind {other} without having voted: {report}")
+        raise LocalProtocolError(
+            f"{report.member} is behind {other} without having voted: {report}"
+        )
     if report.step == other.step:
         if report.lineage != other.lineage:
             raise LocalProtocolError(f"survivors on different lineages: {other} and {report}")
         return
-    is_next = report.tag.step == report.step + 1 and report.lineage.extended(report.tag) == other.lineage
+    is_next = (
+        report.tag.step == report.step + 1 and report.lineage.extended(report.tag) == other.lineage
+    )
     if not report.vote or not is_next:
-        raise LocalProtocolError(f"{report.member} cannot commit late to the lineage of {other}: {report}")
+        raise LocalProtocolError(
+            f"{report.member} cannot commit late to the lineage of {other}: {report}"
+        )

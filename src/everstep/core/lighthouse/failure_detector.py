@@ -36,7 +36,9 @@ class FailureDetector(Generic[MemberT]):
     to be settled by asking; 0: no doubts.
     """
 
-    def __init__(self, *, heartbeat_timeout_s: float, link_grace_s: float, ask_before_s: float = 0.0) -> None:
+    def __init__(
+        self, *, heartbeat_timeout_s: float, link_grace_s: float, ask_before_s: float = 0.0
+    ) -> None:
         self._timeout_s = heartbeat_timeout_s
         self._link_grace_s = link_grace_s
         self._ask_before_s = ask_before_s

@@ -14,7 +14,9 @@ JOB_FINISHED = Refused(
     RefusalCode.JOB_FINISHED,
     "the other groups have finished this job: there is nothing left to do here. To train anew, start it again",
 )
-GIVEN_UP = "the operator gave up the state that this group holds: start it again, from its checkpoint"
+GIVEN_UP = (
+    "the operator gave up the state that this group holds: start it again, from its checkpoint"
+)
 # A member that failed in one of these ways is gone for certain once a newer process of its replica_id said Hello.
 GONE_FOR_CERTAIN = (Cause.PROCESS_EXITED, Cause.LINK_CLOSED, Cause.SUPERSEDED, Cause.LEFT)
 
@@ -97,7 +99,12 @@ class Founding:
         Silence is not enough: an unreachable member may still be training.
         """
         state = self._state
-        if state.round is None or state.round.missing or state.current is None or not state.current.members:
+        if (
+            state.round is None
+            or state.round.missing
+            or state.current is None
+            or not state.current.members
+        ):
             return []
         fresh: dict[str, None] = {}
         stateless: list[MemberId] = []
@@ -125,8 +132,12 @@ class Founding:
         state = self._state
         reports = state.round.reports if state.round is not None else {}
         known = state.known_members
-        stateless = [m for m in known if m in self._joiners or (m in reports and not reports[m].has_state)]
-        gives_up = JobEvent(kind=EventKind.HISTORY_LOST, evidence="the operator starts a new history")
+        stateless = [
+            m for m in known if m in self._joiners or (m in reports and not reports[m].has_state)
+        ]
+        gives_up = JobEvent(
+            kind=EventKind.HISTORY_LOST, evidence="the operator starts a new history"
+        )
         out: list[Effect] = [Publish(gives_up)]
         given_up = [m for m in known if m not in stateless]
         state.gives_up = True
@@ -167,8 +178,12 @@ class Founding:
         lineage = genesis(state.history, start_step)
         out: list[Effect] = [state.persist()]
         for change, links in self._roster.split_by_known(first, None, first.member_ids):
-            out.append(Send(Switch(first.id, change, lineage, founder if init_sync else None), links))
-        why = f"history {state.history}, initial state from {founder if init_sync else 'each member'}"
+            out.append(
+                Send(Switch(first.id, change, lineage, founder if init_sync else None), links)
+            )
+        why = (
+            f"history {state.history}, initial state from {founder if init_sync else 'each member'}"
+        )
         return [*out, of_quorum(EventKind.JOB_FOUNDED, first, None, step=start_step, evidence=why)]
 
     def _say(self, why: str, now: float) -> list[Effect]:
@@ -180,4 +195,7 @@ class Founding:
             newcomer = next(reversed(self._joiners))
             return list(self._roster.send(Waiting(why), [newcomer]))
         self._say_all_at = now + SAY_ALL_INTERVAL_S
-        return [*self._roster.send(Waiting(why), self._joiners), Log("waiting for members", {"why": why})]
+        return [
+            *self._roster.send(Waiting(why), self._joiners),
+            Log("waiting for members", {"why": why}),
+        ]

@@ -66,13 +66,21 @@ ENDED_MEANWHILE = Refused(RefusalCode.JOB_ENDED, "the job ended while this group
 class LighthouseMachine:
     """The state machine of one job. The caller numbers the links and never reuses a number."""
 
-    def __init__(self, config: JobConfig, record: JournalRecord | None = None, *, is_doubtful: bool = False) -> None:
+    def __init__(
+        self, config: JobConfig, record: JournalRecord | None = None, *, is_doubtful: bool = False
+    ) -> None:
         """`is_doubtful`: the journal may have lost records that were newer than this one."""
         self._config = config
         self._state = JobState(config, record, is_doubtful=is_doubtful)
-        self._roster, self._joiners, self._detector = self._state.roster, self._state.joiners, self._state.detector
+        self._roster, self._joiners, self._detector = (
+            self._state.roster,
+            self._state.joiners,
+            self._state.detector,
+        )
         self._progress = ProgressJudge(
-            timeout_s=config.stuck_timeout_s, floor_s=config.stuck_floor_s, initial_s=config.stuck_initial_s
+            timeout_s=config.stuck_timeout_s,
+            floor_s=config.stuck_floor_s,
+            initial_s=config.stuck_initial_s,
         )
         self._changes = Reconfigurer(self._state)
         self._founding = Founding(self._state)
@@ -91,7 +99,9 @@ class LighthouseMachine:
         """Take the next epoch. Members of the journal's quorum have `return_timeout_s` to connect."""
         for member in self._state.known_members:
             self._state.may_return_until[member] = now + self._config.return_timeout_s
-            self._detector.watch(member, now + self._config.return_timeout_s - self._config.heartbeat_timeout_s)
+            self._detector.watch(
+                member, now + self._config.return_timeout_s - self._config.heartbeat_timeout_s
+            )
         started = JobEvent(kind=EventKind.LIGHTHOUSE_STARTED, evidence=f"epoch {self._state.epoch}")
         return [self._state.persist(), Publish(started)]
 
@@ -124,11 +134,17 @@ class LighthouseMachine:
     def tick(self, now: float) -> list[Effect]:
         out: list[Effect] = []
         for finding in self._detector.expire(now):
-            out += self._agents.ask_about(finding.member) if isinstance(finding, Doubt) else self._lost(finding, now)
+            out += (
+                self._agents.ask_about(finding.member)
+                if isinstance(finding, Doubt)
+                else self._lost(finding, now)
+            )
         if self._state.round is not None and now >= self._state.round.deadline:
             out += self._changes.give_up_waiting(now)
         put_off_until = self._changes.next_deadline()
-        if self._state.paths.end_pauses(now) or (put_off_until is not None and now >= put_off_until):
+        if self._state.paths.end_pauses(now) or (
+            put_off_until is not None and now >= put_off_until
+        ):
             out += self._changes.propose(now)
         out += self._end_if_all_left(now)
         out += self._founding.abandon_lost_history()
@@ -167,7 +183,9 @@ class LighthouseMachine:
         out: list[Effect] = []
         match message:
             case Heartbeat():
-                has_come_to_join = is_of_the_script(peer.heartbeat) and not is_of_the_script(message)
+                has_come_to_join = is_of_the_script(peer.heartbeat) and not is_of_the_script(
+                    message
+                )
                 peer.heartbeat = message
                 if has_come_to_join and peer.member in self._joiners:
                     out += self._changes.propose(now)
@@ -206,7 +224,9 @@ class LighthouseMachine:
         if state.round is not None:
             return []
         stuck = self._progress.verdict(member, now)
-        stuck = stuck or self._progress.judge_newcomer(member, now, lambda: self._can_go_on_without(peer))
+        stuck = stuck or self._progress.judge_newcomer(
+            member, now, lambda: self._can_go_on_without(peer)
+        )
         if stuck is None:
             return []
         state.stuck[member] = stuck.cause
@@ -215,14 +235,20 @@ class LighthouseMachine:
     def _can_go_on_without(self, newcomer: Peer) -> bool:
         """Without it there are enough members to commit."""
         members = self._state.current.member_ids if self._state.current is not None else ()
-        peers = [peer for peer in map(self._roster.of, members) if peer is not None and peer is not newcomer]
+        peers = [
+            peer
+            for peer in map(self._roster.of, members)
+            if peer is not None and peer is not newcomer
+        ]
         wanted = max([self._config.min_replicas, *(peer.hello.min_replicas for peer in peers)])
         return len(peers) >= wanted
 
     def _take_back(self, member: MemberId, beat: Heartbeat) -> list[Effect]:
         """Take a stuck member back that moves on before the Grant: it may be the only one with the state."""
         state = self._state
-        is_undecided = state.round is not None and state.is_current(member) and member in state.stuck
+        is_undecided = (
+            state.round is not None and state.is_current(member) and member in state.stuck
+        )
         if not is_undecided or beat.activity is not Activity.WAITING:
             return []
         del state.stuck[member]
@@ -238,7 +264,9 @@ class LighthouseMachine:
             return out + self._changes.restate_round(now)
         dead = state.dead()
         if dead:
-            return out + self._changes.open_round(dead, state.suspects[dead[0]], "died while joining", now)
+            return out + self._changes.open_round(
+                dead, state.suspects[dead[0]], "died while joining", now
+            )
         return out + self._changes.switch_joiners() + self._changes.propose(now)
 
     def _failed(self, peer: Peer, message: Failed, now: float) -> list[Effect]:
@@ -262,7 +290,9 @@ class LighthouseMachine:
         state, member = self._state, peer.member
         if not state.is_current(member):
             return []
-        told = of_member(EventKind.REPLICAS_DIFFER, member, quorum=state.current, evidence=message.detail)
+        told = of_member(
+            EventKind.REPLICAS_DIFFER, member, quorum=state.current, evidence=message.detail
+        )
         if not message.is_odd or state.round is not None:
             return [told]
         return [told, *self._changes.open_round((member,), Cause.DIVERGED, message.detail, now)]
@@ -286,13 +316,17 @@ class LighthouseMachine:
         out: list[Effect] = []
         # else its leaving was told when it was adopted
         if peer.member in state.known_members or was_joiner:
-            left = of_member(EventKind.MEMBER_LEFT, peer.member, quorum=state.current, evidence=message.reason)
+            left = of_member(
+                EventKind.MEMBER_LEFT, peer.member, quorum=state.current, evidence=message.reason
+            )
             out.append(left)
         if peer.member not in state.known_members:
             return out + self._changes.propose(now)
         state.departed[peer.member] = message.had_state
         # The others may be about to leave as well: end of training. If not, their next collective tells at once.
-        self._detector.ends(peer.member, f"left: {message.reason}", now + self._config.leave_grace_s)
+        self._detector.ends(
+            peer.member, f"left: {message.reason}", now + self._config.leave_grace_s
+        )
         if state.round is not None:
             self._detector.confirm(peer.member, now)
         return out
@@ -322,7 +356,9 @@ class LighthouseMachine:
         members = state.current.member_ids
         is_finished = any(map(self._has_finished, members))
         return all(
-            m in state.departed or state.suspects.get(m) in GONE_FOR_CERTAIN or (is_finished and self._lacks_state(m))
+            m in state.departed
+            or state.suspects.get(m) in GONE_FOR_CERTAIN
+            or (is_finished and self._lacks_state(m))
             for m in members
         )
 
@@ -343,7 +379,11 @@ class LighthouseMachine:
         self._workers.job_ended(finishers, now)
         # Those of finishers train a second time: they wait for the others to begin that, too.
         waiting = [member for member in self._joiners if member.replica_id not in finishers]
-        waiting += [member for member in members if member not in state.departed and self._lacks_state(member)]
+        waiting += [
+            member
+            for member in members
+            if member not in state.departed and self._lacks_state(member)
+        ]
         out += self._roster.send(JOB_FINISHED if finishers else ENDED_MEANWHILE, waiting)
         for member in state.known_members:
             if not self._roster.is_connected(member):  # else it may be heard of
@@ -353,7 +393,11 @@ class LighthouseMachine:
         ended = state.history
         out += self._founding.forget_history(keep=tuple(self._joiners))
         state.history, state.ended = ended, True
-        return [*out, state.persist(), Publish(JobEvent(kind=EventKind.JOB_ENDED, evidence="every member left"))]
+        return [
+            *out,
+            state.persist(),
+            Publish(JobEvent(kind=EventKind.JOB_ENDED, evidence="every member left")),
+        ]
 
     def _link_closed(self, link: int, detail: str, now: float) -> list[Effect]:
         self._agents.link_closed(link)
@@ -383,8 +427,16 @@ class LighthouseMachine:
 
         If the journal does not know it: in the quorums that members report.
         """
-        quorums = [self._state.current, *(stranger.hello.quorum for stranger in self._state.strangers.values())]
-        names = (member.replica_id for quorum in quorums if quorum is not None for member in quorum.member_ids)
+        quorums = [
+            self._state.current,
+            *(stranger.hello.quorum for stranger in self._state.strangers.values()),
+        ]
+        names = (
+            member.replica_id
+            for quorum in quorums
+            if quorum is not None
+            for member in quorum.member_ids
+        )
         return list(dict.fromkeys(names))
 
     def status(self, now: float) -> dict[str, object]:
@@ -393,5 +445,7 @@ class LighthouseMachine:
             **overview(self._state, self._roster, self._joiners, self._recoveries, now),
             "pace": self._pace.status(now),
             "slow": self._stragglers.status(),
-            "waits": self._state.round.reported_why if self._state.round is not None else self._founding.waits,
+            "waits": self._state.round.reported_why
+            if self._state.round is not None
+            else self._founding.waits,
         }

@@ -20,7 +20,16 @@ from everstep.core.messages import (
     changed,
     whole,
 )
-from everstep.core.types import FailureRound, Member, MemberId, Newest, Quorum, QuorumId, Report, in_rank_order
+from everstep.core.types import (
+    FailureRound,
+    Member,
+    MemberId,
+    Newest,
+    Quorum,
+    QuorumId,
+    Report,
+    in_rank_order,
+)
 
 LISTS_KNOWN_MAX = 8
 STUCK_KEPT_MAX = 1000
@@ -118,7 +127,11 @@ class Roster:
     def unaware_of(self, quorum: Quorum) -> list[MemberId]:
         """Connected members of this quorum that were not sent its member list."""
         peers = (self._by_member.get(member) for member in quorum.member_ids)
-        return [peer.member for peer in peers if peer and peer.link is not None and quorum.id not in peer.known]
+        return [
+            peer.member
+            for peer in peers
+            if peer and peer.link is not None and quorum.id not in peer.known
+        ]
 
     def split_by_known(
         self, new: Quorum, base: Quorum | None, members: Iterable[MemberId]
@@ -132,7 +145,9 @@ class Roster:
         lacking: list[int] = []
         for peer in map(self._by_member.get, members):
             if peer is not None and peer.link is not None:
-                (having if base is not None and base.id in peer.known else lacking).append(peer.link)
+                (having if base is not None and base.id in peer.known else lacking).append(
+                    peer.link
+                )
                 peer.known[new.id] = None
         groups: list[tuple[MembersChange, tuple[int, ...]]] = []
         if having and base is not None:
@@ -191,7 +206,9 @@ class Stranger(msgspec.Struct, frozen=True):
 class JobState:
     """The mutable state of one job, shared by the parts of the lighthouse's state machine. It only keeps records."""
 
-    def __init__(self, config: JobConfig, record: JournalRecord | None, *, is_doubtful: bool = False) -> None:
+    def __init__(
+        self, config: JobConfig, record: JournalRecord | None, *, is_doubtful: bool = False
+    ) -> None:
         """`is_doubtful`: newer records than this one may have been lost."""
         self.config = config
         self.roster = Roster()
@@ -203,7 +220,9 @@ class JobState:
         self.joiners: dict[MemberId, None] = {}
         # one that looks like the newest: a disk's snapshot
         may_be_old = record is not None or is_doubtful
-        record = record or JournalRecord(config.job_id, config.lighthouse, epoch=0, incarnation_limit=0)
+        record = record or JournalRecord(
+            config.job_id, config.lighthouse, epoch=0, incarnation_limit=0
+        )
         record = _forgetting(record) if is_doubtful else record
         # Groups of a quorum that is no longer believed to be the newest; None while the journal is believed.
         self.forgotten = dict.fromkeys(record.forgotten) if record.forgotten is not None else None
@@ -230,7 +249,9 @@ class JobState:
         self.incarnation_limit = record.incarnation_limit
         if may_be_old:
             self.epoch = max(self.epoch, config.ids_above + 1)
-            self.incarnation_limit = max(self.incarnation_limit, config.ids_above * INCARNATIONS_RESERVED)
+            self.incarnation_limit = max(
+                self.incarnation_limit, config.ids_above * INCARNATIONS_RESERVED
+            )
         self._incarnation = self.incarnation_limit
         self.round: OpenRound | None = None
         self.paths = BrokenPaths(config.path_pause_s)
@@ -281,11 +302,17 @@ class JobState:
         self.newest = QuorumId(self.epoch, self.seq)
         return Quorum(self.newest, ordered, store or ordered[0].store)
 
-    def take_over(self, quorum: Quorum, lighthouse: str, history: str, newest: QuorumId, incarnation: int) -> None:
+    def take_over(
+        self, quorum: Quorum, lighthouse: str, history: str, newest: QuorumId, incarnation: int
+    ) -> None:
         """Continue from the members' own quorum. New ids are above all ids that the members know."""
         self.forget_quorums()
         self.lighthouse, self.history, self.current = lighthouse, history, quorum
-        self.epoch, self.seq, self.newest = max(self.epoch, newest.epoch + 1), 0, max(self.newest, newest)
+        self.epoch, self.seq, self.newest = (
+            max(self.epoch, newest.epoch + 1),
+            0,
+            max(self.newest, newest),
+        )
         self._incarnation = max(self._incarnation, incarnation)
         self.incarnation_limit = max(self.incarnation_limit, incarnation)
         self.ended, self.gives_up, self.forgotten = False, False, None
@@ -315,7 +342,9 @@ class JobState:
             gives_up=self.gives_up,
             forgotten=tuple(self.forgotten) if self.forgotten is not None else None,
             newest=self.newest,
-            workers=tuple((m, workers) for m in self.known_members if any(workers := self.workers_of(m))),
+            workers=tuple(
+                (m, workers) for m in self.known_members if any(workers := self.workers_of(m))
+            ),
         )
         return Persist(record)
 
@@ -342,7 +371,9 @@ class JobState:
         self.leaving.clear()
 
     def evict(self, member: MemberId) -> None:
-        self.evicted[member.replica_id] = max(member.incarnation, self.evicted.get(member.replica_id, 0))
+        self.evicted[member.replica_id] = max(
+            member.incarnation, self.evicted.get(member.replica_id, 0)
+        )
 
     def is_evicted(self, member: MemberId) -> bool:
         return member.incarnation <= self.evicted.get(member.replica_id, 0)
@@ -353,5 +384,11 @@ def _forgetting(record: JournalRecord) -> JournalRecord:
     members = record.current.member_ids if record.current is not None else ()
     names = dict.fromkeys([*(record.forgotten or ()), *(member.replica_id for member in members)])
     return msgspec.structs.replace(
-        record, history="", current=None, proposals=(), leaving=(), is_founding=False, forgotten=tuple(names)
+        record,
+        history="",
+        current=None,
+        proposals=(),
+        leaving=(),
+        is_founding=False,
+        forgotten=tuple(names),
     )

@@ -34,7 +34,9 @@ class Pace:
         self._time = JobTime()
         self._saved_at: float | None = None
         self._loss: tuple[int, float] | None = None
-        self._recent: collections.deque[tuple[float, int]] = collections.deque(maxlen=round(RECENT_S / SAMPLE_S) + 1)
+        self._recent: collections.deque[tuple[float, int]] = collections.deque(
+            maxlen=round(RECENT_S / SAMPLE_S) + 1
+        )
         self._points: list[tuple[float, int, float | None]] = []
         self._interval_s = SAMPLE_S
 
@@ -52,7 +54,9 @@ class Pace:
             return
         self._recent.append((now, self._step))
         if not self._points or now >= self._points[-1][0] + self._interval_s:
-            self._points.append((now, self._step, self._loss[1] if self._loss is not None else None))
+            self._points.append(
+                (now, self._step, self._loss[1] if self._loss is not None else None)
+            )
             if len(self._points) > POINTS_MAX:
                 del self._points[1::2]
                 self._interval_s *= 2
@@ -62,7 +66,9 @@ class Pace:
         recent = [point for point in self._recent if now - point[0] <= RECENT_S]
         pairs = zip(self._points, self._points[1:], strict=False)
         history = [(after[0], _rate(before[:2], after[:2]), after[2]) for before, after in pairs]
-        usual = sorted(rate for _, rate, _ in history)[len(history) // 2] if len(history) >= 3 else None
+        usual = (
+            sorted(rate for _, rate, _ in history)[len(history) // 2] if len(history) >= 3 else None
+        )
         return {
             "step": max(0, self._step),
             "step_s_ago": round(now - self._stepped_at, 1) if self._step >= 0 else None,
@@ -71,7 +77,9 @@ class Pace:
             "loss": _plain(self._loss[1]) if self._loss is not None else None,
             "saved_s_ago": round(now - self._saved_at, 1) if self._saved_at is not None else None,
             "time": msgspec.structs.asdict(self._time),
-            "history": [[round(now - at, 1), round(rate, 3), _plain(loss)] for at, rate, loss in history],
+            "history": [
+                [round(now - at, 1), round(rate, 3), _plain(loss)] for at, rate, loss in history
+            ],
         }
 
 
@@ -107,7 +115,9 @@ class Stragglers:
         self._sorted: list[float] = []  # every row's `per_step_ms` that is known
         self._quorum: Quorum | None = None
 
-    def heard(self, member: MemberId, beat: Heartbeat, quorum: Quorum | None, now: float) -> list[Effect]:
+    def heard(
+        self, member: MemberId, beat: Heartbeat, quorum: Quorum | None, now: float
+    ) -> list[Effect]:
         # everybody's windows begin anew: what a change costs is nobody's slowness
         if quorum is not self._quorum:
             self._rows, self._sorted, self._quorum = {}, [], quorum
@@ -123,7 +133,10 @@ class Stragglers:
             del self._sorted[bisect.bisect_left(self._sorted, row.per_step_ms)]
         row.per_step_ms = None
         if steps >= STEPS_ENOUGH:
-            row.per_step = {name: (ms - row.computed.get(name, 0)) / steps for name, ms in beat.computed_ms.items()}
+            row.per_step = {
+                name: (ms - row.computed.get(name, 0)) / steps
+                for name, ms in beat.computed_ms.items()
+            }
             row.per_step_ms = sum(row.per_step.values())
             bisect.insort(self._sorted, row.per_step_ms)
         row.began_at, row.steps, row.computed = now, beat.steps, beat.computed_ms
@@ -138,13 +151,24 @@ class Stragglers:
         if row.per_step_ms is None or len(self._sorted) < 2:
             return ""
         middle = (len(self._sorted) - 1) // 2  # of the others: the median of all without this one
-        usual_ms = self._sorted[middle + (bisect.bisect_left(self._sorted, row.per_step_ms) <= middle)]
+        usual_ms = self._sorted[
+            middle + (bisect.bisect_left(self._sorted, row.per_step_ms) <= middle)
+        ]
         if row.per_step_ms - usual_ms < SHARE * step_ms:
             return ""
-        peers = [peer.per_step for peer in itertools.islice(self._rows.values(), PEERS_MAX) if peer is not row]
-        more = {n: ms - statistics.median(p.get(n, 0.0) for p in peers or [{}]) for n, ms in row.per_step.items()}
+        peers = [
+            peer.per_step
+            for peer in itertools.islice(self._rows.values(), PEERS_MAX)
+            if peer is not row
+        ]
+        more = {
+            n: ms - statistics.median(p.get(n, 0.0) for p in peers or [{}])
+            for n, ms in row.per_step.items()
+        }
         where = max(more, key=more.__getitem__)
-        rank = "" if row.slowest_rank is None or where == MODEL else f" on its rank {row.slowest_rank}"
+        rank = (
+            "" if row.slowest_rank is None or where == MODEL else f" on its rank {row.slowest_rank}"
+        )
         return (
             f"it computes for {row.per_step_ms:.0f} ms a step, the others for {usual_ms:.0f} ms, and wait for it; "
             f"the difference is in {where}{rank}"
@@ -152,4 +176,6 @@ class Stragglers:
 
     def status(self) -> dict[str, str]:
         """Groups that are slow now, and why."""
-        return {member.replica_id: row.why_slow for member, row in self._rows.items() if row.why_slow}
+        return {
+            member.replica_id: row.why_slow for member, row in self._rows.items() if row.why_slow
+        }

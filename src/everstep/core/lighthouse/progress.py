@@ -44,7 +44,9 @@ class ProgressJudge:
     `timeout_s` replaces the learned limit; `initial_s` is the limit during a process's first steps.
     """
 
-    def __init__(self, *, timeout_s: float | None = None, floor_s: float = 10.0, initial_s: float = 300.0) -> None:
+    def __init__(
+        self, *, timeout_s: float | None = None, floor_s: float = 10.0, initial_s: float = 300.0
+    ) -> None:
         self._timeout_s, self._floor_s, self._initial_s = timeout_s, floor_s, initial_s
         self._laggards: dict[MemberId, _Row] = {}
         self._waiting: dict[MemberId, None] = {}
@@ -66,7 +68,11 @@ class ProgressJudge:
             self._waiting.pop(member, None)
             since = now - beat.activity_s
             row = self._laggards.get(member)
-            if row is None or abs(row.since - since) > 0.05 or beat.activity is not row.beat.activity:
+            if (
+                row is None
+                or abs(row.since - since) > 0.05
+                or beat.activity is not row.beat.activity
+            ):
                 self._laggards[member] = _Row(beat, since)
             else:
                 row.beat = beat
@@ -115,14 +121,24 @@ class ProgressJudge:
     def verdict(self, member: MemberId, now: float) -> Stuck | None:
         """Judge `member` after its heartbeat. It is stuck if every other member waits, or has passed its own limit."""
         row = self._laggards.get(member)
-        if row is None or row.asked_at < 0 or not self._are_few() or now < self._waited_since + self.limit_of(row.beat):
+        if (
+            row is None
+            or row.asked_at < 0
+            or not self._are_few()
+            or now < self._waited_since + self.limit_of(row.beat)
+        ):
             return None
         if any(not self._is_over(other) for other in self._laggards.values()):
             return None
         limit = self.limit_of(row.beat)
-        return Stuck(member, f"no progress for {row.beat.activity_s:.1f} s (limit {limit:.1f} s) while others wait")
+        return Stuck(
+            member,
+            f"no progress for {row.beat.activity_s:.1f} s (limit {limit:.1f} s) while others wait",
+        )
 
-    def judge_newcomer(self, member: MemberId, now: float, can_go_on: Callable[[], bool]) -> Stuck | None:
+    def judge_newcomer(
+        self, member: MemberId, now: float, can_go_on: Callable[[], bool]
+    ) -> Stuck | None:
         """Judge after `member`'s heartbeat whether the others have waited too long for its first steps.
 
         Going on without it costs them another transfer of their state, so they wait at least as long as the last one
@@ -130,9 +146,16 @@ class ProgressJudge:
         commit.
         """
         row, laggards = self._laggards.get(member), self._laggards
-        if row is None or not self._longest or len(laggards) > LAGGARDS_MAX or not all(map(_begins, laggards.values())):
+        if (
+            row is None
+            or not self._longest
+            or len(laggards) > LAGGARDS_MAX
+            or not all(map(_begins, laggards.values()))
+        ):
             return None
-        limit = max(NEWCOMER_S, NEWCOMER_FACTOR * self._longest_s, self._recovery_s.get(member, 0.0))
+        limit = max(
+            NEWCOMER_S, NEWCOMER_FACTOR * self._longest_s, self._recovery_s.get(member, 0.0)
+        )
         name, times = member.replica_id, self._went_on_without.get(member.replica_id, 0)
         limit *= 2**times
         waited_s = now - max(row.since, self._waited_since)
@@ -165,7 +188,11 @@ class ProgressJudge:
 
 def _begins(row: _Row) -> bool:
     """A newcomer in its first steps. If it evaluates, the others wait on purpose."""
-    return row.beat.steps < STEPS_ENOUGH and row.beat.activity is Activity.COMPUTING and not row.beat.section
+    return (
+        row.beat.steps < STEPS_ENOUGH
+        and row.beat.activity is Activity.COMPUTING
+        and not row.beat.section
+    )
 
 
 def is_of_the_script(beat: Heartbeat) -> bool:

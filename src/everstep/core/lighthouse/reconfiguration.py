@@ -2,7 +2,15 @@
 
 from collections.abc import Iterable
 
-from everstep.core.lighthouse.decision import Lost, Pending, RoundView, Won, contradicting, count_round, resolve
+from everstep.core.lighthouse.decision import (
+    Lost,
+    Pending,
+    RoundView,
+    Won,
+    contradicting,
+    count_round,
+    resolve,
+)
 from everstep.core.lighthouse.lighthouse_state import JobState, OpenRound
 from everstep.core.lighthouse.progress import is_of_the_script
 from everstep.core.messages import (
@@ -19,7 +27,16 @@ from everstep.core.messages import (
     Waiting,
 )
 from everstep.core.status.events import EventKind, JobEvent, of_member, of_quorum
-from everstep.core.types import NAMES_MAX, FailureRound, Member, MemberId, Quorum, QuorumId, RefusalCode, Report
+from everstep.core.types import (
+    NAMES_MAX,
+    FailureRound,
+    Member,
+    MemberId,
+    Quorum,
+    QuorumId,
+    RefusalCode,
+    Report,
+)
 
 PROPOSAL_PAUSE_MIN_S = 0.01  # a shorter one saves nothing
 # Its agent says so, or it has said so itself: no process of this member trains.
@@ -44,7 +61,11 @@ class Reconfigurer:
         state = self._state
         self._joiners.pop(member, None)
         if member in state.suspects:
-            if cause is Cause.PROCESS_EXITED or state.suspects[member] in (Cause.SILENT, Cause.NO_READY, Cause.STUCK):
+            if cause is Cause.PROCESS_EXITED or state.suspects[member] in (
+                Cause.SILENT,
+                Cause.NO_READY,
+                Cause.STUCK,
+            ):
                 # firmer evidence than silence, or that it stood still
                 state.suspects[member] = cause
             return []
@@ -69,7 +90,15 @@ class Reconfigurer:
         self._state.suspects[member] = cause
         if cause is Cause.LEFT:
             return []  # that was told when it said so, and is no failure
-        return [of_member(EventKind.MEMBER_FAILED, member, quorum=self._state.current, cause=cause, evidence=detail)]
+        return [
+            of_member(
+                EventKind.MEMBER_FAILED,
+                member,
+                quorum=self._state.current,
+                cause=cause,
+                evidence=detail,
+            )
+        ]
 
     def clear(self, member: MemberId, why: str) -> list[Effect]:
         """The suspect has shown that it can answer."""
@@ -77,9 +106,13 @@ class Reconfigurer:
             return []  # its link answers; its training thread would not
         if self._state.suspects.pop(member, None) in (None, Cause.LEFT):
             return []
-        return [of_member(EventKind.MEMBER_CLEARED, member, quorum=self._state.current, evidence=why)]
+        return [
+            of_member(EventKind.MEMBER_CLEARED, member, quorum=self._state.current, evidence=why)
+        ]
 
-    def open_round(self, victims: tuple[MemberId, ...], cause: Cause, detail: str, now: float) -> list[Effect]:
+    def open_round(
+        self, victims: tuple[MemberId, ...], cause: Cause, detail: str, now: float
+    ) -> list[Effect]:
         state = self._state
         assert state.current is not None
         state.failures += 1
@@ -104,7 +137,11 @@ class Reconfigurer:
         return out + self.try_grant(now)
 
     def _notice(
-        self, members: Iterable[MemberId], cause: Cause, detail: str, victims: tuple[MemberId, ...] = ()
+        self,
+        members: Iterable[MemberId],
+        cause: Cause,
+        detail: str,
+        victims: tuple[MemberId, ...] = (),
     ) -> list[Send]:
         assert self._state.round is not None
         return self._roster.send(Notice(self._state.round.id, victims, cause, detail), members)
@@ -140,12 +177,16 @@ class Reconfigurer:
         assert state.round is not None
         state.round.deadline = now + state.config.heartbeat_timeout_s
         out: list[Effect] = []
-        waiting_on = {m: None for m in state.round.missing if now < state.may_return_until.get(m, now)}
+        waiting_on = {
+            m: None for m in state.round.missing if now < state.may_return_until.get(m, now)
+        }
         for member in [m for m in state.round.missing if m not in waiting_on]:
             if member in state.suspects:
                 state.suspects[member] = Cause.NO_READY
                 continue
-            why = f"no answer to round {state.round.id} within {state.config.heartbeat_timeout_s:g} s"
+            why = (
+                f"no answer to round {state.round.id} within {state.config.heartbeat_timeout_s:g} s"
+            )
             out += self._note_suspect(member, Cause.NO_READY, why)
         state.round.missing = waiting_on
         return out + self.try_grant(now)
@@ -165,7 +206,9 @@ class Reconfigurer:
     def _silent_with(self, member: MemberId) -> list[MemberId]:
         """Members that may answer soon, too. All fell silent together, so the network failed, theirs or ours."""
         state = self._state
-        if state.current is None or len(state.suspects) + len(state.departed) < len(state.current.members):
+        if state.current is None or len(state.suspects) + len(state.departed) < len(
+            state.current.members
+        ):
             return []  # most often, and with every answer: so it must not look at every member
         here = [m for m in state.current.member_ids if m not in state.departed]
         if any(state.suspects.get(m) is not Cause.SILENT for m in here):
@@ -187,7 +230,12 @@ class Reconfigurer:
 
     def try_grant(self, now: float) -> list[Effect]:
         state = self._state
-        if state.round is None or state.current is None or state.round.missing or not state.current.members:
+        if (
+            state.round is None
+            or state.current is None
+            or state.round.missing
+            or not state.current.members
+        ):
             return []
         view = RoundView(
             current=state.current,
@@ -207,12 +255,16 @@ class Reconfigurer:
                 return self._say_waiting(self._why_lost())
             case Won(survivors):
                 out = self._judge_paths(survivors, now)
-                return out + self._grant(tuple(m for m in survivors if m not in state.suspects), now)
+                return out + self._grant(
+                    tuple(m for m in survivors if m not in state.suspects), now
+                )
         raise AssertionError("unreachable")
 
     def _why_lost(self) -> str:
         suspects, is_replaced = self._state.suspects, self._roster.is_replaced
-        living = [m for m, cause in suspects.items() if cause not in KNOWN_DEAD and not is_replaced(m)]
+        living = [
+            m for m, cause in suspects.items() if cause not in KNOWN_DEAD and not is_replaced(m)
+        ]
         if not living:
             return "every group that held the state is dead; the next one that comes begins anew"
         names = ", ".join(dict.fromkeys(member.replica_id for member in living[:NAMES_MAX]))
@@ -227,15 +279,23 @@ class Reconfigurer:
         reports = state.round.reports
         answered = [m for m in state.current.member_ids if m in reports and m not in state.suspects]
         first = {m: 2 * (not reports[m].has_state) + (m in state.leaving) for m in answered}
-        left_out = state.paths.judge(answered, max(reports[m].step for m in survivors), now, first.__getitem__)
-        return [e for member, why in left_out.items() for e in self._note_suspect(member, Cause.BROKEN_PATH, why)]
+        left_out = state.paths.judge(
+            answered, max(reports[m].step for m in survivors), now, first.__getitem__
+        )
+        return [
+            e
+            for member, why in left_out.items()
+            for e in self._note_suspect(member, Cause.BROKEN_PATH, why)
+        ]
 
     def _say_waiting(self, why: str) -> list[Effect]:
         assert self._state.round is not None
         if self._state.round.reported_why == why:
             return []
         self._state.round.reported_why = why
-        sends: list[Effect] = [*self._roster.send(Waiting(why), [*self._state.known_members, *self._joiners])]
+        sends: list[Effect] = [
+            *self._roster.send(Waiting(why), [*self._state.known_members, *self._joiners])
+        ]
         return [*sends, Log("round waits", {"round": str(self._state.round.id), "why": why})]
 
     def _abandon_founding(self) -> list[Effect]:
@@ -277,7 +337,9 @@ class Reconfigurer:
             state.leaving.pop(member, None)
         out.append(state.persist())
         for change, links in self._roster.split_by_known(new, old, survivors):
-            grant = Grant(round_.id, new.id, change, resolution.step, resolution.attempt, resolution.action)
+            grant = Grant(
+                round_.id, new.id, change, resolution.step, resolution.attempt, resolution.action
+            )
             out.append(Send(grant, links))
         out += self._leave_out(left_out, old, round_, suspects)
         took_ms = (now - round_.opened_at) * 1000
@@ -286,11 +348,25 @@ class Reconfigurer:
         how = resolution.action.name.lower()
         changed = EventKind.QUORUM_CHANGED
         went_on = state.went_on
-        out.append(of_quorum(changed, new, old, round_id=round_.id, step=resolution.step, action=how, evidence=went_on))
+        out.append(
+            of_quorum(
+                changed,
+                new,
+                old,
+                round_id=round_.id,
+                step=resolution.step,
+                action=how,
+                evidence=went_on,
+            )
+        )
         return out + self.propose(now)
 
     def _leave_out(
-        self, left_out: list[MemberId], old: Quorum, round_: OpenRound, suspects: dict[MemberId, Cause]
+        self,
+        left_out: list[MemberId],
+        old: Quorum,
+        round_: OpenRound,
+        suspects: dict[MemberId, Cause],
     ) -> list[Effect]:
         """Evict members that the Grant leaves out for ever (G7), but not those that answered without state."""
         evicted = []
@@ -304,18 +380,29 @@ class Reconfigurer:
             else:
                 self._joiners.pop(member, None)
                 evicted.append(member)
-        self._state.left_out.update((member, suspects[member]) for member in evicted if member in suspects)
+        self._state.left_out.update(
+            (member, suspects[member]) for member in evicted if member in suspects
+        )
         out: list[Effect] = []
         for member in evicted:
             cause, why = suspects.get(member), "left out of the quorum that survived a failure"
-            pause = self._state.paths.pause_of(member.replica_id) if cause is Cause.BROKEN_PATH else None
+            pause = (
+                self._state.paths.pause_of(member.replica_id)
+                if cause is Cause.BROKEN_PATH
+                else None
+            )
             if cause is Cause.WARMING_UP:
-                why = "its first steps take long: the others go on, and it joins them when it is done"
+                why = (
+                    "its first steps take long: the others go on, and it joins them when it is done"
+                )
             out += self._refuse(member, pause.why if pause else why)
         return out
 
     def _refuse(self, member: MemberId, detail: str) -> list[Effect]:
-        return [of_member(EventKind.MEMBER_EVICTED, member, evidence=detail), *self.tell_evicted(member, detail)]
+        return [
+            of_member(EventKind.MEMBER_EVICTED, member, evidence=detail),
+            *self.tell_evicted(member, detail),
+        ]
 
     def tell_evicted(self, member: MemberId, detail: str) -> list[Effect]:
         """Evict it for ever (G7). A stuck process ends; any other continues under a new incarnation."""
@@ -334,7 +421,11 @@ class Reconfigurer:
     def learn(self, quorum_id: QuorumId, out: list[Effect]) -> bool:
         """A member is in `quorum_id`. If that is newer than our current quorum, it becomes the current one."""
         state = self._state
-        if state.current is None or quorum_id <= state.current.id or quorum_id not in state.proposals:
+        if (
+            state.current is None
+            or quorum_id <= state.current.id
+            or quorum_id not in state.proposals
+        ):
             return False
         old, state.current = state.current, state.proposals[quorum_id]
         state.is_founding = False
@@ -353,7 +444,9 @@ class Reconfigurer:
             state.suspects.pop(member, None)
             state.departed.pop(member, None)
             state.evict(member)
-            refusal = Refused(RefusalCode.DRAINED, "the others went on without it, as was asked", member)
+            refusal = Refused(
+                RefusalCode.DRAINED, "the others went on without it, as was asked", member
+            )
             out += self._roster.send(refusal, [member])
         return True
 
@@ -417,7 +510,10 @@ class Reconfigurer:
         added = {}
         for member in self._joiners:
             peer = self._roster.of(member)
-            is_out = member in self._state.suspects or self._state.paths.pause_of(member.replica_id) is not None
+            is_out = (
+                member in self._state.suspects
+                or self._state.paths.pause_of(member.replica_id) is not None
+            )
             if peer is None or peer.link is None or is_out or current.is_member(member):
                 continue
             if not is_of_the_script(peer.heartbeat):  # else it was left out, and has yet to notice

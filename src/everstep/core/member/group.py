@@ -66,7 +66,19 @@ from everstep.core.member.replica_events import (
     Wait,
 )
 from everstep.core.member.replica_state import ReplicaState
-from everstep.core.messages import MODEL, Activity, Effect, Heartbeat, Hello, Log, Ready, Send, Sever, Tell, ToMember
+from everstep.core.messages import (
+    MODEL,
+    Activity,
+    Effect,
+    Heartbeat,
+    Hello,
+    Log,
+    Ready,
+    Send,
+    Sever,
+    Tell,
+    ToMember,
+)
 from everstep.core.recovery import RecoveryReport, merged
 from everstep.core.types import NO_ROUND, FailureRound, LocalProtocolError, Phase, Quorum, QuorumId
 
@@ -128,7 +140,12 @@ class Leader(Replica):
         return move
 
     def cast_ballot(self, ballot: Ballot) -> tuple[VoteCast | None, list[Effect]]:
-        if not self.is_settled or self.is_frozen or self._doubt_at is not None or self.phase is not Phase.RUNNING:
+        if (
+            not self.is_settled
+            or self.is_frozen
+            or self._doubt_at is not None
+            or self.phase is not Phase.RUNNING
+        ):
             return None, []
         ballots = self._reports[Ballot]
         ballots[OWN] = ballot
@@ -171,7 +188,9 @@ class Leader(Replica):
                 return self._rank_did(rank, event, key, now)
         return []
 
-    def _rank_did(self, rank: int, event: RankEvent, key: StepKey | None, now: float) -> list[Effect]:
+    def _rank_did(
+        self, rank: int, event: RankEvent, key: StepKey | None, now: float
+    ) -> list[Effect]:
         """`key` is the attempt that it happened in."""
         if isinstance(event, AskToLeave) and self._is_alone:  # there is nobody to ask
             self.has_left = True
@@ -189,9 +208,16 @@ class Leader(Replica):
             case BarrierEnded(quorum_id) | StateRecovered(quorum_id):
                 return quorum_id == self._quorum_id
             case UnitReduced(quorum_id, unit):
-                return (key, quorum_id, unit) == (self._key, self._quorum_id, self.units) and not self.is_frozen
+                return (key, quorum_id, unit) == (
+                    self._key,
+                    self._quorum_id,
+                    self.units,
+                ) and not self.is_frozen
             case Compared(quorum_id):
-                return (key, quorum_id) == (self._key, self._quorum_id) and self.vote_to_count is not None
+                return (key, quorum_id) == (
+                    self._key,
+                    self._quorum_id,
+                ) and self.vote_to_count is not None
             case Ballot():
                 return key == self._key
         return True
@@ -212,7 +238,9 @@ class Leader(Replica):
                 return super().receive(event, now)
             case Compared():
                 found = sorted(reports.items())
-                _, worst = max(found, key=lambda item: (item[1].difference, bool(item[1].detail), -item[0]))
+                _, worst = max(
+                    found, key=lambda item: (item[1].difference, bool(item[1].detail), -item[0])
+                )
                 return super().receive(worst, now)
             case Leave():
                 return [*super().receive(reports[OWN], now), Tell(AllLeft())]
@@ -225,7 +253,9 @@ class Leader(Replica):
         out: list[Effect] = []
         for effect in effects:
             if isinstance(effect, Sever):
-                self._severed = effect.up_to if self._severed is None else max(self._severed, effect.up_to)
+                self._severed = (
+                    effect.up_to if self._severed is None else max(self._severed, effect.up_to)
+                )
             if not isinstance(effect, Send) or self._vouching.may_send(effect, now):
                 out.append(effect)
         if self._is_up:
@@ -236,7 +266,11 @@ class Leader(Replica):
         view = self._view()
         if view != self._shown:
             # The followers have the quorum of the last view already.
-            shown = view if view.quorum != self._shown_quorum else msgspec.structs.replace(view, quorum=None)
+            shown = (
+                view
+                if view.quorum != self._shown_quorum
+                else msgspec.structs.replace(view, quorum=None)
+            )
             self._shown, self._shown_quorum = view, view.quorum
             out.append(Tell(shown))
         return out
@@ -329,18 +363,35 @@ class Vouching:
     def heartbeat(self, own: Heartbeat) -> Heartbeat:
         """The group waits for other groups when all of its ranks do. Until then, say what the busiest rank does."""
         beats = self.beats.values()
-        doings = [(own.activity, own.activity_s, own.section), *((b.activity, b.activity_s, b.section) for b in beats)]
+        doings = [
+            (own.activity, own.activity_s, own.section),
+            *((b.activity, b.activity_s, b.section) for b in beats),
+        ]
         busy = [doing for doing in doings if doing[0] is not Activity.WAITING] or doings
         activity, activity_s, section = max(busy, key=lambda doing: (bool(doing[2]), doing[1]))
         longest_s = max([own.longest_s, *(beat.longest_s for beat in beats)])
-        recovery = merged([own.recovery, *(beat.recovery for beat in beats)], ranks=1 + len(self.heard_at))
-        doing = {"activity": activity, "activity_s": activity_s, "section": section, "longest_s": longest_s}
+        recovery = merged(
+            [own.recovery, *(beat.recovery for beat in beats)], ranks=1 + len(self.heard_at)
+        )
+        doing = {
+            "activity": activity,
+            "activity_s": activity_s,
+            "section": section,
+            "longest_s": longest_s,
+        }
         return msgspec.structs.replace(own, **doing, **self._computed(own), recovery=recovery)
 
     def _computed(self, own: Heartbeat) -> dict[str, object]:
         """By whom the group's other ranks wait for: they do so within the model, so that is where they are longer."""
-        ranks = {0: own.computed_ms, **{rank: beat.computed_ms for rank, beat in self.beats.items()}}
-        most = {name: max(spent.get(name, 0) for spent in ranks.values()) for spent in ranks.values() for name in spent}
+        ranks = {
+            0: own.computed_ms,
+            **{rank: beat.computed_ms for rank, beat in self.beats.items()},
+        }
+        most = {
+            name: max(spent.get(name, 0) for spent in ranks.values())
+            for spent in ranks.values()
+            for name in spent
+        }
         most[MODEL] = min(spent.get(MODEL, 0) for spent in ranks.values())
         slowest = max(ranks, key=lambda rank: sum(ranks[rank].values()) - ranks[rank].get(MODEL, 0))
         return {"computed_ms": most, "slowest_rank": slowest}
@@ -435,7 +486,9 @@ class Follower(ReplicaState):
         """What this rank's training thread is doing; the leader adds it to the group's heartbeat."""
         own = self.heartbeat(now)
         self._beat_at = now + self.beat_interval_s
-        return RankBeat(own.activity, own.activity_s, own.section, own.longest_s, own.recovery, own.computed_ms)
+        return RankBeat(
+            own.activity, own.activity_s, own.section, own.longest_s, own.recovery, own.computed_ms
+        )
 
     def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
         return [Tell(self.beat(now))] if self._is_turn(report) else []
@@ -555,7 +608,12 @@ class Follower(ReplicaState):
                 if self.is_frozen or event.quorum_id != quorum_id:
                     return []
                 self._told[CollectiveFailed], self._doubt_at = quorum_id, IN_DOUBT
-                out.append(Log("collective failed", {"quorum": str(quorum_id), "peer": peer, "detail": detail}))
+                out.append(
+                    Log(
+                        "collective failed",
+                        {"quorum": str(quorum_id), "peer": peer, "detail": detail},
+                    )
+                )
             case AskToLeave():
                 self.wants_to_leave = True
             case ReadyToJoin() | Leave():
@@ -578,5 +636,7 @@ class Follower(ReplicaState):
         if view.quorum is not None or view.quorum_id is None:
             return view.quorum
         if view.quorum_id != self._quorum_id:
-            raise LocalProtocolError(f"a view of quorum {view.quorum_id}, which this rank was never shown")
+            raise LocalProtocolError(
+                f"a view of quorum {view.quorum_id}, which this rank was never shown"
+            )
         return self.quorum

@@ -104,7 +104,9 @@ class Replica(ReplicaState):
                 return self._state_recovered(quorum_id)
             case UnitReduced(quorum_id, unit):
                 # A freeze cannot come in between, so its results are final from now on.
-                self.units += self._is_live(quorum_id) and self.phase is Phase.RUNNING and unit == self.units
+                self.units += (
+                    self._is_live(quorum_id) and self.phase is Phase.RUNNING and unit == self.units
+                )
                 return []
             case VoteEnded():
                 return self._vote_ended(event)
@@ -116,7 +118,11 @@ class Replica(ReplicaState):
                 self.wants_to_leave = True
                 if grace_s > 0:
                     self._leave_at = min(now + grace_s, self._leave_at or math.inf)
-                return self._leave("drained before it had joined") if self.quorum is None else self._send(Drain())
+                return (
+                    self._leave("drained before it had joined")
+                    if self.quorum is None
+                    else self._send(Drain())
+                )
             case Leave(reason):
                 # people want to see its last step
                 return self._send(self.heartbeat(now)) + self._leave(reason)
@@ -143,7 +149,9 @@ class Replica(ReplicaState):
 
     def next_deadline(self) -> float | None:
         leave_at = None if self.has_left else self._leave_at
-        return min((d for d in (self._beat_at, self._doubt_at, leave_at) if d is not None), default=None)
+        return min(
+            (d for d in (self._beat_at, self._doubt_at, leave_at) if d is not None), default=None
+        )
 
     # ---- the link (L1 to L6)
 
@@ -187,8 +195,14 @@ class Replica(ReplicaState):
 
     def _welcome(self, message: Welcome, now: float) -> list[Effect]:
         if self.lineage is not None and self.lighthouse not in ("", message.lighthouse):
-            raise LocalProtocolError(f"admitted by lighthouse {message.lighthouse}, a stranger to {self.lighthouse}")
-        if self.member.incarnation > 0 and message.lighthouse == self.lighthouse and message.member != self.member:
+            raise LocalProtocolError(
+                f"admitted by lighthouse {message.lighthouse}, a stranger to {self.lighthouse}"
+            )
+        if (
+            self.member.incarnation > 0
+            and message.lighthouse == self.lighthouse
+            and message.member != self.member
+        ):
             # it answers a Hello from before an eviction; the one sent since is answered next
             return []
         self.lighthouse, self._is_stranger = message.lighthouse, False
@@ -207,7 +221,10 @@ class Replica(ReplicaState):
         out: list[Effect] = []
         if message.round > self.round:
             fields: dict[str, object] = {"round": str(message.round), "cause": message.cause.value}
-            fields |= {"victims": ",".join(map(str, message.victims)) or "none", "detail": message.detail}
+            fields |= {
+                "victims": ",".join(map(str, message.victims)) or "none",
+                "detail": message.detail,
+            }
             out.append(Log("notice", fields))
         self.round = message.round
         if self.lineage is None:
@@ -222,7 +239,12 @@ class Replica(ReplicaState):
         return out
 
     def _grant(self, grant: Grant) -> list[Effect]:
-        if not self.is_frozen or grant.round != self.round or self.quorum is None or grant.quorum_id <= self.quorum.id:
+        if (
+            not self.is_frozen
+            or grant.round != self.round
+            or self.quorum is None
+            or grant.quorum_id <= self.quorum.id
+        ):
             return []
         new = self._resolve(grant.quorum_id, grant.members)
         if new is None:
@@ -233,15 +255,27 @@ class Replica(ReplicaState):
         self._proposals.clear()
         self.is_frozen = False
         self._enter(new)
-        fields: dict[str, object] = {"round": str(grant.round), "quorum": str(new.id), "members": len(new.members)}
-        return [Log("granted", fields | {"step": self.step, "attempt": self.attempt, "action": how})]
+        fields: dict[str, object] = {
+            "round": str(grant.round),
+            "quorum": str(new.id),
+            "members": len(new.members),
+        }
+        return [
+            Log("granted", fields | {"step": self.step, "attempt": self.attempt, "action": how})
+        ]
 
     def _apply_action(self, grant: Grant) -> str:
         """Do what the Grant says (rule L2). Returns the action for the log."""
         how = grant.action.name.lower()
         if self.step < grant.step:
-            if self.step != grant.step - 1 or self.phase is not Phase.VOTING or self.vote is not True:
-                raise LocalProtocolError(f"cannot commit late from {self.report()} to step {grant.step}")
+            if (
+                self.step != grant.step - 1
+                or self.phase is not Phase.VOTING
+                or self.vote is not True
+            ):
+                raise LocalProtocolError(
+                    f"cannot commit late from {self.report()} to step {grant.step}"
+                )
             self._commit()
             how = "late commit"
         elif self.attempt < grant.attempt:
@@ -263,7 +297,9 @@ class Replica(ReplicaState):
             return []
         if self._left_quorum is not None and new.id <= self._left_quorum:
             # Its collectives there are severed, and the others may be past the barrier: only a round helps.
-            return self._send(Failed(new.id, None, "it had left this group while its link was down"))
+            return self._send(
+                Failed(new.id, None, "it had left this group while its link was down")
+            )
         out: list[Effect] = self._leave_group()
         if switch.founding is not None and switch.founder in (None, self.member):
             self.lineage, self.attempt = switch.founding, 0
@@ -275,7 +311,10 @@ class Replica(ReplicaState):
     def _refused(self, message: Refused) -> list[Effect]:
         if message.code is RefusalCode.STUCK and message.member == self.member:
             self.refusal = message
-            return [Log("refused", {"code": message.code.value, "detail": message.detail}), Exit(message.detail)]
+            return [
+                Log("refused", {"code": message.code.value, "detail": message.detail}),
+                Exit(message.detail),
+            ]
         is_drained = message.code is RefusalCode.DRAINED and message.member == self.member
         if is_drained or (message.code is RefusalCode.JOB_ENDED and self.wants_to_leave):
             self.has_left = True
@@ -313,19 +352,33 @@ class Replica(ReplicaState):
     # ---- the training thread (T1 to T5)
 
     def _barrier_ended(self, event: BarrierEnded) -> list[Effect]:
-        if self.is_frozen or self.quorum is None or event.quorum_id != self.quorum.id or self.is_settled:
+        if (
+            self.is_frozen
+            or self.quorum is None
+            or event.quorum_id != self.quorum.id
+            or self.is_settled
+        ):
             return []
         self.plan = self._plan(event.claims)
         self.units = self.plan.units
         self.is_settled = self.lineage is not None
-        fields: dict[str, object] = {"quorum": str(self.quorum.id), "rank": self.rank, "step": self.plan.lineage.step}
+        fields: dict[str, object] = {
+            "quorum": str(self.quorum.id),
+            "rank": self.rank,
+            "step": self.plan.lineage.step,
+        }
         fields["members"] = ",".join(self.quorum.first_names)
         if self.lineage is None and self.rank is not None:
             fields["state_from"] = str(self.quorum.members[self.plan.source_of[self.rank]].id)
         return [Log("settled", fields)]
 
     def _state_recovered(self, quorum_id: QuorumId) -> list[Effect]:
-        if self.quorum is None or quorum_id != self.quorum.id or self.lineage is not None or self.plan is None:
+        if (
+            self.quorum is None
+            or quorum_id != self.quorum.id
+            or self.lineage is not None
+            or self.plan is None
+        ):
             return []
         self.lineage, self.attempt = self.plan.lineage, self.plan.attempt
         self.is_settled = True
@@ -338,7 +391,12 @@ class Replica(ReplicaState):
         No freeze may come between this call and the start of the vote's collective. So the caller starts it while
         it still holds the lock, or in a group that the freeze's Sever aborts.
         """
-        if self.is_frozen or not self.is_settled or self.phase is not Phase.RUNNING or self._doubt_at is not None:
+        if (
+            self.is_frozen
+            or not self.is_settled
+            or self.phase is not Phase.RUNNING
+            or self._doubt_at is not None
+        ):
             return None
         assert self.quorum is not None
         if self.vote is None:
@@ -375,7 +433,9 @@ class Replica(ReplicaState):
         out: list[Effect] = []
         is_odd = event.difference is Difference.HERE
         if event.detail and (is_odd or self.rank == 0):
-            out.append(Log("replicas differ", {"quorum": str(event.quorum_id), "detail": event.detail}))
+            out.append(
+                Log("replicas differ", {"quorum": str(event.quorum_id), "detail": event.detail})
+            )
             out += self._send(Diverged(event.quorum_id, event.detail, is_odd))
         if event.difference is Difference.NONE:
             return out + self._vote_ended(msgspec.structs.replace(ended, are_equal=True))
@@ -403,26 +463,49 @@ class Replica(ReplicaState):
             return []
         proposal = self._proposals.get(event.lowest)
         if proposal is None:
-            raise LocalProtocolError(f"everybody voted for proposal {event.lowest}, which this member never had")
+            raise LocalProtocolError(
+                f"everybody voted for proposal {event.lowest}, which this member never had"
+            )
         out = self._send(Adopted(proposal.id))
         if not proposal.is_member(self.member):
             self.has_left, self.others_stay = True, bool(proposal.members)
-            fields: dict[str, object] = {"quorum": str(proposal.id), "step": self.step, "others": len(proposal.members)}
+            fields: dict[str, object] = {
+                "quorum": str(proposal.id),
+                "step": self.step,
+                "others": len(proposal.members),
+            }
             return [*out, Log("left", fields)]
         if self._held_back >= HELD_BACK_MAX:
-            out.append(Log("joined within an iteration", {"quorum": str(proposal.id), "steps": self._held_back}))
+            out.append(
+                Log(
+                    "joined within an iteration",
+                    {"quorum": str(proposal.id), "steps": self._held_back},
+                )
+            )
         self._enter(proposal)
-        return [*out, Log("adopted", {"quorum": str(proposal.id), "members": len(proposal.members)})]
+        return [
+            *out,
+            Log("adopted", {"quorum": str(proposal.id), "members": len(proposal.members)}),
+        ]
 
     def _collective_failed(self, event: CollectiveFailed, now: float) -> list[Effect]:
-        if self.has_left or self.is_frozen or self.quorum is None or event.quorum_id != self.quorum.id:
+        if (
+            self.has_left
+            or self.is_frozen
+            or self.quorum is None
+            or event.quorum_id != self.quorum.id
+        ):
             return []
         self._doubt_at = now + FAILED_AGAIN_S
         peer = None
         if event.peer is not None and 0 <= event.peer < len(self.quorum.members):
             peer = self.quorum.members[event.peer].id
             self._gone[peer] = None
-        fields: dict[str, object] = {"quorum": str(event.quorum_id), "peer": str(peer), "detail": event.detail}
+        fields: dict[str, object] = {
+            "quorum": str(event.quorum_id),
+            "peer": str(peer),
+            "detail": event.detail,
+        }
         failed = Failed(event.quorum_id, peer, event.detail, event.is_unreachable)
         return [Log("collective failed", fields), *self._send(failed)]
 
@@ -433,6 +516,8 @@ class Replica(ReplicaState):
         if self.lineage is not None:  # without a lighthouse the history has begun already
             self.lineage = genesis(self.lineage.history, step)
 
-    def _send(self, message: Adopted | Diverged | Drain | Failed | Goodbye | Heartbeat | Hello | Ready) -> list[Effect]:
+    def _send(
+        self, message: Adopted | Diverged | Drain | Failed | Goodbye | Heartbeat | Hello | Ready
+    ) -> list[Effect]:
         """Nothing is queued while the link is down, because the next Hello says everything."""
         return [Send(message)] if self._is_up else []

@@ -220,7 +220,16 @@ class TrainAlone(msgspec.Struct, frozen=True):
     history: str
 
 
-_Result = ReadyToJoin | BarrierEnded | StateRecovered | UnitReduced | CollectiveFailed | Compared | AskToLeave | Leave
+_Result = (
+    ReadyToJoin
+    | BarrierEnded
+    | StateRecovered
+    | UnitReduced
+    | CollectiveFailed
+    | Compared
+    | AskToLeave
+    | Leave
+)
 RankEvent = _Result | Ballot  # what happens on any rank of a group: the followers tell the leader
 ReplicaEvent = LinkUp | LinkDown | _Result | Applied | VoteEnded | TrainAlone
 

@@ -182,7 +182,13 @@ class ReplicaState:
     def _count(self, now: float) -> None:
         """The time since the last call went into what the script has done until now."""
         if self._doing[0] in OF_THE_SCRIPT:
-            name = EVALUATION if self._doing[0] is Activity.EVALUATING else LOADING if self._is_loading else self._part
+            name = (
+                EVALUATION
+                if self._doing[0] is Activity.EVALUATING
+                else LOADING
+                if self._is_loading
+                else self._part
+            )
             name = self._sections[-1][:SECTION_CHARS_MAX] if self._sections else name
             if name in self._computed_s or len(self._computed_s) < SECTIONS_MAX:
                 self._computed_s[name] = self._computed_s.get(name, 0.0) + now - self._counted_at
@@ -222,8 +228,12 @@ class ReplicaState:
             return Account.DETECTING
         if self.is_frozen or not self.is_settled:
             return Account.RECONFIGURING
-        is_short = isinstance(move, Wait) and self.quorum is not None and self._is_short(self.quorum)
-        awaits_joiners = self.plan is not None and self.plan.source_of and self.plan.lineage.step == self.step
+        is_short = (
+            isinstance(move, Wait) and self.quorum is not None and self._is_short(self.quorum)
+        )
+        awaits_joiners = (
+            self.plan is not None and self.plan.source_of and self.plan.lineage.step == self.step
+        )
         if is_short or awaits_joiners:
             return Account.WAITING
         return Account.RECONFIGURING if self._is_disturbed else Account.TRAINING
@@ -261,7 +271,9 @@ class ReplicaState:
             section=self._sections[-1][:SECTION_CHARS_MAX] if self._sections else "",
             steps=self._steps,
             longest_s=self._longest_s,
-            computed_ms={name: round(seconds * 1e3) for name, seconds in self._computed_s.copy().items()},
+            computed_ms={
+                name: round(seconds * 1e3) for name, seconds in self._computed_s.copy().items()
+            },
             spent=self.ledger.spent(now),
             recovery=self._recovery if now < self._recovery_until else None,
             job_time=self.job_time,
@@ -274,11 +286,18 @@ class ReplicaState:
 
         Its beginning and its end are sent to the lighthouse at once.
         """
-        return [Send(self.heartbeat(now))] if self._is_turn(report) and self._beat_at is not None else []
+        return (
+            [Send(self.heartbeat(now))]
+            if self._is_turn(report) and self._beat_at is not None
+            else []
+        )
 
     def _is_turn(self, report: RecoveryReport) -> bool:
         before, self._recovery = self._recovery, report
-        return before is None or (before.quorum_id, before.outcome) != (report.quorum_id, report.outcome)
+        return before is None or (before.quorum_id, before.outcome) != (
+            report.quorum_id,
+            report.outcome,
+        )
 
     # ---- questions
 
@@ -326,7 +345,9 @@ class ReplicaState:
                 return Build(self.quorum, Claim(self.lineage, self.attempt, self.units))
             rank = self.quorum.rank_of(self.member)
             assert rank is not None
-            return Recover(self.quorum, self.plan.source_of[rank], self.plan.lineage, self.plan.donors_of(rank))
+            return Recover(
+                self.quorum, self.plan.source_of[rank], self.plan.lineage, self.plan.donors_of(rank)
+            )
         if self.phase is Phase.VOTING:
             return Compare(self.quorum) if self.vote_to_count is not None else Wait("the vote")
         return self._move_to_vote(self.quorum) if at_vote else Reduce(self.quorum, self.attempt)
@@ -337,7 +358,9 @@ class ReplicaState:
     def _move_to_vote(self, quorum: Quorum) -> Move:
         is_short = self._is_short(quorum)
         if is_short and self.vote is None and not self._proposals:
-            return Wait(f"{len(quorum.members)} replica groups are fewer than min_replicas={self.min_replicas}")
+            return Wait(
+                f"{len(quorum.members)} replica groups are fewer than min_replicas={self.min_replicas}"
+            )
         # Too few to commit, but others want in: a vote that says no lets them (T4 adopts whatever the vote says).
         return Vote(quorum, must_be_no=is_short and self.vote is None)
 
@@ -363,7 +386,9 @@ class ReplicaState:
 
     def beginning(self) -> Beginning:
         """Describes a batch that this group begins now."""
-        return Beginning(self.batch, self.quorum.member_ids if self.quorum is not None else (), self.member)
+        return Beginning(
+            self.batch, self.quorum.member_ids if self.quorum is not None else (), self.member
+        )
 
     def report(self) -> Report:
         return Report(

@@ -79,7 +79,9 @@ class NodeMachine:
     def link_up(self) -> list[FromNode]:
         self.is_registered = False
         running: list[FromNode] = [WorkersRunning(tuple(self._workers))] if self._workers else []
-        stands: list[FromNode] = self.stand(self.health) if self.health is not NodeHealth.HEALTHY else []
+        stands: list[FromNode] = (
+            self.stand(self.health) if self.health is not NodeHealth.HEALTHY else []
+        )
         return [self._hello(), *self._ended, *running, *stands]
 
     def link_down(self) -> None:
@@ -99,12 +101,21 @@ class NodeMachine:
                 if self.stage is NodeStage.JOINING:
                     self.host = round_
             case RoundComplete(info):
-                if self.stage is NodeStage.JOINING and (self.last is None or self.last.round != info.round):
+                if self.stage is NodeStage.JOINING and (
+                    self.last is None or self.last.round != info.round
+                ):
                     self.stage, self.last, self.host = NodeStage.MEMBER, info, None
                     self.waiting, self.why_dissolved = 0, ""
-                    self.restarts, self.health = max(self.restarts, info.restarts), NodeHealth.HEALTHY
+                    self.restarts, self.health = (
+                        max(self.restarts, info.restarts),
+                        NodeHealth.HEALTHY,
+                    )
             case RoundDissolved(round_, reason):
-                if self.stage is NodeStage.MEMBER and self.last is not None and self.last.round == round_:
+                if (
+                    self.stage is NodeStage.MEMBER
+                    and self.last is not None
+                    and self.last.round == round_
+                ):
                     self.stage, self.why_dissolved, self.waiting = NodeStage.IDLE, reason, 0
             case NodesWaiting(count):
                 self.waiting = count

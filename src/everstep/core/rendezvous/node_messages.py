@@ -286,7 +286,17 @@ class Incident(msgspec.Struct, frozen=True, tag="incident"):
 
 
 FromAgent = WorkersRunning | WorkerEnded | WorkersFailed | Vouched
-_OfRendezvous = NodeHello | JoinRound | NodeStands | StoreHosted | LeaveRendezvous | CloseRendezvous | NodeHeartbeat
+_OfRendezvous = (
+    NodeHello
+    | JoinRound
+    | NodeStands
+    | StoreHosted
+    | LeaveRendezvous
+    | CloseRendezvous
+    | NodeHeartbeat
+)
 FromNode = _OfRendezvous | ExcludeNode | RankReport | LogsShown | FromAgent
 _OfRounds = HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed
-ToNode = NodeWelcome | _OfRounds | NodeRefused | NodesExcluded | VouchFor | Fence | ShowLogs | Incident
+ToNode = (
+    NodeWelcome | _OfRounds | NodeRefused | NodesExcluded | VouchFor | Fence | ShowLogs | Incident
+)

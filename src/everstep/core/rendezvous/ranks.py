@@ -31,7 +31,9 @@ def assign(nodes: "Sequence[NodeSpec]", previous: Mapping[str, int]) -> tuple[st
     first = nodes[0]
     if first.ranks is RankPolicy.INFRASTRUCTURE:
         numbers = {node.node_id: node.infrastructure_rank for node in nodes}
-        ids = sorted(numbers, key=lambda i: (numbers[i] is None, numbers[i] or 0, natural_key(i), i))
+        ids = sorted(
+            numbers, key=lambda i: (numbers[i] is None, numbers[i] or 0, natural_key(i), i)
+        )
         return tuple(ids[: first.max_nodes])
     if first.ranks is RankPolicy.TOPOLOGY:
         return tuple(_by_domain(nodes, first.domain_size)[: first.max_nodes])

@@ -41,7 +41,14 @@ from everstep.core.rendezvous.rounds import Rounds, Stage
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import Newest, RendezvousRound
 
-__all__ = ["LinkClosed", "NodeMessage", "RendezvousConfig", "RendezvousEvent", "RendezvousMachine", "Stage"]
+__all__ = [
+    "LinkClosed",
+    "NodeMessage",
+    "RendezvousConfig",
+    "RendezvousEvent",
+    "RendezvousMachine",
+    "Stage",
+]
 
 FINISHED = "every node has finished"  # why a rendezvous was closed by itself
 REASON_CHARS_MAX = 200
@@ -99,7 +106,9 @@ class RendezvousMachine:
             out = self._message(event.link, event.message, now)
         elif isinstance(event, AdmitNode):
             is_new = self._exclusions.admit(event.node)  # else another group's machine has done it
-            out = [Publish(JobEvent(kind=EventKind.NODE_ADMITTED, node=event.node))] if is_new else []
+            out = (
+                [Publish(JobEvent(kind=EventKind.NODE_ADMITTED, node=event.node))] if is_new else []
+            )
         else:
             self._roster.link_closed(event.link, event.detail or "its link closed", now)
             out = []
@@ -111,14 +120,20 @@ class RendezvousMachine:
         for lost in self._roster.detector.expire(now):
             if isinstance(lost, Suspicion):
                 out += self._lose(lost, now)
-        if self._rounds.host_until is not None and now >= self._rounds.host_until and self._rounds.host is not None:
+        if (
+            self._rounds.host_until is not None
+            and now >= self._rounds.host_until
+            and self._rounds.host is not None
+        ):
             detail = f"it opened no store for the round within {self._config.host_timeout_s:g} s"
             out += self._lose(Suspicion(self._rounds.host, Cause.NO_READY, detail), now)
         if self._return_until is not None and now >= self._return_until:
             self._return_until = None
             if self._rounds.is_short:
                 missing = self._rounds.size - len(self._rounds.ranks)
-                out += self._rounds.dissolve(f"{missing} nodes did not come back after a restart of the lighthouse")
+                out += self._rounds.dissolve(
+                    f"{missing} nodes did not come back after a restart of the lighthouse"
+                )
             out += self._judge("its nodes are back")
         if self._closed_until is not None and now >= self._closed_until:
             self._reopen()
@@ -153,7 +168,10 @@ class RendezvousMachine:
 
     def status(self) -> dict[str, object]:
         """Plain JSON values, for people."""
-        nodes = (self._roster.nodes.get(node_id) for node_id in itertools.islice(self._rounds.ranks, MACHINES_MAX))
+        nodes = (
+            self._roster.nodes.get(node_id)
+            for node_id in itertools.islice(self._rounds.ranks, MACHINES_MAX)
+        )
         specs = [node.spec for node in nodes if node is not None]
         return {
             **self._rounds.status(),
@@ -176,7 +194,10 @@ class RendezvousMachine:
             case JoinRound(known, restarts):
                 node.restarts = max(node.restarts, min(restarts, ROUNDS_MAX))
                 if why := self._exclusions.why(node.spec.excluded_as):
-                    return [_refusal(link, NodeRefusal.EXCLUDED, why), *self._remove(node, "it is excluded", now)]
+                    return [
+                        _refusal(link, NodeRefusal.EXCLUDED, why),
+                        *self._remove(node, "it is excluded", now),
+                    ]
                 out += self._join(node, known)
             case ExcludeNode(reason):
                 out += self._exclude(node.spec.excluded_as, reason)
@@ -186,7 +207,9 @@ class RendezvousMachine:
             case StoreHosted(round_, address):
                 out += self._rounds.hosted(node, round_, address)
             case LeaveRendezvous(reason):
-                out += self._remove(node, f"it left: {reason[:REASON_CHARS_MAX]}" if reason else "it left", now)
+                out += self._remove(
+                    node, f"it left: {reason[:REASON_CHARS_MAX]}" if reason else "it left", now
+                )
                 if self._exclusions.why(node.spec.excluded_as):
                     # it will not be back
                     self._vacancies.tell(self._config.group, self._rounds.lacking(), -math.inf)
@@ -212,14 +235,18 @@ class RendezvousMachine:
         if old is not None and old.spec.nonce != spec.nonce:
             if old.link is not None and old.link != link:
                 return self._contend(old, link, hello, now)
-            out += self._lose(Suspicion(spec.node_id, Cause.SUPERSEDED, "a new process has its node_id"), now)
+            out += self._lose(
+                Suspicion(spec.node_id, Cause.SUPERSEDED, "a new process has its node_id"), now
+            )
         if flaw := self._roster.flaw(hello):
             return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, flaw)]
         if spec.node_id not in self._roster.nodes:
             out.append(Log("node came", {"group": self._config.group, "node": spec.node_id}))
         node = self._roster.register(spec, link, now)
         node.restarts = max(node.restarts, hello.restarts)
-        out.append(SendToNodes(NodeWelcome(self._config.life, self._config.heartbeat_interval_s), (link,)))
+        out.append(
+            SendToNodes(NodeWelcome(self._config.life, self._config.heartbeat_interval_s), (link,))
+        )
         if self._exclusions.nodes:
             out.append(SendToNodes(NodesExcluded(self._exclusions.nodes), (link,)))
         return out + self._go_on(node, hello, now)
@@ -238,7 +265,9 @@ class RendezvousMachine:
         if hello.is_closed:
             out += self._close("closed before the lighthouse was started again")
         elif self._closed is not None and not hello.is_joining:
-            out.append(SendToNodes(RendezvousClosed(self._closed), self._roster.links([node.spec.node_id])))
+            out.append(
+                SendToNodes(RendezvousClosed(self._closed), self._roster.links([node.spec.node_id]))
+            )
         last = hello.last
         if last is not None:
             self._rounds.heard_of(last.round)
@@ -249,16 +278,25 @@ class RendezvousMachine:
             elif self._return_until is not None:
                 self._rounds.remember(node, last)
         if hello.is_joining:
-            out += self._join(node, last.round, last.rank) if last is not None else self._join(node, None)
+            out += (
+                self._join(node, last.round, last.rank)
+                if last is not None
+                else self._join(node, None)
+            )
         if self._return_until is not None and self._rounds.are_all_back:
             self._return_until, self._settled_at = None, now
         return out + self._judge("its nodes are back")
 
     def _exclude(self, name: str, reason: str) -> list[Effect]:
         if not self._exclusions.add(name, reason):
-            return [Log("node not excluded", {"node": name, "why": "it is already, or too many are"})]
+            return [
+                Log("node not excluded", {"node": name, "why": "it is already, or too many are"})
+            ]
         event = JobEvent(
-            kind=EventKind.NODE_EXCLUDED, group=self._config.group, node=name, evidence=reason[:REASON_CHARS_MAX]
+            kind=EventKind.NODE_EXCLUDED,
+            group=self._config.group,
+            node=name,
+            evidence=reason[:REASON_CHARS_MAX],
         )
         return [Publish(event)]
 
@@ -269,9 +307,13 @@ class RendezvousMachine:
         links = self._roster.links(self._roster.nodes)
         return [SendToNodes(NodesExcluded(self._exclusions.nodes), links)] if links else []
 
-    def _join(self, node: Node, known: RendezvousRound | None, rank: int | None = None) -> list[Effect]:
+    def _join(
+        self, node: Node, known: RendezvousRound | None, rank: int | None = None
+    ) -> list[Effect]:
         if self._closed is not None:
-            return [SendToNodes(RendezvousClosed(self._closed), self._roster.links([node.spec.node_id]))]
+            return [
+                SendToNodes(RendezvousClosed(self._closed), self._roster.links([node.spec.node_id]))
+            ]
         return self._rounds.join(node, known, rank)
 
     def _close(self, why: str) -> list[Effect]:
@@ -285,7 +327,9 @@ class RendezvousMachine:
         """A node that waits here in vain goes to a group that lacks one."""
         group, node = self._config.group, self._rounds.idle_node()
         self._vacancies.tell(group, self._rounds.lacking(), now)
-        needed_in = self._vacancies.take(group, node.spec.last_call_s, now) if node is not None else None
+        needed_in = (
+            self._vacancies.take(group, node.spec.last_call_s, now) if node is not None else None
+        )
         if node is None or node.link is None or needed_in is None:
             return []
         out: list[Effect] = [_refusal(node.link, NodeRefusal.NEEDED_ELSEWHERE, needed_in)]
@@ -310,9 +354,16 @@ class RendezvousMachine:
         if nonce not in self._judged_at:
             self._judged_at[nonce] = now + self._config.heartbeat_interval_s
         if old.heard_at < self._judged_at[nonce]:
-            return [Close(link, f"node id {node_id} is connected from another process; checking that it lives")]
+            return [
+                Close(
+                    link,
+                    f"node id {node_id} is connected from another process; checking that it lives",
+                )
+            ]
         taken = f"node id {node_id} belongs to another live process of group {hello.group!r}"
-        return [_refusal(link, NodeRefusal.NODE_ID_TAKEN, f"{taken}: give each node an id of its own")]
+        return [
+            _refusal(link, NodeRefusal.NODE_ID_TAKEN, f"{taken}: give each node an id of its own")
+        ]
 
     def _lose(self, lost: Suspicion[str], now: float) -> list[Effect]:
         """The node is dead, as far as we can tell. If it was only silent, it is told when it comes back."""
@@ -338,7 +389,9 @@ class RendezvousMachine:
     def _remove(self, node: Node, why: str, now: float) -> list[Effect]:
         node_id = node.spec.node_id
         self._roster.remove(node_id)
-        out: list[Effect] = [Log("node gone", {"group": self._config.group, "node": node_id, "why": why})]
+        out: list[Effect] = [
+            Log("node gone", {"group": self._config.group, "node": node_id, "why": why})
+        ]
         out += self._rounds.gone(node_id, why, now)
         out += self._judge(f"node {node_id} is gone: {why}")
         if self._closed is not None:

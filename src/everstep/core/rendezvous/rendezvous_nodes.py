@@ -7,7 +7,13 @@ import msgspec
 from everstep.core.lighthouse.agents import WORKERS_MAX
 from everstep.core.lighthouse.failure_detector import FailureDetector
 from everstep.core.messages import Publish
-from everstep.core.rendezvous.node_messages import ExcludedNode, NodeHealth, NodeHello, NodeSpec, RankReport
+from everstep.core.rendezvous.node_messages import (
+    ExcludedNode,
+    NodeHealth,
+    NodeHello,
+    NodeSpec,
+    RankReport,
+)
 from everstep.core.rendezvous.ranks import RankPolicy
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import REPLICA_ID_CHARS_MAX, Newest
@@ -61,7 +67,9 @@ class Exclusions:
     def lose(self, node: NodeSpec, why: str, now: float) -> None:
         """The node was lost, and had not left: its machine has failed, unless the same process comes back."""
         lost = self._lost.get(node.excluded_as, {})
-        recent = {process: failure for process, failure in lost.items() if now - failure[0] < HOUR_S}
+        recent = {
+            process: failure for process, failure in lost.items() if now - failure[0] < HOUR_S
+        }
         if all(now - at > AT_ONCE_S for at, _ in recent.values()):
             recent[node.nonce] = now, why
         self._lost[node.excluded_as] = recent
@@ -104,7 +112,11 @@ class Vacancies:
         Not before a place has been vacant for `after_s`: the node that was started for it comes first.
         """
         own = (self._lacking[group][0], group) if group in self._lacking else (NODES_MAX, "")
-        found = [(lacking, other) for other, (lacking, since) in self._lacking.items() if now >= since + after_s]
+        found = [
+            (lacking, other)
+            for other, (lacking, since) in self._lacking.items()
+            if now >= since + after_s
+        ]
         if not found or min(found) >= own:
             return None
         lacking, other = min(found)
@@ -210,14 +222,21 @@ class NodeRoster:
             return f"node_id {spec.node_id[:40]!r} must have 1 to {REPLICA_ID_CHARS_MAX} printable characters"
         if not 1 <= spec.min_nodes <= spec.max_nodes <= NODES_MAX:
             return f"nnodes {spec.min_nodes}:{spec.max_nodes}: give 1 <= min <= max <= {NODES_MAX}"
-        if max(len(spec.nonce), len(spec.domain), len(spec.machine)) > REPLICA_ID_CHARS_MAX or spec.domain_size < 0:
+        if (
+            max(len(spec.nonce), len(spec.domain), len(spec.machine)) > REPLICA_ID_CHARS_MAX
+            or spec.domain_size < 0
+        ):
             return f"nonce, topology, machine: at most {REPLICA_ID_CHARS_MAX} characters; topology_size: not negative"
         if len(spec.role) > REPLICA_ID_CHARS_MAX or not 1 <= spec.local_world_size <= WORKERS_MAX:
             return f"a role of {len(spec.role)} characters, or {spec.local_world_size} workers, cannot be"
         last = hello.last
-        if last is not None and not (0 < last.round.n <= ROUNDS_MAX and 0 <= last.rank < last.size <= NODES_MAX):
+        if last is not None and not (
+            0 < last.round.n <= ROUNDS_MAX and 0 <= last.rank < last.size <= NODES_MAX
+        ):
             return f"a last round of number {last.round.n}, rank {last.rank} and size {last.size} cannot have been"
-        if last is not None and not (len(last.store) <= ADDRESS_CHARS_MAX and len(last.round.life) <= LIFE_CHARS_MAX):
+        if last is not None and not (
+            len(last.store) <= ADDRESS_CHARS_MAX and len(last.round.life) <= LIFE_CHARS_MAX
+        ):
             return "a last round with a store's address, or a lighthouse, of too many characters"
         for name in ("join_timeout_s", "last_call_s"):
             value = getattr(spec, name)

@@ -25,7 +25,12 @@ from everstep.core.rendezvous.node_messages import (
     ToNode,
 )
 from everstep.core.rendezvous.ranks import WorkerRanks, assign, worker_ranks
-from everstep.core.rendezvous.rendezvous_nodes import ADDRESS_CHARS_MAX, Node, NodeRoster, RendezvousConfig
+from everstep.core.rendezvous.rendezvous_nodes import (
+    ADDRESS_CHARS_MAX,
+    Node,
+    NodeRoster,
+    RendezvousConfig,
+)
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import NAMES_MAX, RendezvousRound
 
@@ -102,7 +107,9 @@ class Barrier:
         if not self.absent and (count >= spec.max_nodes or self.previous):
             return Verdict.COMPLETE
         if self.last_call_at is None:
-            self.last_call_at = now + (max(spec.last_call_s, RETURN_S) if self.absent else spec.last_call_s)
+            self.last_call_at = now + (
+                max(spec.last_call_s, RETURN_S) if self.absent else spec.last_call_s
+            )
         return Verdict.COMPLETE if now >= self.last_call_at else Verdict.WAIT
 
     def next_deadline(self) -> float | None:
@@ -179,7 +186,11 @@ class Rounds:
         if self._roster.nodes:
             self.wanted = self._spec.min_nodes
         is_forming = self.stage is Stage.FORMING
-        return max(0, self.wanted - len(self._barrier.here) - len(self._barrier.absent)) if is_forming else 0
+        return (
+            max(0, self.wanted - len(self._barrier.here) - len(self._barrier.absent))
+            if is_forming
+            else 0
+        )
 
     def idle_node(self) -> Node | None:
         """The last that came, if it waits here in vain and may go to another group."""
@@ -197,7 +208,9 @@ class Rounds:
         """The node that opens the store."""
         return next((node_id for node_id, rank in self.ranks.items() if rank == 0), None)
 
-    def join(self, node: Node, known: RendezvousRound | None, rank: int | None = None) -> list[Effect]:
+    def join(
+        self, node: Node, known: RendezvousRound | None, rank: int | None = None
+    ) -> list[Effect]:
         """The node wants to join the next round. `known` is the last round it was in, `rank` its rank there."""
         node_id = node.spec.node_id
         if known is not None:
@@ -231,11 +244,21 @@ class Rounds:
             return self.dissolve(f"node {node_id} is gone: {why}")
         self._end()
         self._barrier.last_call_at = now  # those who are left had come in time
-        return [Log("round not completed", {"group": self._config.group, "why": f"node {node_id} is gone: {why}"})]
+        return [
+            Log(
+                "round not completed",
+                {"group": self._config.group, "why": f"node {node_id} is gone: {why}"},
+            )
+        ]
 
     def judge(self, why: str) -> list[Effect]:
         """Dissolve the round if too few nodes are healthy (`min_healthy`). `why` is what has changed."""
-        if self.stage is not Stage.COMPLETE or self.is_closed or not self.ranks or not self.is_short:
+        if (
+            self.stage is not Stage.COMPLETE
+            or self.is_closed
+            or not self.ranks
+            or not self.is_short
+        ):
             return []
         return self.dissolve(why)
 
@@ -271,7 +294,11 @@ class Rounds:
         return self._to(self._roster.nodes[self.host], HostStore(self.round))
 
     def hosted(self, node: Node, round_: RendezvousRound, address: str) -> list[Effect]:
-        if self.stage is not Stage.HOSTING or round_ != self.round or self.host != node.spec.node_id:
+        if (
+            self.stage is not Stage.HOSTING
+            or round_ != self.round
+            or self.host != node.spec.node_id
+        ):
             return []  # of a round that came to nothing
         if not 0 < len(address) <= ADDRESS_CHARS_MAX or not address.isprintable():
             return [Close(node.link or 0, f"an address of {len(address)} characters for its store")]
@@ -293,7 +320,9 @@ class Rounds:
         assert self.round is not None
         rank = self.ranks[node_id]
         workers = self._workers.get(rank)
-        return RoundComplete(RoundInfo(self.round, rank, self.size, self._address, self._restarts, workers))
+        return RoundComplete(
+            RoundInfo(self.round, rank, self.size, self._address, self._restarts, workers)
+        )
 
     def dissolve(self, why: str, knows: str = "") -> list[Effect]:
         """End the round, and tell its living nodes, except the one that `knows`."""
@@ -302,7 +331,9 @@ class Rounds:
         previous = self.ranks
         out: list[Effect] = [
             *self._publish(EventKind.RENDEZVOUS_DISSOLVED, why),
-            SendToNodes(told, self._roster.links([node_id for node_id in previous if node_id != knows])),
+            SendToNodes(
+                told, self._roster.links([node_id for node_id in previous if node_id != knows])
+            ),
         ]
         self._end()
         self._barrier.reopen(previous)
@@ -321,7 +352,10 @@ class Rounds:
             "other nodes run, with the same rendezvous id and endpoint"
         )
         refused = NodeRefused(NodeRefusal.TIMEOUT, why)
-        return [*self._publish(EventKind.RENDEZVOUS_FAILED, why), SendToNodes(refused, self._roster.links(here))]
+        return [
+            *self._publish(EventKind.RENDEZVOUS_FAILED, why),
+            SendToNodes(refused, self._roster.links(here)),
+        ]
 
     def close(self, why: str) -> list[Effect]:
         """Close the rendezvous. Nodes that wait or join get no round; one that is complete runs to its end."""
@@ -340,7 +374,11 @@ class Rounds:
         """After a restart of the lighthouse: a node is in a complete round. Restore it, unless it is certainly over."""
         out: list[Effect] = []
         if last.round.life != self._config.life and last.round.n > self._over and is_returning:
-            if self.stage is Stage.COMPLETE and self.round is not None and self.round.n < last.round.n:
+            if (
+                self.stage is Stage.COMPLETE
+                and self.round is not None
+                and self.round.n < last.round.n
+            ):
                 out += self.dissolve("a later round stands")
             if self.stage is Stage.FORMING:
                 self.stage, self.round, self.ranks = Stage.COMPLETE, last.round, {}
@@ -351,16 +389,27 @@ class Rounds:
                 self._told_waiting = 0
         self.heard_of(last.round)
         is_free = is_returning and last.rank not in self._taken and 0 <= last.rank < self.size
-        if self.stage is not Stage.COMPLETE or self.round != last.round or self.size != last.size or not is_free:
+        if (
+            self.stage is not Stage.COMPLETE
+            or self.round != last.round
+            or self.size != last.size
+            or not is_free
+        ):
             if is_returning:
                 self.remember(node, last)
-            ended = RoundDissolved(last.round, "the others went on without this node, of which nothing was heard")
+            ended = RoundDissolved(
+                last.round, "the others went on without this node, of which nothing was heard"
+            )
             return out + self._to(node, ended)
         self.ranks[node.spec.node_id] = last.rank
         self._workers[last.rank] = last.workers
         self._taken.add(last.rank)
         if not self.is_short:
-            fields: dict[str, object] = {"group": self._config.group, "round": str(self.round), "nodes": self.size}
+            fields: dict[str, object] = {
+                "group": self._config.group,
+                "round": str(self.round),
+                "nodes": self.size,
+            }
             out.append(Log("round goes on after a restart", fields))
         return out
 

@@ -99,7 +99,9 @@ class Attempts:
         self._end_until: float | None = None
 
     def next_deadline(self) -> float | None:
-        return min((at for at in (self._join_until, self._end_until) if at is not None), default=None)
+        return min(
+            (at for at in (self._join_until, self._end_until) if at is not None), default=None
+        )
 
     def receive(self, rank: int, message: FromRank, now: float) -> list[Send]:
         match message:
@@ -141,7 +143,11 @@ class Attempts:
             return []
         self._join_until = None
         missing = self._in(_Stage.AWAY)
-        who = f"ranks {missing}" if missing else f"{self._terms.min_ranks - len(self._stages)} more ranks"
+        who = (
+            f"ranks {missing}"
+            if missing
+            else f"{self._terms.min_ranks - len(self._stages)} more ranks"
+        )
         before = f"; before, rank {self._culprit}: {self._why}" if self._why else ""
         over = Over(f"{who} did not come within {self._terms.join_timeout_s:g} s{before}")
         return [(rank, over) for rank in self._in(_Stage.READY)]

@@ -128,7 +128,9 @@ class DrainAsked(msgspec.Struct, frozen=True):
     why: str
 
 
-RestartEvent = Joined | WorkerGone | RoundOver | NodesWait | Closed | JoinFailed | LinkChanged | DrainAsked
+RestartEvent = (
+    Joined | WorkerGone | RoundOver | NodesWait | Closed | JoinFailed | LinkChanged | DrainAsked
+)
 
 
 # ---- actions: what it wants done
@@ -207,7 +209,15 @@ class Report(msgspec.Struct, frozen=True):
 
 
 RestartAction = (
-    JoinNext | StartWorkers | StopWorkers | TellHealth | CloseGroup | GroupEnded | Exit | TellFailure | Report
+    JoinNext
+    | StartWorkers
+    | StopWorkers
+    | TellHealth
+    | CloseGroup
+    | GroupEnded
+    | Exit
+    | TellFailure
+    | Report
 )
 
 
@@ -279,7 +289,9 @@ class RestartBudget:
     def used(self) -> int:
         return sum(count - self._forgiven.get(group, 0) for group, count in self._restarts.items())
 
-    def ask(self, group: str, ran_s: float, steps: int, reached: int = 0, raised: str = "") -> float | Exhausted:
+    def ask(
+        self, group: str, ran_s: float, steps: int, reached: int = 0, raised: str = ""
+    ) -> float | Exhausted:
         """An attempt of this group has failed after `ran_s`, having committed `steps` steps, the last with the number
         `reached`. `raised`: see WorkerGone. Returns after how many seconds to start again."""
         policy = self._policy
@@ -291,11 +303,17 @@ class RestartBudget:
         if self.used >= policy.max_restarts:
             if policy.max_restarts <= 0:
                 return Exhausted("no restarts (--max-restarts)", was_given=False)
-            return Exhausted(f"{self.used} of {policy.max_restarts} restarts are used up", was_given=True)
+            return Exhausted(
+                f"{self.used} of {policy.max_restarts} restarts are used up", was_given=True
+            )
         self._quick = self._quick + 1 if ran_s < policy.quick_s else 0
         self._restarts[group] = self.restarts(group) + 1
         doublings = self._quick - 2
-        return min(policy.pause_max_s, policy.pause_s * 2.0 ** min(doublings, 30)) if doublings >= 0 else 0.0
+        return (
+            min(policy.pause_max_s, policy.pause_s * 2.0 ** min(doublings, 30))
+            if doublings >= 0
+            else 0.0
+        )
 
     def _no_progress(self, group: str, reached: int, raised: str) -> Exhausted | None:
         furthest = self._furthest.get(group, 0)
@@ -311,7 +329,9 @@ class RestartBudget:
             return None
         how = "raised this before the first step"
         if furthest:
-            how = f"ended without passing step {furthest}: the batch there, or this node, is suspect"
+            how = (
+                f"ended without passing step {furthest}: the batch there, or this node, is suspect"
+            )
         return Exhausted(f"{self._idle[group]} attempts in a row {how}", True)
 
 
@@ -386,12 +406,17 @@ class RestartMachine:
 
     def tick(self, now: float) -> list[RestartAction]:
         out = [action for group in self._groups.values() for action in self._tick(group, now)]
-        if self._is_over or any(group.stage is not AttemptStage.ENDED for group in self._groups.values()):
+        if self._is_over or any(
+            group.stage is not AttemptStage.ENDED for group in self._groups.values()
+        ):
             return out
         self._is_over = True
         codes = [group.code or CODE_OK for group in self._groups.values()]
         # What went wrong says more than that somebody asked for the end.
-        return [*out, Exit(next((c for c in codes if c not in (CODE_OK, CODE_DRAINED)), max(codes)))]
+        return [
+            *out,
+            Exit(next((c for c in codes if c not in (CODE_OK, CODE_DRAINED)), max(codes))),
+        ]
 
     def next_deadline(self) -> float | None:
         deadlines = [self._deadline(group) for group in self._groups.values()]
@@ -417,7 +442,10 @@ class RestartMachine:
                 # else it is on its way to the next round already
                 return self._restart_healthy(group, why, now)
             case NodesWait():
-                if group.stage is AttemptStage.RUNNING and self._config.policy is not RestartPolicyName.MIN_HEALTHY:
+                if (
+                    group.stage is AttemptStage.RUNNING
+                    and self._config.policy is not RestartPolicyName.MIN_HEALTHY
+                ):
                     return self._restart_healthy(group, "nodes wait for which there is room", now)
             case Closed(_, reason, was_spare):
                 return self._closed(group, reason, was_spare, now)
@@ -443,7 +471,10 @@ class RestartMachine:
         if gone.attempt != group.attempt or gone.local_rank not in group.alive:
             return []
         del group.alive[gone.local_rank]
-        group.steps, group.reached = max(group.steps, gone.steps or 0), max(group.reached, gone.reached)
+        group.steps, group.reached = (
+            max(group.steps, gone.steps or 0),
+            max(group.reached, gone.reached),
+        )
         has_run_long = now - group.started_at >= self._config.budget.quick_s
         if gone.steps or (gone.steps is None and has_run_long):
             group.trained_in = group.trained_in or group.attempt
@@ -463,7 +494,10 @@ class RestartMachine:
             return self._end(group, CODE_OK, "")
         if group.size == 1:
             group.is_closed = True
-            return [CloseGroup(group.name, "its only node has finished"), *self._end(group, CODE_OK, "")]
+            return [
+                CloseGroup(group.name, "its only node has finished"),
+                *self._end(group, CODE_OK, ""),
+            ]
         group.stage = AttemptStage.FINISHED
         return [TellHealth(group.name, NodeHealth.FINISHED)]
 
@@ -475,18 +509,28 @@ class RestartMachine:
             return self._give_up(group, gone.code, why, "it asks not to be started again", now)
         if gone.would_fail_again and group.steps == 0 and group.trained_in in (0, group.attempt):
             code = CODE_DO_NOT_RESTART if self._config.budget.max_restarts else CODE_FAILED
-            return self._give_up(group, code, why, "no restart: it would fail again", now, ends_job=True)
+            return self._give_up(
+                group, code, why, "no restart: it would fail again", now, ends_job=True
+            )
         if self._config.policy is RestartPolicyName.MIN_HEALTHY and not group.is_closed:
             group.why = why
             told = TellFailure(group.name, why, "no restart while enough nodes are healthy")
-            return [told, TellHealth(group.name, NodeHealth.UNHEALTHY)] if group.failures == 1 else []
+            return (
+                [told, TellHealth(group.name, NodeHealth.UNHEALTHY)] if group.failures == 1 else []
+            )
         # A script without es.Manager counts no steps.
-        return self._ask_budget(group, why, now, gone.raised if group.name or gone.steps is not None else "")
+        return self._ask_budget(
+            group, why, now, gone.raised if group.name or gone.steps is not None else ""
+        )
 
-    def _ask_budget(self, group: _Group, why: str, now: float, raised: str = "") -> list[RestartAction]:
+    def _ask_budget(
+        self, group: _Group, why: str, now: float, raised: str = ""
+    ) -> list[RestartAction]:
         if group.is_closed:
             return self._give_up(group, CODE_FAILED, why, "its rendezvous is closed", now)
-        answer = self._budget.ask(group.name, now - group.started_at, group.steps, group.reached, raised)
+        answer = self._budget.ask(
+            group.name, now - group.started_at, group.steps, group.reached, raised
+        )
         if isinstance(answer, Exhausted):
             # as torchrun's, where none was asked for
             code = CODE_DO_NOT_RESTART if answer.was_given else CODE_FAILED
@@ -502,9 +546,15 @@ class RestartMachine:
 
     def _reached(self, group: _Group) -> list[_Group]:
         """Whom a failure of this group concerns."""
-        return list(self._groups.values()) if self._config.policy is RestartPolicyName.ANY_FAILED else [group]
+        return (
+            list(self._groups.values())
+            if self._config.policy is RestartPolicyName.ANY_FAILED
+            else [group]
+        )
 
-    def _closed(self, group: _Group, reason: str, was_spare: bool, now: float) -> list[RestartAction]:
+    def _closed(
+        self, group: _Group, reason: str, was_spare: bool, now: float
+    ) -> list[RestartAction]:
         group.is_closed = True
         code = code_in(reason)
         match group.stage:
@@ -513,7 +563,10 @@ class RestartMachine:
             case AttemptStage.RUNNING if group.failures and not group.alive:
                 return self._end(group, CODE_OK, "")  # MIN_HEALTHY: the others have done its work
             case AttemptStage.STOPPING if group.code is None:
-                group.code, group.why = code if code is not None else CODE_FAILED, CLOSED_BY + reason
+                group.code, group.why = (
+                    code if code is not None else CODE_FAILED,
+                    CLOSED_BY + reason,
+                )
             case AttemptStage.FINISHED:
                 return self._end(group, code or CODE_OK, CLOSED_BY + reason if code else "")
             case AttemptStage.JOINING | AttemptStage.PAUSING:
@@ -523,7 +576,11 @@ class RestartMachine:
         return []
 
     def _drain(self, event: DrainAsked, now: float) -> list[RestartAction]:
-        how = "workers are killed" if self._is_draining else "workers are asked to leave; a second signal kills them"
+        how = (
+            "workers are killed"
+            if self._is_draining
+            else "workers are asked to leave; a second signal kills them"
+        )
         out: list[RestartAction] = [Report(f"{event.why}: {how}", {})]
         for group in self._groups.values():
             match group.stage:
@@ -542,7 +599,10 @@ class RestartMachine:
 
     def _restart_healthy(self, group: _Group, why: str, now: float) -> list[RestartAction]:
         """Nothing failed here."""
-        return [Report("all workers start again", {"group": group.name, "why": why}), *self._restart(group, now)]
+        return [
+            Report("all workers start again", {"group": group.name, "why": why}),
+            *self._restart(group, now),
+        ]
 
     def _restart(self, group: _Group, now: float) -> list[RestartAction]:
         if group.stage is AttemptStage.RUNNING and group.alive:
@@ -594,7 +654,12 @@ class RestartMachine:
         return [JoinNext(group.name, self._budget.restarts(group.name))]
 
     def _end(self, group: _Group, code: int, why: str) -> list[RestartAction]:
-        group.stage, group.code, group.kill_at, group.abandon_at = AttemptStage.ENDED, code, None, None
+        group.stage, group.code, group.kill_at, group.abandon_at = (
+            AttemptStage.ENDED,
+            code,
+            None,
+            None,
+        )
         return [GroupEnded(group.name, code, why)]
 
     def _tick(self, group: _Group, now: float) -> list[RestartAction]:
@@ -603,14 +668,19 @@ class RestartMachine:
         if group.abandon_at is not None and now >= group.abandon_at:
             left: dict[str, object] = {"group": group.name, "workers": sorted(group.alive)}
             why = "workers did not end after SIGKILL: what they hold cannot be had again without a restart of the host"
-            return [Report("workers abandoned", left), *self._end(group, group.code or CODE_FAILED, why)]
+            return [
+                Report("workers abandoned", left),
+                *self._end(group, group.code or CODE_FAILED, why),
+            ]
         if group.stage is AttemptStage.PAUSING and now >= group.resume_at:
             return self._stopped(group, now)
         alone_until = self._alone_until(group)
         if alone_until is not None and now >= alone_until:
             if group.stage is AttemptStage.FINISHED:
                 return self._end(group, CODE_OK, "")
-            return self._end(group, CODE_FAILED, "its workers failed, and there is no lighthouse to ask")
+            return self._end(
+                group, CODE_FAILED, "its workers failed, and there is no lighthouse to ask"
+            )
         return []
 
     def _deadline(self, group: _Group) -> float | None:
@@ -623,8 +693,14 @@ class RestartMachine:
 
     def _alone_until(self, group: _Group) -> float | None:
         """Nothing runs here, and without a lighthouse nobody can say what the others do."""
-        is_idle = group.stage is AttemptStage.FINISHED or (group.stage is AttemptStage.RUNNING and not group.alive)
-        return group.link_lost_at + self._config.alone_s if is_idle and group.link_lost_at is not None else None
+        is_idle = group.stage is AttemptStage.FINISHED or (
+            group.stage is AttemptStage.RUNNING and not group.alive
+        )
+        return (
+            group.link_lost_at + self._config.alone_s
+            if is_idle and group.link_lost_at is not None
+            else None
+        )
 
 
 def _how(gone: WorkerGone) -> str:

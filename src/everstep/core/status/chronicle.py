@@ -86,8 +86,12 @@ class Incident(msgspec.Struct):
     @property
     def sentence(self) -> str:
         who = f"group {self.group}" if self.group else "a worker"
-        back = f"back after {self.back_after_s:.1f} s" if self.back_after_s is not None else self.then
-        return "; ".join(filter(None, (f"{who} failed: {self.cause or 'cause unknown'}", self.went_on, back)))
+        back = (
+            f"back after {self.back_after_s:.1f} s" if self.back_after_s is not None else self.then
+        )
+        return "; ".join(
+            filter(None, (f"{who} failed: {self.cause or 'cause unknown'}", self.went_on, back))
+        )
 
 
 class Chronicle:
@@ -172,7 +176,13 @@ class Chronicle:
         why = event.evidence or cause
         record = self._record(event.replica_id)
         record.turn(GroupState.FAILED if cause != "silent" else GroupState.SILENT, event.at, why)
-        record.failure, record.failed_at, record.then, record.log, record.last_words = why, event.at, "", "", ""
+        record.failure, record.failed_at, record.then, record.log, record.last_words = (
+            why,
+            event.at,
+            "",
+            "",
+            "",
+        )
         self._begin(Incident(event.at, event.replica_id, why))
 
     def _begin(self, incident: Incident) -> Incident:
@@ -193,11 +203,21 @@ class Chronicle:
         record.restarts, record.restarts_max = event.restarts, event.restarts_max
         # else it is on its way already
         if record.state in (GroupState.FAILED, GroupState.SILENT, GroupState.RUNNING):
-            record.turn(GroupState.RESTARTING if event.is_restarted else GroupState.FAILED, event.at, event.evidence)
+            record.turn(
+                GroupState.RESTARTING if event.is_restarted else GroupState.FAILED,
+                event.at,
+                event.evidence,
+            )
             record.since = incident.at
 
     def _closed(self, event: JobEvent) -> None:
         record = self.groups.get(event.group)
-        if record is not None and record.state in (GroupState.STARTING, GroupState.RUNNING, GroupState.RESTARTING):
+        if record is not None and record.state in (
+            GroupState.STARTING,
+            GroupState.RUNNING,
+            GroupState.RESTARTING,
+        ):
             is_failure = "exit code" in event.evidence
-            record.turn(GroupState.FAILED if is_failure else GroupState.FINISHED, event.at, event.evidence)
+            record.turn(
+                GroupState.FAILED if is_failure else GroupState.FINISHED, event.at, event.evidence
+            )

@@ -16,7 +16,17 @@ import msgspec
 from everstep.core.messages import Cause, Log, Publish
 from everstep.core.types import NAMES_MAX, FailureRound, MemberId, Quorum
 
-_NOT_LOGGED = ("kind", "job_id", "cursor", "at", "replica_id", "incarnation", "members", "stacks", "snapshot")
+_NOT_LOGGED = (
+    "kind",
+    "job_id",
+    "cursor",
+    "at",
+    "replica_id",
+    "incarnation",
+    "members",
+    "stacks",
+    "snapshot",
+)
 _CURSOR = re.compile(r"([0-9a-zA-Z_.-]{1,80})-(\d{1,18})")
 
 
@@ -121,9 +131,19 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def line(self) -> Log:
         """The event as a line of the lighthouse's log."""
-        fields = {name: value for name, value in msgspec.to_builtins(self).items() if name not in _NOT_LOGGED}
-        words = {name: ",".join(value) if isinstance(value, tuple) else value for name, value in fields.items()}
-        return Log(self.kind.value.replace("-", " "), {"member": self.member, **words} if self.replica_id else words)
+        fields = {
+            name: value
+            for name, value in msgspec.to_builtins(self).items()
+            if name not in _NOT_LOGGED
+        }
+        words = {
+            name: ",".join(value) if isinstance(value, tuple) else value
+            for name, value in fields.items()
+        }
+        return Log(
+            self.kind.value.replace("-", " "),
+            {"member": self.member, **words} if self.replica_id else words,
+        )
 
 
 def of_member(
@@ -157,7 +177,11 @@ def of_quorum(
 ) -> Publish:
     """`quorum`, and how it differs from the one before."""
     joined = (m for m in quorum.member_ids if before is None or not before.is_member(m))
-    left = (m for m in before.member_ids if not quorum.is_member(m)) if before is not None else iter(())
+    left = (
+        (m for m in before.member_ids if not quorum.is_member(m))
+        if before is not None
+        else iter(())
+    )
     event = JobEvent(
         kind=kind,
         quorum_id=str(quorum.id),
@@ -198,7 +222,9 @@ class EventLog:
 
     def append(self, event: JobEvent, at: float) -> JobEvent:
         self._last += 1
-        entry = msgspec.structs.replace(event, job_id=self._job_id, cursor=self.cursor, at=round(at, 6))
+        entry = msgspec.structs.replace(
+            event, job_id=self._job_id, cursor=self.cursor, at=round(at, 6)
+        )
         self._events.append(entry)
         return entry
 

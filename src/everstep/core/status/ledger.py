@@ -39,7 +39,11 @@ class Spent(msgspec.Struct, frozen=True, array_like=True):
 class Ledger(msgspec.Struct):
     """One process's. The training thread books; any thread may read: what is booked is replaced in one store."""
 
-    _booked: tuple[tuple[float, ...], Account, float] = ((0.0,) * len(Account), Account.WAITING, 0.0)
+    _booked: tuple[tuple[float, ...], Account, float] = (
+        (0.0,) * len(Account),
+        Account.WAITING,
+        0.0,
+    )
 
     def begin(self, now: float) -> None:
         self._booked = (self._booked[0], Account.WAITING, now)
@@ -82,7 +86,10 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
 
     def after(self, before: Spent, now: Spent, share: float, at: float) -> "JobTime":
         """`before`, `now`: a member's since the last call, with which `share` of all groups trained."""
-        total_s, training_s = (now.total_ms - before.total_ms) / 1e3, (now.training_ms - before.training_ms) / 1e3
+        total_s, training_s = (
+            (now.total_ms - before.total_ms) / 1e3,
+            (now.training_ms - before.training_ms) / 1e3,
+        )
         return JobTime(
             self.began_at or at - total_s,
             at,
@@ -106,5 +113,11 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     def lost(self, at: float) -> dict[str, float]:
         """What the rest of that time went to, as parts of the whole."""
         wall_s = max(at - self.began_at, 1e-3)
-        parts = {"missing groups": self.missing_s / wall_s, "failures and waits": self.disturbed_s / wall_s}
-        return {**parts, "restarts of the whole job": max(0.0, 1 - self.goodput(at) - sum(parts.values()))}
+        parts = {
+            "missing groups": self.missing_s / wall_s,
+            "failures and waits": self.disturbed_s / wall_s,
+        }
+        return {
+            **parts,
+            "restarts of the whole job": max(0.0, 1 - self.goodput(at) - sum(parts.values())),
+        }

@@ -11,7 +11,10 @@ from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import MemberId, Newest, Phase
 
 MEMBERS_MAX = 10_000  # whose latest recovery is remembered; the one that began first goes first
-COUNTS = (("retries", EventKind.RECOVERY_RETRIED), ("digest_errors", EventKind.RECOVERY_DIGEST_ERROR))
+COUNTS = (
+    ("retries", EventKind.RECOVERY_RETRIED),
+    ("digest_errors", EventKind.RECOVERY_DIGEST_ERROR),
+)
 
 
 class RecoveryBook:
@@ -31,7 +34,10 @@ class RecoveryBook:
         out: list[Effect] = []
         before = self._reports.get(member)
         if before is None or report.quorum_id > before.quorum_id:
-            out += [*self.gone(member, "it began another one"), _told(EventKind.RECOVERY_STARTED, member, report)]
+            out += [
+                *self.gone(member, "it began another one"),
+                _told(EventKind.RECOVERY_STARTED, member, report),
+            ]
             before = RecoveryReport(quorum_id=report.quorum_id, step=report.step)
         elif report.quorum_id < before.quorum_id or before.outcome is not RecoveryOutcome.FETCHING:
             return []
@@ -57,10 +63,23 @@ class RecoveryBook:
         report = self._reports.get(member)
         if report is None:
             return None
-        fields = {name: getattr(report, name) for name in ("step", "done_bytes", "total_bytes", "bytes_per_s")}
-        counts = {"retries": report.retries, "digest_errors": report.digest_errors, "transport": report.transport}
+        fields = {
+            name: getattr(report, name)
+            for name in ("step", "done_bytes", "total_bytes", "bytes_per_s")
+        }
+        counts = {
+            "retries": report.retries,
+            "digest_errors": report.digest_errors,
+            "transport": report.transport,
+        }
         seconds, donors = round(report.seconds, 3), list(report.donors[:DONORS_MAX])
-        return {"outcome": report.outcome.word, **fields, "seconds": seconds, "donors": donors, **counts}
+        return {
+            "outcome": report.outcome.word,
+            **fields,
+            "seconds": seconds,
+            "donors": donors,
+            **counts,
+        }
 
 
 def _told(kind: EventKind, member: MemberId, report: RecoveryReport) -> Publish:
@@ -85,11 +104,18 @@ def _told(kind: EventKind, member: MemberId, report: RecoveryReport) -> Publish:
 
 
 def overview(
-    state: JobState, roster: Roster, joiners: Collection[MemberId], recoveries: RecoveryBook, now: float
+    state: JobState,
+    roster: Roster,
+    joiners: Collection[MemberId],
+    recoveries: RecoveryBook,
+    now: float,
 ) -> dict[str, object]:
     """Plain JSON values, with a row for each process that said Hello."""
     peers = list(roster.peers())
-    rows = [{**_row(p, _standing(p, state, joiners), now), "recovery": recoveries.status(p.member)} for p in peers]
+    rows = [
+        {**_row(p, _standing(p, state, joiners), now), "recovery": recoveries.status(p.member)}
+        for p in peers
+    ]
     return {
         "epoch": state.epoch,
         "history": state.history,

@@ -20,13 +20,17 @@ COUNTS = (("retries", "retries"), ("digest_errors", "digest errors"))
 Job = Mapping[str, Any]  # as in /api/v1/status, under `jobs`
 
 
-def summary(job_id: str, job: Job, chronicle: Chronicle, at: float, rows_max: int | None = None) -> dict[str, object]:
+def summary(
+    job_id: str, job: Job, chronicle: Chronicle, at: float, rows_max: int | None = None
+) -> dict[str, object]:
     """Plain JSON values. `at`: the time now, in the chronicle's terms. Shows at most
     `rows_max` groups, those in trouble rather than others."""
     present = {row["replica_id"]: row for row in job["members"] if row["connected"]}
     states = {name: _state_of(row) for name, row in present.items()}
     chronicle.agree({name: state for name, state in states.items() if state is not None}, at)
-    records = sorted(chronicle.groups.values(), key=lambda r: (r.state in WELL, natural_key(r.name)))
+    records = sorted(
+        chronicle.groups.values(), key=lambda r: (r.state in WELL, natural_key(r.name))
+    )
     shown = sorted(records[:rows_max], key=lambda r: natural_key(r.name))
     rows = [_row(record, present.get(record.name), job_id, job) for record in shown]
     # RUNNING: no replica group
@@ -47,13 +51,20 @@ def summary(job_id: str, job: Job, chronicle: Chronicle, at: float, rows_max: in
         "training": training,
         "wanted": max(len(wanted), job["expected_groups"]) if word != "finished" else 0,
         "goodput": round(time.goodput(until), 4) if time.began_at else None,
-        "lost": {why: round(part, 4) for why, part in time.lost(until).items()} if time.began_at else {},
+        "lost": {why: round(part, 4) for why, part in time.lost(until).items()}
+        if time.began_at
+        else {},
         **pace,
         "known": len(records),
         "excluded_nodes": job["excluded_nodes"],
         "groups": rows,
         "incidents": [
-            {"at": incident.at, "group": incident.group, "text": incident.sentence, "log": incident.log}
+            {
+                "at": incident.at,
+                "group": incident.group,
+                "text": incident.sentence,
+                "log": incident.log,
+            }
             for incident in list(chronicle.incidents)[: -INCIDENTS_MAX - 1 : -1]
         ],
         "incidents_since": chronicle.began_at,
@@ -82,20 +93,32 @@ def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[str
     if training:
         pace = job["pace"]
         silence_s, usual = pace["step_s_ago"], pace["usual_steps_per_s"]
-        if silence_s is not None and silence_s > max(STALLED_S, STALLED_FACTOR / usual if usual else 0.0):
+        if silence_s is not None and silence_s > max(
+            STALLED_S, STALLED_FACTOR / usual if usual else 0.0
+        ):
             return "stalled", f"no step for {silence_s:.0f} s{_who_holds_up(job)}"
         missing = job["expected_groups"] - len(records)
-        return "training", f"groups that have not come: {missing} of {job['expected_groups']}" if missing > 0 else ""
+        return (
+            "training",
+            f"groups that have not come: {missing} of {job['expected_groups']}"
+            if missing > 0
+            else "",
+        )
     if any(record.state is GroupState.RUNNING for record in records):
         return "running", ""
-    if any(record.state in (GroupState.STARTING, GroupState.RECOVERING, GroupState.WAITING) for record in records):
+    if any(
+        record.state in (GroupState.STARTING, GroupState.RECOVERING, GroupState.WAITING)
+        for record in records
+    ):
         return "starting", "no group has begun its first step yet"
     return "not training", "no group is left that trains" if records else "no group has come yet"
 
 
 def _who_holds_up(job: Job) -> str:
     """Whom the others wait for, where they wait."""
-    members = [row for row in job["members"] if row["connected"] and row["state"] in ("member", "leaving")]
+    members = [
+        row for row in job["members"] if row["connected"] and row["state"] in ("member", "leaving")
+    ]
     busy = [row for row in members if row["activity"] != "waiting"]
     if not busy or len(busy) == len(members):
         return ""
@@ -112,7 +135,11 @@ def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict
     nodes = job["rendezvous"].get(record.name, {})
     machines = nodes.get("machines", [])
     more = f" +{len(machines) - 1}" if len(machines) > 1 else ""
-    host = machines[0] + more if machines else record.host or (member["host"] if member is not None else "")
+    host = (
+        machines[0] + more
+        if machines
+        else record.host or (member["host"] if member is not None else "")
+    )
     return {
         "name": record.name,
         "state": record.state.value,
@@ -181,7 +208,9 @@ def _next(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> str
 
 def progress(recovery: Mapping[str, Any]) -> str:
     """A member's `recovery`, or one that has ended, as one phrase: `512 of 1074 MB, 431 MB/s, from 0#1, 1#1`."""
-    done, total, rate = (recovery[name] / 1e6 for name in ("done_bytes", "total_bytes", "bytes_per_s"))
+    done, total, rate = (
+        recovery[name] / 1e6 for name in ("done_bytes", "total_bytes", "bytes_per_s")
+    )
     if not total:
         return f"asking {', '.join(recovery['donors']) or 'nobody'} for the state"
     digits = 0 if total >= 100 else 2
