@@ -98,7 +98,7 @@ $(TRAINERS)/torch-tests: $(TRAINERS)/.installed
 	  tar xf pytorch_*.orig.tar.xz -C $(abspath $@) --transform 's,.*/,,' --wildcards \
 	    '*/server/test/local_elastic_agent_test.py' '*/test/distributed/test_store.py'
 
-lint: $(STAMP) ## ruff (rules and format) and mypy in strict mode
+lint: $(STAMP) ## ruff (rules and format) on all code, and strict mypy on src
 	$(PY) -m ruff check
 	$(PY) -m ruff format --check
 	nice $(PY) -m mypy
