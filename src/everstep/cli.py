@@ -73,9 +73,12 @@ def _parser() -> argparse.ArgumentParser:
         "run",
         help="Start the workers of a job and keep them running; takes every option of torchrun.",
     )
-    commands.add_parser(
-        "config",
-        help="`config show`: print every option of a command line of `run`, and who said it.",
+    config = commands.add_parser(
+        "config", help="`config show`: print every option of `run`, and where its value is from."
+    )
+    config.set_defaults(command=lambda _: config.print_help())
+    config.add_subparsers(metavar="COMMAND").add_parser(
+        "show", help="Take the arguments of `everstep run`; print each option and its source."
     )
     for name, (command, options) in COMMANDS.items():
         one = commands.add_parser(name, help=command.__doc__, description=command.__doc__)

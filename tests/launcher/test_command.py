@@ -97,3 +97,11 @@ def test_config_show_says_where_each_value_is_from(spawn: Spawner, tmp_path: Pat
                  "--monitor-interval 0.1 (default)", "training_script train.py --json",
                  f"--role [bold] ({path})"):  # fmt: skip
         assert line in lines
+
+
+@pytest.mark.parametrize("words", [[], ["--help"], ["-h"]])
+def test_config_alone_prints_its_help(spawn: Spawner, words: list[str]) -> None:
+    command = spawn(["-m", "everstep.cli", "config", *words])
+    assert command.wait() == 0, command.output()
+    assert "usage: everstep config" in command.output()
+    assert "show" in command.output()
