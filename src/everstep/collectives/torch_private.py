@@ -158,6 +158,9 @@ def new_nccl(rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Store]:
     group = _nccl_class()
     options = group.Options()
     options.group_name = _NCCL_GROUP  # type: ignore[assignment]  # a name is text
+    # From torch 2.15 on the constructor would connect, before the members have exchanged the id.
+    if hasattr(options, "lazy_init"):
+        options.lazy_init = True
     # Connecting returns at once, or has a timeout. A blocking one waits in NCCL for every peer, alive or not.
     options.config.blocking = 0
     # Ours ends first (nccl.py); torch's would find fault with operations, and leave aborting to others.
