@@ -1,0 +1,42 @@
+"""Commands that are printed for people to copy into a shell.
+
+Every such command is made here. Names of jobs, groups, nodes and files may contain blanks, quotes
+and semicolons, or begin with a dash, and a command must mean the same after it was pasted.
+"""
+
+import shlex
+
+
+def shell_command(*words: object) -> str:
+    """Return the line that makes a POSIX shell run exactly these words."""
+    return shlex.join(str(word) for word in words)
+
+
+def everstep_command(name: str, /, *arguments: object, **options: object) -> str:
+    """Return the line for `everstep NAME` with these arguments and options.
+
+    An option whose value is None or "" is left out, and True makes a flag without a value.
+
+    >>> everstep_command("drain", 0, job="night run", token_file=None)
+    "everstep drain 0 --job 'night run'"
+    """
+    flags = [word for option, value in options.items() for word in _option(option, value)]
+    words = [str(argument) for argument in arguments]
+    if name == "run":
+        # Whatever follows the script belongs to the script.
+        return shell_command("everstep", name, *flags, *words)
+    if any(word.startswith("-") for word in words):
+        return shell_command("everstep", name, *flags, "--", *words)
+    return shell_command("everstep", name, *words, *flags)
+
+
+def _option(name: str, value: object) -> list[str]:
+    flag = f"--{name.replace('_', '-')}"
+    if value is None or value is False or value == "":
+        return []
+    if value is True:
+        return [flag]
+    if str(value).startswith("-"):
+        # As a word of its own, the value would be taken for another option.
+        return [f"{flag}={value}"]
+    return [flag, str(value)]
