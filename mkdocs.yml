@@ -49,6 +49,7 @@ nav:
       - docs/security.md
       - docs/observability.md
       - docs/troubleshooting.md
+      - docs/upgrade.md
   - When something fails:
       - docs/failures.md
       - docs/hangs.md
