@@ -23,7 +23,7 @@ from everstep.core.rendezvous import node as nodes
 from everstep.core.rendezvous import node_messages, rendezvous_nodes
 from everstep.core.status import ledger
 from everstep.core.types import Action, LineageEntry, MemberId, Phase, QuorumId, Report, genesis
-from everstep.launcher.options import KINDS, OPTIONS, Option
+from everstep.launcher.option_table import OPTIONS, Option
 from everstep.link import auth, client, codec, server
 
 DOCS = Path(__file__).parent
@@ -304,8 +304,9 @@ def _torchrun_options() -> Iterator[str]:
 
 
 def _our_options() -> Iterator[str]:
-    rows = [(_flags(o), f"`{o.variable}`", _explained(o)) for o in OPTIONS if o.of == "everstep"]
-    yield from _table(("option", "variable", ""), rows)
+    ours = [option for option in OPTIONS if option.of == "everstep"]
+    rows = [(_flags(o), f"`{o.variable}`", _default(o), _explained(o)) for o in ours]
+    yield from _table(("option", "variable", "default", ""), rows)
 
 
 def _ft_launcher_options() -> Iterator[str]:
@@ -320,17 +321,15 @@ def _ft_launcher_options() -> Iterator[str]:
 
 
 def _flags(option: Option) -> str:
-    return ", ".join(
-        f"`{flag}`" for flag in option.flags if "_" not in flag and "-param-" not in flag
-    )
+    return ", ".join(f"`{flag}`" for flag in option.usual_flags)
 
 
 def _explained(option: Option) -> str:
-    return "Without effect. " * (option.mark == "~") + option.help
+    return option.explained if option.has_effect else f"Without effect. {option.explained}"
 
 
 def _default(option: Option) -> str:
-    return f"`{option.default}`" if option.default and option.kind is not KINDS["flag"] else ""
+    return f"`{option.default}`" if option.default and not option.is_switch else option.otherwise
 
 
 def _exit_codes() -> Iterator[str]:

@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from everstep.errors import ConfigError, LighthouseRefused
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import connect, request
+from everstep.spelling import OFF
 
 SHARED_MEMORY_MIB = 1024
 DISK_MIB = 1024
@@ -33,7 +34,6 @@ GPU_WAIT_S = 60.0  # without its persistence mode the driver starts first
 GPU_FIELDS = "index,name,ecc.errors.uncorrected.volatile.total,clocks_throttle_reasons.hw_slowdown"
 CHECK_S = 120.0  # for the command
 HOUR_S = 3600.0
-OFF = "off"  # in place of a command: no checks at all
 LOGGED_BYTES = 1 << 20  # of its output, the end, where it fails
 OUTPUT_BYTES = 150  # of that, again the end: the lighthouse keeps 200 characters of a reason
 PAUSE_S = 5.0  # before each look

@@ -1,12 +1,13 @@
 """`everstep run` and `everstep config show` as processes: what they print, and how they end."""
 
+import re
 import time
 from pathlib import Path
 
 import pytest
 
 from everstep.exit_codes import ExitCode
-from everstep.launcher.options import OPTIONS
+from everstep.launcher.option_table import OPTIONS
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import quickest
 
@@ -20,7 +21,7 @@ CLEAN = {
 }
 
 
-def test_the_help_has_the_usual_options_on_two_screens_and_is_quick(spawn: Spawner) -> None:
+def test_the_help_has_examples_then_our_options_on_two_screens_and_is_quick(spawn: Spawner) -> None:
     shown: list[Spawned] = []
 
     def took_s() -> float:
@@ -32,8 +33,14 @@ def test_the_help_has_the_usual_options_on_two_screens_and_is_quick(spawn: Spawn
     assert quickest(took_s, HELP_TIME_MAX_S) < HELP_TIME_MAX_S
     text = shown[0].stdout_path.read_text()
     assert len(text.splitlines()) <= 2 * SCREEN_LINES
-    for flag in ("--replica-groups", "--nproc-per-node", "--max-restarts", "--tee", "--help-all"):
-        assert flag in text
+    examples, _, rest = text.partition("Everstep's options:")
+    ours, _, torchruns = rest.partition("All of torchrun's options")
+    assert examples.count("  everstep run ") == 2
+    flags = [option.flag for option in OPTIONS if option.of == "everstep" and option.has_effect]
+    assert re.findall(r"^  (--[\w-]+)", ours, flags=re.MULTILINE) == flags
+    assert ours.count("Default:") == len(flags)
+    assert "--nproc-per-node" in torchruns.splitlines()[0]
+    assert "--help-all" in torchruns
 
 
 def test_help_all_names_every_option(spawn: Spawner) -> None:

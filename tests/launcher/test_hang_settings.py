@@ -8,7 +8,7 @@ import pytest
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE
 from everstep.core.restarts.restart_policy import RestartPolicyName
 from everstep.errors import ConfigError
-from everstep.launcher.options import OPTIONS
+from everstep.launcher.option_table import OPTIONS
 from tests.launcher.typed import settings, values
 
 SECTION = """
@@ -177,5 +177,5 @@ def test_how_long_workers_may_take_to_stop_is_said_as_ft_launcher_says_it() -> N
     assert (found.shutdown_timeout_s, found.said.term_timeout) == (12.5, 600.0)
     assert settings("--workers-stop-timeout 12.5 --shutdown-timeout 7 x.py").shutdown_timeout_s == 7
     assert (settings().shutdown_timeout_s, settings().said.term_timeout) == (30, None)
-    with pytest.raises(ConfigError, match="--term-timeout='-1' must be a number, 0 or more"):
+    with pytest.raises(ConfigError, match="--term-timeout='-1' must be a number of seconds"):
         settings("--term-timeout -1 x.py")

@@ -5,7 +5,7 @@ import argparse
 import pytest
 from torch.distributed.run import get_args_parser
 
-from everstep.launcher.options import BY_NAME, KINDS, OPTIONS, Option
+from everstep.launcher.option_table import BY_NAME, OPTIONS, Option
 from tests.launcher.typed import values
 
 TORCHRUN_OPTIONS = tuple(option for option in OPTIONS if option.of == "torchrun")
@@ -34,7 +34,7 @@ def test_an_option_has_their_names_default_choices_and_type(
     assert list(mine.flags) == list(action.option_strings)
     assert _read(mine, mine.default) == _read(mine, action.default)
     assert not action.choices or mine.kind.said == f"one of {', '.join(action.choices)}"
-    assert (action.nargs == 0) == (mine.kind is KINDS["flag"])
+    assert (action.nargs == 0) == mine.is_switch
 
 
 def test_they_read_the_same_variables(

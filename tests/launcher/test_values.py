@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from everstep.errors import ConfigError
-from everstep.launcher.options import OPTIONS
+from everstep.launcher.option_table import OPTIONS
 from tests.launcher.typed import values
 
 
@@ -66,7 +66,7 @@ def test_a_script_on_the_command_line_replaces_that_of_the_file_with_its_argumen
         ("a.yaml", "role: [a]", r"role is \['a'\]; give one text"),
         ("a.yaml", "max_restarts:", "must be a whole number"),
         ("a.yaml", "start_method: thread", "must be one of spawn, fork, forkserver"),
-        ("a.yaml", "rdzv_conf: {ranks: 'a,b'}", "must be KEY=VALUE"),
+        ("a.yaml", "rdzv_conf: {ranks: [a, b]}", "give KEY=VALUE"),
         ("a.yaml", "- nnodes", "must be a table of options"),
         ("a.yaml", "nnodes: [", "is no YAML"),
         ("a.yaml", "nnodes: !!python/object/apply:os.system [ls]", r"nnodes is \['ls'\]"),
@@ -82,8 +82,8 @@ def test_a_wrong_file_says_what_is_wrong(tmp_path: Path, name: str, text: str, w
 def test_a_file_that_is_not_there_or_no_text_is_said(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read: No such file"):
         values(f"--config {tmp_path}/a.yaml x.py")
-    (tmp_path / "b.yaml").write_bytes(b"\xff\xfe")
-    with pytest.raises(ConfigError, match="is no YAML: 'utf-8' codec"):
+    (tmp_path / "b.yaml").write_bytes(b"nnodes: 1\nrole: \xe9\n")
+    with pytest.raises(ConfigError, match="is no text in line 2: save it as UTF-8"):
         values(f"--config {tmp_path}/b.yaml x.py")
 
 

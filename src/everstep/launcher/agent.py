@@ -54,7 +54,7 @@ from everstep.errors import ConfigError
 from everstep.launcher.embedded import lighthouse_of, with_token
 from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
 from everstep.launcher.machine import cpus_near_gpus, cuda_devices, torch_accelerator
-from everstep.launcher.options import OPTIONS
+from everstep.launcher.option_table import OPTIONS
 from everstep.launcher.report import (
     CODE_USAGE,
     Failure,
@@ -168,7 +168,7 @@ class Agent:
         )
         devices = cuda_devices(settings.environment) if torch_accelerator() == "cuda" else ()
         self.health = NodeHealth(
-            settings.said.health_check,
+            settings.said.health_check or "",
             settings.node.failures_max,
             {**settings.environment, "EVERSTEP_LIGHTHOUSE": lighthouse},
             functools.partial(quick, devices, self._target),

@@ -9,7 +9,8 @@ from dataclasses import dataclass, replace
 from everstep.config import is_ipv6, is_loopback, lighthouse_url
 from everstep.errors import ConfigError
 from everstep.launcher.machine import Machine
-from everstep.launcher.options import KINDS, Values
+from everstep.launcher.options import Values
+from everstep.spelling import FLAG
 
 # the lighthouse's distance from there: that port is the script's, as under torchrun
 BESIDE = 10_000
@@ -77,9 +78,7 @@ def where_to_meet(values: Values, node_rank: int | None, machine: Machine) -> Me
     host, port = _address(values, endpoint)
     if not is_static:
         if word := values.rdzv_conf.get("is_host"):
-            return _of_agents(
-                values, host, port, KINDS["flag"].of(word, "--rdzv-conf is_host"), False
-            )
+            return _of_agents(values, host, port, FLAG.of(word, "--rdzv-conf is_host"), False)
         return _of_agents(values, host, port, machine.is_here(host), True)
     if nodes_max == 1 and not values.has_groups:
         return replace(ALONE, store=(host, port))

@@ -17,9 +17,11 @@ from everstep.core.rendezvous.ranks import RankPolicy
 from everstep.core.restarts.restart_policy import RestartPolicyName
 from everstep.core.types import REPLICA_ID_CHARS_MAX
 from everstep.errors import ConfigError
+from everstep.launcher.command_line import make_parser
 from everstep.launcher.machine import Machine, this_machine
 from everstep.launcher.meeting import Meeting, where_to_meet
-from everstep.launcher.options import SCRIPT, Values, make_parser, read
+from everstep.launcher.option_table import SCRIPT
+from everstep.launcher.options import Values, read
 from everstep.monitor.reader import MonitorSettings
 from everstep.rendezvous_conf import NodeNumber, RendezvousConf, rendezvous_conf, scheduled
 from everstep.worker_environment import without_job

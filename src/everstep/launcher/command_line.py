@@ -1,0 +1,120 @@
+"""The command line of `everstep run`: its parser, and its help."""
+
+import argparse
+import difflib
+import shutil
+import textwrap
+from collections.abc import Sequence
+from typing import Any, NoReturn
+
+from everstep.launcher.option_table import BY_NAME, OPTIONS, SCRIPT, SCRIPT_ARGS, Option
+
+HELP_ALL = "--help-all"
+HELP_COLUMN = 26
+HELP_WIDTH_MIN = 60
+HELP_WIDTH_MAX = 110
+EXAMPLES = """\
+Two replica groups on this machine; one trains on while the other restarts:
+  everstep run --replica-groups 2 --max-restarts 10 train.py --lr 3e-4
+On each of several machines, one group with all its GPUs:
+  everstep run --lighthouse HOST:PORT --token-file token --replica-groups 1 \\
+      --nproc-per-node gpu --max-restarts 10 train.py"""
+TORCHRUN_IN_ONE_LINE = (
+    "All of torchrun's options work: --nnodes, --nproc-per-node, --tee and the rest."
+)
+
+
+def parse(arguments: Sequence[str], prog: str) -> dict[str, str | tuple[str, ...]]:
+    """Return the text of each option that is there, by name. A malformed line exits with 2."""
+    found = vars(make_parser(prog, shows_all=HELP_ALL in arguments).parse_args(arguments))
+    script_arguments = tuple(found.pop(SCRIPT_ARGS, ()))
+    if SCRIPT in found:
+        found[SCRIPT_ARGS] = script_arguments
+    return found
+
+
+def make_parser(prog: str = "everstep run", *, shows_all: bool = False) -> argparse.ArgumentParser:
+    """Make a parser like torchrun's. Values stay text, and the script may be left to a file."""
+    parser = _Parser(prog, shows_all)
+    parser.add_argument("-h", "--help", HELP_ALL, action="help")
+    for option in OPTIONS:
+        if option.is_switch:
+            parser.add_argument(*option.flags, dest=option.name, action="store_const", const="1")
+        else:
+            parser.add_argument(*option.flags, dest=option.name)
+    parser.add_argument(SCRIPT, nargs="?")
+    parser.add_argument(SCRIPT_ARGS, nargs=argparse.REMAINDER)
+    return parser
+
+
+class _Parser(argparse.ArgumentParser):
+    def __init__(self, prog: str, shows_all: bool) -> None:
+        super().__init__(
+            prog=prog,
+            usage=f"{prog} [OPTIONS] SCRIPT [ARGUMENTS]",
+            argument_default=argparse.SUPPRESS,
+            add_help=False,
+        )
+        self._shows_all = shows_all
+
+    def format_help(self) -> str:
+        parts = [self.format_usage().strip(), EXAMPLES]
+        parts.append(_section("Everstep's options", "everstep", self._shows_all))
+        if self._shows_all:
+            parts.append(_section("torchrun's options", "torchrun", True))
+            parts.append(_section("Rank monitoring", "ft_launcher", True))
+            needless = ", ".join(option.flag for option in OPTIONS if not option.has_effect)
+            parts.append(_filled(f"Accepted without effect: {needless}"))
+        else:
+            parts.append(f"{TORCHRUN_IN_ONE_LINE}\n{HELP_ALL} explains every option.")
+        return "\n\n".join(parts) + "\n"
+
+    def _get_option_tuples(self, option_string: str) -> list[Any]:
+        """Let an abbreviation that torchrun understands mean the same, whatever options we add."""
+        matches = {match[0].dest: match for match in super()._get_option_tuples(option_string)}
+        of_torchrun = [
+            match
+            for name, match in matches.items()
+            if name in BY_NAME and BY_NAME[name].of == "torchrun"
+        ]
+        candidates = of_torchrun or list(matches.values())
+        # An ambiguous one counts as unknown: argparse would refuse it even among the script's own.
+        return candidates if len(candidates) == 1 else []
+
+    def error(self, message: str) -> NoReturn:
+        """Add the nearest options to argparse's complaint about unknown ones."""
+        if message.startswith("unrecognized arguments: "):
+            flags = [flag for option in OPTIONS for flag in option.flags]
+            unknown = [word.partition("=")[0] for word in message.split() if word.startswith("--")]
+            nearest = [
+                near.replace("_", "-")
+                for name in unknown
+                for near in difflib.get_close_matches(name.lower(), flags, n=1)
+            ]
+            if nearest:
+                message += f"; did you mean {', '.join(nearest)}?"
+        super().error(message.replace(SCRIPT, "SCRIPT"))
+
+
+def _section(title: str, of: str, in_full: bool) -> str:
+    shown = [option for option in OPTIONS if option.of == of and option.has_effect]
+    return "\n".join([f"{title}:", *(_entry(option, in_full) for option in shown)])
+
+
+def _entry(option: Option, in_full: bool) -> str:
+    text = option.explained if in_full else option.help
+    default = "off" if option.is_switch else option.otherwise or option.default
+    if default and "Default:" not in text:
+        text += f" Default: {default}."
+    head = f"  {', '.join(option.usual_flags)} {option.value}".rstrip()
+    indent = " " * HELP_COLUMN
+    if len(head) + 2 > HELP_COLUMN:
+        return f"{head}\n{_filled(text, indent, indent)}"
+    return _filled(text, head.ljust(HELP_COLUMN), indent)
+
+
+def _filled(text: str, first_indent: str = "", indent: str = "") -> str:
+    width = min(max(shutil.get_terminal_size().columns, HELP_WIDTH_MIN), HELP_WIDTH_MAX)
+    return textwrap.fill(
+        text, width, initial_indent=first_indent, subsequent_indent=indent, break_on_hyphens=False
+    )

@@ -1,0 +1,171 @@
+"""The files of `--config` and `--ft-cfg-path`: what they say about each option, still as text."""
+
+import logging
+import re
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from everstep import spelling
+from everstep.errors import ConfigError
+from everstep.launcher import option_kinds
+from everstep.launcher.option_table import BY_NAME, SCRIPT, SCRIPT_ARGS
+from everstep.rendezvous_conf import check_key
+from everstep.spelling import OFF, Written
+
+SECTION = "fault_tolerance"
+FILE_BYTES_MAX = 16 << 20
+NULL_WORDS = ("null", "Null", "NULL", "~")
+
+log = logging.getLogger("everstep.launcher")
+
+
+class Unquoted(str):
+    """A value that stands in the file without quotes, so that `null` is YAML's word and no text."""
+
+    __slots__ = ()
+
+
+def config_file(path: str) -> dict[str, Written]:
+    """Return what the file of `--config` says, by the options' names. Raises ConfigError."""
+    where = f"--config {path}"
+    table = _yaml(_text(path, where), where)
+    if not isinstance(table, dict):
+        found = "list" if isinstance(table, list) else "text"
+        raise ConfigError(f"{where} must be a table of options (`nnodes: 2`), not a {found}")
+    return _written_in(table, where, "", {*BY_NAME, SCRIPT, SCRIPT_ARGS} - {"config"})
+
+
+def ft_file(path: str, may_lack_section: bool) -> dict[str, Written]:
+    """Return what the section `fault_tolerance` of a file says. Raises ConfigError."""
+    where = f"--ft-cfg-path {path}"
+    table = _yaml(_text(path, where), where)
+    section = _find_section(table)
+    if section is None:
+        if table and not may_lack_section:
+            raise ConfigError(f"{where} has no section {SECTION}, at any depth")
+        return {}
+    if not isinstance(section, dict):
+        raise ConfigError(f"{where}: {SECTION} must be a table")
+    known = {name.removeprefix("ft_") for name in BY_NAME if name.startswith("ft_")} - {"cfg_path"}
+    return _written_in(section, f"{where}: {SECTION}", "ft_", known)
+
+
+def _find_section(table: object) -> object:
+    """Return the first `fault_tolerance` at any depth, as NVIDIA's launcher finds it, or None."""
+    if isinstance(table, dict):
+        for name, value in table.items():
+            if spelling.key(name) == SECTION:
+                return {} if not value or _is_null(value) else value
+        table = list(table.values())
+    if isinstance(table, list):
+        for item in table:
+            if (found := _find_section(item)) is not None:
+                return found
+    return None
+
+
+def _written_in(
+    table: Mapping[str, object], where: str, prefix: str, known: Collection[str]
+) -> dict[str, Written]:
+    found: dict[str, Written] = {}
+    for key, value in table.items():
+        check_key(f"{where}: ", spelling.key(key), known)
+        name = prefix + spelling.key(key)
+        written = _written(name, value, f"{where}: {spelling.key(key)}")
+        if written is None:
+            continue
+        if found.get(name, written) != written:
+            log.warning("%s has %s twice; the last one counts", where, key)
+        found[name] = written
+    return found
+
+
+def _written(name: str, value: object, where: str) -> Written | None:
+    """Return one value of the file, or None where the file says that it is not set."""
+    others = {SCRIPT: spelling.PATH, SCRIPT_ARGS: option_kinds.SCRIPT_ARGUMENTS}
+    kind = BY_NAME[name].kind if name in BY_NAME else others[name]
+    if _is_null(value):
+        # For a limit, null is a value of its own, as in NVIDIA's launcher: there is no limit.
+        return "null" if kind is spelling.LIMIT else None
+    if kind is option_kinds.HEALTH_CHECK and isinstance(value, Unquoted):
+        # A program that rewrites a YAML file makes `false` of `off`.
+        return OFF if value.lower() == "false" else str(value)
+    if isinstance(value, str):
+        return str(value)
+    if isinstance(value, list) and kind.read_list is not None and _are_texts(value):
+        return tuple(map(str, value))
+    if isinstance(value, dict) and kind.read_table is not None and _are_texts(value.values()):
+        return _table(value, kind is option_kinds.SECTIONS, where)
+    if name in BY_NAME and not BY_NAME[name].has_effect:
+        return "(a list or table)"
+    shape = "list" if isinstance(value, list) else "table"
+    if _are_texts(value.values() if isinstance(value, dict) else value):
+        raise ConfigError(f"{where} is {value!r}; give {kind.said}")
+    raise ConfigError(f"{where} is a {shape} with lists or tables in it; give {kind.said}")
+
+
+def _table(table: Mapping[str, str], has_limits: bool, where: str) -> dict[str, str]:
+    found = {}
+    for key, value in table.items():
+        # To YAML, {step: 1,5} is a table with the second key 5.
+        if key[:1].isdecimal() and not value:
+            raise ConfigError(f"{where}: {key} has no value; write a fraction as 1.5, not as 1,5")
+        if not _is_null(value):
+            found[str(key)] = str(value)
+        elif has_limits:
+            found[str(key)] = "null"
+    return found
+
+
+def _are_texts(values: Any) -> bool:
+    return all(isinstance(value, str) for value in values)
+
+
+def _is_null(value: object) -> bool:
+    return isinstance(value, Unquoted) and spelling.trimmed(value) in NULL_WORDS
+
+
+def _text(path: str, where: str) -> str:
+    try:
+        with open(path, "rb") as file:
+            content = file.read(FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise ConfigError(f"{where} cannot be read: {error.strerror}") from error
+    if len(content) > FILE_BYTES_MAX:
+        raise ConfigError(
+            f"{where} has more than {FILE_BYTES_MAX >> 20} MiB; is it the right file?"
+        )
+    try:
+        return spelling.decoded(content)
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        raise ConfigError(f"{where} is no text in line {line}: save it as UTF-8") from error
+
+
+def _yaml(text: str, where: str) -> object:
+    """Parse YAML, and leave every value as text: YAML 1.1 takes `1:4` for 64, and `no` for false."""
+    import yaml
+
+    class Loader(yaml.BaseLoader):
+        def construct_scalar(self, node: Any) -> str:
+            value = str(super().construct_scalar(node))
+            return value if node.style else Unquoted(value)
+
+        def construct_mapping(self, node: Any, deep: bool = False) -> dict[Any, Any]:
+            seen = set()
+            for key in (key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode)):
+                if key in seen:
+                    log.warning("%s has %s twice; the last one counts", where, key)
+                seen.add(key)
+            return super().construct_mapping(node, deep)
+
+    try:
+        try:
+            found = yaml.load(text, Loader=Loader)
+        except yaml.YAMLError:
+            # PyYAML refuses a tab at the end of a line, where nobody can see it.
+            found = yaml.load(re.sub(r"[^\S\r\n]+(?=[\r\n]|\Z)", "", text), Loader=Loader)
+    except (yaml.YAMLError, RecursionError, ValueError) as error:
+        reason = " ".join(str(error).replace('in "<unicode string>", ', "in ").split())
+        raise ConfigError(f"{where} is no YAML: {reason}") from error
+    return {} if not found or _is_null(found) else found

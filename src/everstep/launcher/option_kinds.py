@@ -1,0 +1,148 @@
+"""The kinds of values that only options of `everstep run` have. The usual ones are in spelling.py."""
+
+import collections
+import logging
+import re
+import shlex
+import signal
+from collections.abc import Mapping
+
+from everstep import spelling
+from everstep.spelling import OFF, Kind, Misspelled
+
+NODES_MAX = 100_000
+STREAMS_MAX = 3  # both
+
+# In a shell's words: what is quoted, a line that is continued, an escaped character, a comment.
+# YAML may have folded the line break behind a backslash into a blank.
+SHELL_PARTS = re.compile(
+    r"""'[^']*'|"(?:\\.|[^"\\])*"|(?P<continued>\\\n|(?<= )\\ (?= *-))|\\.|(?P<comment>(?<!\S)#.*)"""
+)
+
+log = logging.getLogger("everstep.launcher")
+
+
+def _nodes(text: str) -> tuple[int, int]:
+    lowest, _, highest = spelling.bare(text).partition(":")
+    nodes = spelling.count(lowest), spelling.count(highest or lowest)
+    if not 0 < nodes[0] <= nodes[1] <= NODES_MAX:
+        raise ValueError(text)
+    return nodes
+
+
+def _ranks(text: str) -> frozenset[int] | None:
+    return frozenset(map(spelling.count, spelling.items(text))) or None
+
+
+def _streams(text: str) -> Mapping[int, int]:
+    """Return the streams of each local rank. Any rank may be looked up."""
+    if ":" in text:
+        return _streams_by_rank(spelling.pairs(text, ":"))
+    of_all = _stream(text)
+    return collections.defaultdict(lambda: of_all, {0: of_all})
+
+
+def _streams_by_rank(table: Mapping[str, str]) -> Mapping[int, int]:
+    by_rank = {spelling.count(rank): _stream(which) for rank, which in table.items()}
+    return collections.defaultdict(int, by_rank)
+
+
+def _stream(text: str) -> int:
+    which = spelling.count(text)
+    if which > STREAMS_MAX:
+        raise ValueError(text)
+    return which
+
+
+def _signal(text: str) -> int:
+    """Read a signal as `kill` does: SIGTERM, term or 15."""
+    said = spelling.bare(text).upper()
+    if said.isdecimal():
+        return signal.Signals(int(said))
+    name = f"SIG{said.removeprefix('SIG')}"
+    if name not in signal.Signals.__members__:
+        raise ValueError(text)
+    return signal.Signals[name]
+
+
+def _signals(text: str) -> tuple[int, ...]:
+    found = tuple(dict.fromkeys(map(_signal, spelling.items(text))))
+    if signal.SIGKILL in found or signal.SIGSTOP in found:
+        raise ValueError(text)
+    return found
+
+
+def _settings(table: Mapping[str, str]) -> Mapping[str, str]:
+    return {spelling.key(name): value for name, value in table.items()}
+
+
+def _sections(text: str) -> Mapping[str, float | None]:
+    if clock := re.search(r"([^,]+):(\d+):([0-5]\d)\s*(?:,|$)", spelling.bare(text)):
+        name, first, second = clock.groups()
+        raise Misspelled(
+            f"write {name}:{first}m{second}s, or {name}:{first}:{second}s if the section is "
+            f"called {name}:{first}"
+        )
+    return _limits_by_section(spelling.pairs(text, ":"))
+
+
+def _limits_by_section(table: Mapping[str, str]) -> Mapping[str, float | None]:
+    return {name.strip(): spelling.limit(limit) for name, limit in table.items()}
+
+
+def _health_check(text: str) -> str:
+    """Return a command as it stands. Words that switch the check off are no commands."""
+    said = spelling.word(text)
+    if said in (OFF, "no", "0", "disabled"):
+        return OFF
+    return "" if said in ("", "null", "none") else text
+
+
+def _split_at_commas(text: str) -> tuple[str, ...]:
+    """Split a text as torchrun splits its filters: two commas stand for one within an item."""
+    if not text:
+        return ()
+    return tuple(item.replace("\0", ",") for item in text.replace(",,", "\0").split(","))
+
+
+def _script_arguments(text: str) -> tuple[str, ...]:
+    """Split one text into words as a shell would. Nothing in it is expanded."""
+    if _is_list_with_commas(text):
+        found = _split_at_commas(text)
+        log.warning("training_script_args is split at its commas; write the list %s", list(found))
+        return found
+    kept = SHELL_PARTS.sub(lambda part: "" if part.lastgroup else part[0], text)
+    try:
+        return tuple(shlex.split(kept))
+    except ValueError:
+        raise Misspelled("a quote is not closed, or a backslash comes last") from None
+
+
+def _is_list_with_commas(text: str) -> bool:
+    """Say whether the text is like `--lr,3e-4`, which files written for release 0.2 may have."""
+    if re.match(r"-[\w-]+,", text):
+        return True
+    is_one_plain_word = re.fullmatch(r"[^\s'\"]+", text) is not None
+    is_option_with_numbers = re.fullmatch(r"[^,]+=[-\d.e]+(,-?[\d.][-\d.e]*)+", text) is not None
+    return "," in text and is_one_plain_word and not is_option_with_numbers
+
+
+NODES = Kind(f"a number of nodes, or MIN:MAX, from 1 to {NODES_MAX}", _nodes)
+RANKS = spelling.listed("local ranks: 0,1,2", _ranks)
+STREAMS = Kind(
+    "0 (none), 1 (stdout), 2 (stderr), 3 (both), or these of local ranks: 0:1,1:2",
+    _streams,
+    read_table=_streams_by_rank,
+)
+SIGNAL = Kind("a signal, such as SIGTERM", _signal)
+SIGNALS = spelling.listed("signals that can be handled: SIGTERM,SIGUSR1", _signals)
+SETTINGS = Kind(
+    "KEY=VALUE,KEY=VALUE", lambda text: _settings(spelling.pairs(text, "=")), read_table=_settings
+)
+SECTIONS = Kind("a list, name:seconds,name:null", _sections, read_table=_limits_by_section)
+LIGHTHOUSES = spelling.listed("HOST:PORT", spelling.bare)
+HEALTH_CHECK = Kind("a command, or off", _health_check)
+FILTERS: Kind[tuple[str, ...]] = Kind("a list", _split_at_commas, read_list=tuple)
+SCRIPT_ARGUMENTS: Kind[tuple[str, ...]] = Kind(
+    "a list, or words as in a shell", _script_arguments, read_list=tuple
+)

@@ -1,0 +1,476 @@
+"""Every option of `everstep run`: its name, the kind of its value, its default and its purpose.
+
+The parser, the help, the variables, the keys of files and the tables in docs/ are all made from
+the three classes here. To add an option, add an attribute to one of them.
+"""
+
+import dataclasses
+from collections.abc import Iterator, Mapping
+from typing import Any, TypeVar, overload
+
+from everstep.launcher import option_kinds as kinds
+from everstep.spelling import (
+    BARE,
+    COUNT,
+    FLAG,
+    ITEMS,
+    LIMIT,
+    NAME,
+    NUMBER,
+    PATH,
+    SECONDS,
+    VERBATIM,
+    WORD,
+    Kind,
+    choice,
+)
+
+T = TypeVar("T")
+
+SCRIPT = "training_script"
+SCRIPT_ARGS = "training_script_args"
+RESTART_POLICY = choice("any-failed", "min-healthy", "group")
+
+SHORT_FLAGS = {"module": "-m", "redirects": "-r", "tee": "-t"}
+OTHER_FLAGS = {"ft_cfg_path": "--fault-tol-cfg-path"}
+# These variables do not follow the rule of `Option.variable`. None: the option has no variable.
+OTHER_VARIABLES = {
+    "replica_group_id": "REPLICA_GROUP_ID",
+    "num_replica_groups": "NUM_REPLICA_GROUPS",
+    "ft_cfg_path": "PET_FT_CFG_PATH",
+    "numa_binding": None,
+    "logs_specs": None,
+    "ignore_missing_fault_tol_cfg": None,
+}
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Option:
+    """One option. Its name is also its key in a file, and its attribute of `options.Values`."""
+
+    name: str = ""
+    # Whose option it is: torchrun, everstep or ft_launcher.
+    of: str = ""
+    kind: Kind[object]
+    help: str
+    # The default, as one would write it. None: the value is None unless it is given.
+    default: str | None = None
+    # What the help shows for the value, such as HOST:PORT.
+    value: str = ""
+    # What holds where it is not given, in words, if `default` does not say it.
+    otherwise: str = ""
+    # Details that `--help` leaves to `--help-all` and the documents.
+    more: str = ""
+    # An option without effect is accepted, and one warning names all that were given.
+    has_effect: bool = True
+
+    @property
+    def flag(self) -> str:
+        """Return the spelling that people are told of."""
+        return f"--{self.name.replace('_', '-')}"
+
+    @property
+    def flags(self) -> tuple[str, ...]:
+        """Return all spellings: with dashes, with underscores, and as ft_launcher has had them."""
+        found = [SHORT_FLAGS.get(self.name), self.flag, f"--{self.name}"]
+        found.append(OTHER_FLAGS.get(self.name))
+        if self.name.startswith("ft_"):
+            key = self.name.removeprefix("ft_")
+            dashed = key.replace("_", "-")
+            found += [f"--ft-{key}", f"--ft-param-{key}", f"--ft-param-{dashed}"]
+            found.append(f"--ft_param_{key}")
+        return tuple(dict.fromkeys(flag for flag in found if flag is not None))
+
+    @property
+    def usual_flags(self) -> tuple[str, ...]:
+        """Return the spellings that the help and the documents show."""
+        return tuple(flag for flag in self.flags if "_" not in flag and "-param-" not in flag)
+
+    @property
+    def variable(self) -> str | None:
+        """Return the variable that gives the value where the command line does not."""
+        if self.name in OTHER_VARIABLES:
+            return OTHER_VARIABLES[self.name]
+        if self.name.startswith("ft_"):
+            return None
+        prefix = "EVERSTEP" if self.of == "everstep" else "PET"
+        return f"{prefix}_{self.name.upper()}"
+
+    @property
+    def is_switch(self) -> bool:
+        """Say whether it stands on the command line without a value."""
+        return self.kind is FLAG and self.default is not None
+
+    @property
+    def explained(self) -> str:
+        """Return all that there is to say about it."""
+        return f"{self.help} {self.more}".strip()
+
+
+@overload
+def option(kind: Kind[T], purpose: str, *, default: str, **details: Any) -> T: ...
+@overload
+def option(kind: Kind[T], purpose: str, *, default: None = None, **details: Any) -> T | None: ...
+def option(kind: Kind[Any], purpose: str, *, default: str | None = None, **details: Any) -> Any:
+    """Declare an option. `details` are further fields of Option.
+
+    As with `dataclasses.field`, the type checker sees the value that an instance will have.
+    """
+    return Option(kind=kind, help=purpose, default=default, **details)
+
+
+def switch(purpose: str) -> bool:
+    """Declare an option that is off unless it is given."""
+    return option(FLAG, purpose, default="0")
+
+
+class EverstepOptions:
+    """Our own options. Their variables begin with EVERSTEP_."""
+
+    replica_groups: int | None = option(
+        COUNT,
+        "Replica groups on this node; its devices are split between them.",
+        value="N",
+        otherwise="none, as under torchrun",
+    )
+    replica_group_id: str | None = option(
+        NAME,
+        "Name of this node's replica group; several get it with a number.",
+        value="NAME",
+        otherwise="0, 1, 2 and so on",
+    )
+    num_replica_groups: int | None = option(
+        COUNT,
+        "Replica groups that the first step waits for, on all nodes.",
+        more="Where nodes have a rank, those beyond are spares.",
+        value="N",
+        otherwise="all of a node that is alone",
+    )
+    share_devices: bool = switch("Every replica group sees all devices of this node.")
+    restart_policy: str | None = option(
+        RESTART_POLICY,
+        "What a failure restarts: all (any-failed), all once too few nodes are healthy "
+        "(min-healthy), or its group.",
+        value="POLICY",
+        otherwise="group with replica groups, else any-failed",
+    )
+    health_check: str | None = option(
+        kinds.HEALTH_CHECK,
+        "Command that ends with 0 where this node is healthy.",
+        more="It runs before the node joins, and after each failure of a worker here. Else the "
+        "node is left out of the job until `everstep nodes admit`. `off`: no quick checks of disk, "
+        "shared memory and GPUs either.",
+        value="COMMAND",
+        otherwise="quick checks only",
+    )
+    max_node_failures: int = option(
+        COUNT,
+        "Failures within an hour that leave this node out of the job; 0: any number.",
+        more="Those of its workers count, and crashes of the node itself.",
+        value="N",
+        default="0",
+    )
+    lighthouse: str | None = option(
+        kinds.LIGHTHOUSES,
+        "Address or URL of a lighthouse that runs already.",
+        more="A number alone is a port on this machine.",
+        value="HOST:PORT",
+        otherwise="a node of the job runs one",
+    )
+    token_file: str | None = option(
+        PATH, "File of the job token, mode 0600.", value="PATH", otherwise="EVERSTEP_TOKEN"
+    )
+    tls_ca: str | None = option(
+        PATH,
+        "PEM file of authorities for an https lighthouse.",
+        value="PATH",
+        otherwise="the system's",
+    )
+    no_standby: bool = switch("No interpreters that wait with torch imported. Restarts are slower.")
+    preload: tuple[str, ...] = option(
+        ITEMS, "Modules that standbys import too.", value="A,B", default="", otherwise="none"
+    )
+    log_level: str = option(
+        choice("debug", "info", "warning", "error"),
+        "debug, info, warning or error.",
+        more="It is the agent's; debug adds what groups, nodes and the lighthouse say to each other.",
+        value="LEVEL",
+        default="info",
+    )
+    config: str | None = option(
+        PATH,
+        "YAML file with the same names; the command line wins.",
+        value="PATH",
+        otherwise="none",
+    )
+
+
+class TorchrunOptions:
+    """The options of torchrun, with its defaults. Their variables begin with PET_, as there."""
+
+    nnodes: tuple[int, int] = option(
+        kinds.NODES,
+        "Nodes, N or MIN:MAX; of one replica group, where there are several.",
+        default="1:1",
+    )
+    nproc_per_node: str = option(
+        WORD,
+        "Workers on each node, of one replica group: a number, auto, gpu or cpu.",
+        default="1",
+    )
+    rdzv_backend: str = option(
+        WORD,
+        "How nodes meet: static, c10d or everstep. All meet at a lighthouse.",
+        default="static",
+    )
+    rdzv_endpoint: str = option(
+        BARE,
+        "Where nodes meet, HOST:PORT. The lighthouse is in the agent of that node, unless one runs "
+        "there already.",
+        default="",
+    )
+    rdzv_id: str = option(
+        NAME,
+        "The job's id at the lighthouse. Default: EVERSTEP_JOB_ID, else `default`; a random one "
+        "for a node that is alone.",
+        default="none",
+    )
+    rdzv_conf: Mapping[str, str] = option(
+        kinds.SETTINGS,
+        "More of the rendezvous, KEY=VALUE,KEY=VALUE: docs/rendezvous.md. `ranks` says where ranks "
+        "come from. Keys that set timeouts of c10d's store have no effect.",
+        default="",
+    )
+    standalone: bool = switch("Meet on this node alone, or at the lighthouse of --lighthouse.")
+    node_rank: int = option(
+        COUNT, "This node's rank, whatever the backend. Node 0 has the lighthouse.", default="0"
+    )
+    master_addr: str = option(
+        BARE,
+        "Address of node 0, for the static backend; the workers' MASTER_ADDR.",
+        default="127.0.0.1",
+    )
+    master_port: int | None = option(
+        COUNT,
+        "The workers' MASTER_PORT there; 29500 by default. The lighthouse of the job's agents has "
+        "the port 10,000 below; above, up to 20000.",
+    )
+    local_addr: str | None = option(
+        BARE, "Where others reach this node. Default: as the lighthouse does."
+    )
+    max_restarts: int = option(
+        COUNT, "Restarts after failures before giving up, a budget of the job.", default="0"
+    )
+    monitor_interval: float = option(
+        SECONDS, "Deaths are noticed as they happen.", default="0.1", has_effect=False
+    )
+    start_method: str = option(
+        choice("spawn", "fork", "forkserver"),
+        "Scripts are started as `python SCRIPT`.",
+        default="spawn",
+        has_effect=False,
+    )
+    role: str = option(NAME, "Role of the workers.", default="default")
+    module: bool = switch("SCRIPT is a module, as of `python -m`.")
+    no_python: bool = switch("SCRIPT is any program; run it as it is.")
+    run_path: bool = switch("Run SCRIPT as a script. Wins over --no-python and -m.")
+    virtual_local_rank: bool = switch("LOCAL_RANK is 0, and each worker sees its own device alone.")
+    numa_binding: str | None = option(
+        choice("node", "socket", "exclusive", "core-complex"),
+        "Bind each worker to the CPUs near its GPU.",
+    )
+    signals_to_handle: tuple[int, ...] = option(
+        kinds.SIGNALS,
+        "Signals that are passed on to the workers.",
+        default="SIGTERM,SIGINT,SIGHUP,SIGQUIT",
+    )
+    shutdown_timeout: float | None = option(
+        SECONDS,
+        "Seconds from the first signal to SIGKILL. Default: TORCH_ELASTIC_SHUTDOWN_TIMEOUT, else 30.",
+    )
+    log_dir: str | None = option(PATH, "Folder of the workers' logs.")
+    redirects: Mapping[int, int] = option(
+        kinds.STREAMS,
+        "Streams that go to files: 0 none, 1 stdout, 2 stderr, 3 both; or RANK:0-3,RANK:0-3.",
+        default="0",
+    )
+    tee: Mapping[int, int] = option(
+        kinds.STREAMS, "Streams that go to files and the console, likewise.", default="0"
+    )
+    local_ranks_filter: frozenset[int] | None = option(
+        kinds.RANKS, "Whose output the console shows, RANK,RANK.", default=""
+    )
+    duplicate_stdout_filters: tuple[str, ...] = option(
+        kinds.FILTERS, "Lines of stdout with one of these words go to a file, too.", default=""
+    )
+    duplicate_stderr_filters: tuple[str, ...] = option(
+        kinds.FILTERS, "The same of stderr.", default=""
+    )
+    logs_specs: str | None = option(
+        VERBATIM,
+        "--log-dir, --redirects, --tee and the filters say where output goes.",
+        has_effect=False,
+    )
+    event_log_handler: str = option(
+        VERBATIM, "`everstep events` tells what happens.", default="null", has_effect=False
+    )
+
+
+class FtLauncherOptions:
+    """The options of NVIDIA's ft_launcher, and ours of the same subject: finding hung ranks."""
+
+    workers_stop_timeout: float | None = option(
+        SECONDS, "The same as --shutdown-timeout, which wins."
+    )
+    term_timeout: float | None = option(
+        SECONDS,
+        "Seconds from the signal that ends the agent, which its workers get too, to their SIGKILL. "
+        "Default: --shutdown-timeout.",
+    )
+    ft_cfg_path: str | None = option(
+        PATH, "YAML file with a section `fault_tolerance`, at any depth."
+    )
+    ignore_missing_fault_tol_cfg: bool = switch(
+        "The file of --ft-cfg-path need not have that section."
+    )
+    ft_initial_rank_heartbeat_timeout: float | None = option(
+        LIMIT,
+        "From the start of the script to its first heartbeat or section: imports, joining, loading "
+        "a checkpoint.",
+    )
+    ft_rank_heartbeat_timeout: float | None = option(
+        LIMIT, "Between heartbeats, once a rank has sent one. Not given: learned."
+    )
+    ft_rank_section_timeouts: Mapping[str, float | None] = option(
+        kinds.SECTIONS, "Of each section by name. One that is not named is learned.", default=""
+    )
+    ft_rank_out_of_section_timeout: float | None = option(
+        LIMIT, "Between two sections, once a rank has used one. Not given: learned."
+    )
+    ft_safety_factor: float = option(
+        NUMBER, "A learned limit is this times the longest interval of late.", default="5"
+    )
+    ft_rank_termination_signal: int = option(
+        kinds.SIGNAL,
+        "Goes to a hung rank's whole process group, with SIGCONT; another one than SIGKILL is "
+        "followed by SIGKILL after 10 s.",
+        default="SIGKILL",
+    )
+    ft_timeouts: str = option(
+        choice("auto", "given"),
+        "`auto`: limits that are not given are learned. `given`: only what is given or calculated "
+        "limits a rank. (Ours, as the next four.)",
+        default="auto",
+    )
+    ft_learned_timeout_floor: float = option(
+        SECONDS, "No learned limit of a section is shorter.", default="10"
+    )
+    ft_learned_mixed_timeout_floor: float = option(
+        SECONDS, "The same between heartbeats and outside of sections.", default="300"
+    )
+    ft_stopped_timeout: float | None = option(
+        LIMIT, "Of a process that a signal has stopped.", default="30"
+    )
+    ft_uninterruptible_timeout: float | None = option(
+        LIMIT, "Of a process that waits for a disk, network file system or driver.", default="600"
+    )
+    ft_max_no_progress_cycles: int = option(
+        COUNT,
+        "Restarts in a row that pass no step beyond the one before, after which they stop (exit "
+        "code 93). 0: never.",
+        default="3",
+    )
+    ft_restart_policy: str | None = option(RESTART_POLICY, "The same as --restart-policy.")
+    ft_use_infra_group_rank: bool | None = option(
+        FLAG, "The same as --rdzv-conf ranks=infrastructure; false: previous."
+    )
+    ft_control_only: bool = switch("Not supported: run `everstep lighthouse` on that host.")
+
+
+# These keys of ft_launcher set what Everstep does by itself, by other means, or not at all.
+NEEDLESS_FT_KEYS = (
+    "log_level",
+    "rdzv_impl",
+    "workload_check_interval",
+    "restart_check_interval",
+    "skip_section_response",
+    "segment",
+    "numa_bind_strict",
+    "node_health_check_interval",
+    "node_health_check_endpoint",
+    "segment_health_check_dir",
+    "enable_nic_healthcheck",
+    "enable_nic_monitor",
+    "pci_topo_file",
+    "link_down_path_template",
+    "link_state_path_template",
+    "enable_dist_storage_healthcheck",
+    "storage_healthcheck_path",
+    "storage_health_check_path",
+    "num_warmup_iterations",
+    "min_progress_iterations",
+    "checkpoint_iteration_file",
+    "install_exception_hook",
+    "timeout_dump_enabled",
+    "timeout_dump_tools",
+    "timeout_dump_sections",
+    "timeout_dump_local_root",
+    "timeout_dump_capture_timeout",
+    "timeout_dump_max_capture_bytes",
+    "timeout_dump_poll_interval",
+    "timeout_dump_upload_attempts",
+    "timeout_dump_shutdown_grace",
+    "timeout_dump_pyspy",
+    "timeout_dump_gdb",
+    "timeout_dump_cuda_gdb",
+    "timeout_dump_cuda_gdb_mode",
+    "timeout_dump_gdb_command_file",
+    "timeout_dump_cuda_gdb_command_file",
+    "no_restart_exit_code",
+    "check_remaining_processes",
+    "gpu_memory_reclaim_timeout",
+    "gpu_memory_tolerance_mb",
+    "gpu_memory_poll_interval",
+    "per_cycle_applog_prefix",
+    "nvrx_logfile",
+    "enable_log_server",
+    "log_server_port",
+    "log_aggregator_count",
+    "log_leaf_max_queue_chunks",
+    "log_server_log_prefix",
+    "log_server_graceful_shutdown_timeout",
+    "cycle_info_dir",
+    "cycle_info_job_id",
+    "cycle_info_end_reports",
+    "attribution_endpoint",
+    "attribution_startup_timeout",
+    "attribution_llm_api_key_file",
+    "attribution_llm_base_url",
+    "attribution_llm_model",
+    "attribution_analysis_backend",
+    "attribution_compute_timeout",
+    "attribution_log_level",
+    "attribution_export_url",
+    "attribution_stop_action",
+)
+
+
+def _declared_in(declarations: type, of: str) -> Iterator[Option]:
+    for name, declared in vars(declarations).items():
+        if isinstance(declared, Option):
+            yield dataclasses.replace(declared, name=name, of=of)
+
+
+def _needless(key: str) -> Option:
+    return Option(
+        name=f"ft_{key}", of="ft_launcher", kind=VERBATIM, help="Needless here.", has_effect=False
+    )
+
+
+OPTIONS = (
+    *_declared_in(TorchrunOptions, "torchrun"),
+    *_declared_in(EverstepOptions, "everstep"),
+    *_declared_in(FtLauncherOptions, "ft_launcher"),
+    *map(_needless, NEEDLESS_FT_KEYS),
+)
+BY_NAME = {each.name: each for each in OPTIONS}

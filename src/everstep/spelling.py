@@ -1,0 +1,258 @@
+"""How people write values: one reader for each kind, shared by options, variables and keys.
+
+Text arrives as editors, shells and container runtimes leave it: with blanks or a carriage return
+around it, with a byte-order mark, or inside the quotes that Docker's `--env-file` keeps. A reader
+takes all that off. What can mean two things is refused, with the words to write instead.
+Addresses are read in addresses.py.
+"""
+
+import codecs
+import dataclasses
+import math
+import os
+import re
+from collections.abc import Callable, Mapping
+from typing import Generic, TypeVar
+
+from everstep.errors import ConfigError
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+# A value before it is read. Only a file can have a list or a table.
+Written = str | tuple[str, ...] | Mapping[str, str]
+
+# The byte-order mark, and the space without width that comes along when a web page is copied.
+INVISIBLE = "\ufeff\u200b"
+# Word processors and chats make typographic quotes of straight ones.
+QUOTES = ('""', "''", "\u201c\u201d", "\u2018\u2019")
+FLAG_WORDS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
+# In place of the command of a health check, this word means no checks at all.
+OFF = "off"
+SHOWN_CHARS_MAX = 200
+
+# Seconds in each unit of time, and its names.
+UNITS = {
+    86400.0: ("d", "day", "days"),
+    3600.0: ("h", "hr", "hrs", "hour", "hours"),
+    60.0: ("m", "min", "mins", "minute", "minutes"),
+    1.0: ("s", "sec", "secs", "second", "seconds"),
+    0.001: ("ms", "msec", "millisecond", "milliseconds"),
+}
+# A last number without a unit has the next smaller one: 1m30 is 1m30s, and 1h30 is 1h30m.
+NEXT_SMALLER = {86400.0: 3600.0, 3600.0: 60.0, 60.0: 1.0}
+HOW_TO_WRITE_A_TIME = "write a time as 90, 0.5, 10s, 1m30s or 2h"
+
+
+class Misspelled(ValueError):
+    """A reader cannot read a text, and its message tells people what to write instead."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Kind(Generic[T_co]):
+    """One kind of value, and how it is read.
+
+    `said` completes the sentence "it must be ...". The readers raise ValueError for what they
+    cannot read. A kind without `read_list` or `read_table` takes no list or table from a file.
+    """
+
+    said: str
+    read: Callable[[str], T_co]
+    read_list: Callable[[tuple[str, ...]], T_co] | None = None
+    read_table: Callable[[Mapping[str, str]], T_co] | None = None
+
+    def of(self, written: Written, where: str) -> T_co:
+        """Return the value. Raises ConfigError, which begins with `where` it was written."""
+        try:
+            if isinstance(written, str):
+                return self.read(written)
+            if isinstance(written, tuple) and self.read_list is not None:
+                return self.read_list(written)
+            if isinstance(written, Mapping) and self.read_table is not None:
+                return self.read_table(written)
+            advice = ""
+        except ValueError as error:
+            advice = f"; {error}" if isinstance(error, Misspelled) else ""
+        raise ConfigError(f"{where}={written!r:.{SHOWN_CHARS_MAX}} must be {self.said}{advice}")
+
+
+# ---- text
+
+
+def trimmed(text: str) -> str:
+    """Return the text without the blanks and invisible marks around it."""
+    return text.strip().strip(INVISIBLE).strip()
+
+
+def bare(text: str) -> str:
+    """Return the text without the blanks, invisible marks and quotes around it.
+
+    A second call changes nothing, so an agent and its workers read a variable alike.
+    """
+    text = trimmed(text)
+    while len(text) >= 2 and text[0] + text[-1] in QUOTES:
+        text = trimmed(text[1:-1])
+    return text
+
+
+def word(text: str) -> str:
+    """Return a word whose letter case does not matter, in lower case."""
+    return bare(text).lower()
+
+
+def key(text: str) -> str:
+    """Return the name of a setting as the code spells it: `Max-Restarts` is `max_restarts`."""
+    return word(text).lstrip("-").replace("-", "_")
+
+
+def variable(environ: Mapping[str, str], name: str) -> str:
+    """Return a variable's text as it stands, or "" if it is missing, blank or a pair of quotes."""
+    text = environ.get(name, "")
+    return text if bare(text) else ""
+
+
+def path(text: str) -> str:
+    """Return a path with `~` expanded. Blanks and quotes stay only if a file has that very name."""
+    return os.path.expanduser(text if os.path.lexists(text) else bare(text))
+
+
+def decoded(content: bytes) -> str:
+    """Return the text of a file in UTF-8, UTF-16 or UTF-32. Raises UnicodeDecodeError."""
+    if content.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        return content.decode("utf-32")
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return content.decode("utf-16")
+    # Without a byte-order mark, UTF-16 shows by the zero byte in each of its first characters.
+    if re.match(rb"([^\0]\0){4}", content):
+        return content.decode("utf-16-le")
+    if re.match(rb"(\0[^\0]){4}", content):
+        return content.decode("utf-16-be")
+    return content.decode("utf-8-sig")
+
+
+def choice(*choices: str) -> Kind[str]:
+    """Return the kind whose values are these words, in any case, with dashes or underscores."""
+    by_key = {key(each): each for each in choices}
+
+    def read(text: str) -> str:
+        if key(text) not in by_key:
+            raise ValueError(text)
+        return by_key[key(text)]
+
+    return Kind(f"one of {', '.join(choices)}", read)
+
+
+# ---- numbers
+
+
+def count(text: str) -> int:
+    """Read a whole number, 0 or more."""
+    found = int(bare(text))
+    if found < 0:
+        raise ValueError(text)
+    return found
+
+
+def flag(text: str) -> bool:
+    """Read yes or no. As under torchrun, any number but 0 is a yes."""
+    said = word(text)
+    return FLAG_WORDS[said] if said in FLAG_WORDS else int(said) != 0
+
+
+def number(text: str) -> float:
+    """Read a finite number, 0 or more, with a decimal point or a decimal comma."""
+    digits = bare(text)
+    if re.fullmatch(r"[1-9]\d{0,2},\d{3}", digits):
+        raise Misspelled(f"write {digits.replace(',', '')} or {digits.replace(',', '.')}")
+    found = float(digits.replace(",", "."))
+    if not 0 <= found < math.inf:
+        raise ValueError(text)
+    return found
+
+
+def seconds(text: str) -> float:
+    """Read a time, 0 or more: a number of seconds, or numbers with units, as in `1m30s`."""
+    said = word(text)
+    if clock := re.fullmatch(r"(\d+):(\d\d)", said):
+        first, second = clock.groups()
+        raise Misspelled(f"write {first}m{second}s or {first}h{second}m")
+    if clock := re.fullmatch(r"(\d+):(\d\d):(\d\d)", said):
+        said = "{}h{}m{}s".format(*clock.groups())
+    try:
+        return _with_units(said) if re.match(r"[\d.,]+\s*[dhms]", said) else number(said)
+    except Misspelled:
+        raise
+    except ValueError:
+        raise Misspelled(HOW_TO_WRITE_A_TIME) from None
+
+
+def _with_units(text: str) -> float:
+    """Add up parts such as `1h`, `30 min` and a last bare number. Larger units come first."""
+    part = re.compile(r"([\d.,]+)\s*([a-z]*)\s*")
+    if part.sub("", text):
+        raise ValueError(text)
+    sizes = {name: size for size, names in UNITS.items() for name in names}
+    total = 0.0
+    last_size = math.inf
+    for digits, unit in part.findall(text):
+        size = sizes.get(unit) if unit else NEXT_SMALLER.get(last_size)
+        if size is None or size >= last_size:
+            raise ValueError(text)
+        total += number(digits) * size
+        last_size = size
+    if not math.isfinite(total):
+        raise ValueError(text)
+    return total
+
+
+def limit(text: str) -> float | None:
+    """Read a time above 0, or None for the words that mean no limit."""
+    if word(text) in ("null", "none", ""):
+        return None
+    found = seconds(text)
+    if found == 0:
+        raise Misspelled("write null for no limit")
+    return found
+
+
+# ---- several values in one text
+
+
+def items(text: str) -> tuple[str, ...]:
+    """Read words that commas or blanks separate."""
+    found = (bare(item) for item in re.split(r"[,\s]+", bare(text)))
+    return tuple(item for item in found if item)
+
+
+def pairs(text: str, sign: str) -> dict[str, str]:
+    """Read `NAME=VALUE,NAME=VALUE`, or the like with another sign. No name may come twice."""
+    # The comma of `timeout=0,5` is a decimal one, since what follows it is no pair.
+    parts = re.split(r"(?<!\d),|,(?!\d+ ?[a-z]*\s*(?:,|$))", bare(text))
+    found: dict[str, str] = {}
+    for part in filter(str.strip, parts):
+        # A value may contain an equals sign, and a name may contain a colon.
+        name, has_sign, value = part.partition(sign) if sign == "=" else part.rpartition(sign)
+        name = name.strip()
+        if not has_sign or not name or name in found:
+            raise ValueError(text)
+        found[name] = value.strip()
+    return found
+
+
+def listed(said: str, read: Callable[[str], T]) -> Kind[T]:
+    """Return a kind of which a file may have a list, in place of one text with commas."""
+    return Kind(said, read, read_list=lambda written: read(",".join(written)))
+
+
+VERBATIM = Kind("one text", str)
+# A name keeps its quotes: jobs that are known under such a name must be found again.
+NAME = Kind("one text", trimmed)
+BARE = Kind("one text", bare)
+WORD = Kind("one word", word)
+PATH = Kind("a path", path)
+FLAG = Kind("1 or 0", flag)
+COUNT = Kind("a whole number, 0 or more", count)
+NUMBER = Kind("a number, 0 or more", number)
+SECONDS = Kind("a number of seconds", seconds)
+LIMIT = Kind("a number of seconds, or null", limit)
+ITEMS = listed("a list", items)
