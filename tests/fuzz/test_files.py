@@ -11,7 +11,8 @@ from everstep.config import job_token, lighthouse_url, manager_settings, read_to
 from everstep.core.messages import JournalRecord
 from everstep.core.types import Member, MemberId, Quorum, QuorumId, in_rank_order
 from everstep.errors import ConfigError
-from everstep.lighthouse.journal import Journal, StateDir, framed
+from everstep.lighthouse.journal import Journal, StateDir
+from everstep.lighthouse.journal_formats import framed
 from tests.fuzz.damage import packed, spoiled
 from tests.fuzz.rounds import Fuzz, rounds
 

@@ -212,9 +212,10 @@ def test_a_taken_port_and_a_taken_directory_are_said_with_what_to_do(tmp_path: P
             pass
 
 
-def test_a_damaged_journal_stops_the_start(tmp_path: Path) -> None:
-    (tmp_path / "job-x.journal").write_bytes(b"something else")
-    with pytest.raises(ConfigError, match="no journal"):
+def test_a_journal_under_another_jobs_name_stops_the_start(tmp_path: Path) -> None:
+    of_default = Path(__file__).parent / "journals/r2-ended/job-default.journal"
+    (tmp_path / "job-x.journal").write_bytes(of_default.read_bytes())
+    with pytest.raises(ConfigError, match="belongs to job 'default'"):
         with lighthouse(state_dir=tmp_path):
             pass
     with contextlib.ExitStack() as stack:

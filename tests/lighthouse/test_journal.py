@@ -1,6 +1,6 @@
 """The journal: what it holds survives any crash; damage and misuse are said, with a remedy."""
 
-import time
+import os
 from pathlib import Path
 
 import pytest
@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from everstep.core.messages import JournalRecord
 from everstep.core.types import Member, MemberId, Quorum, QuorumId
 from everstep.errors import ConfigError
-from everstep.lighthouse.journal import FORMAT, Journal, StateDir, encode_record, framed
+from everstep.lighthouse.journal import Journal, StateDir
+from everstep.lighthouse.journal_formats import FORMAT, encode_record, framed
 from tests.support.processes import Spawner
 
 HOLDER = """
@@ -76,22 +77,27 @@ def test_damage_at_any_byte_is_in_doubt_and_the_file_is_kept(tmp_path: Path) -> 
         assert "damaged" in journal.doubt
         journal.write(record(9))
         assert path.with_name("j.damaged").read_bytes() == damaged
+        path.with_name("j.damaged").unlink()
         assert Journal(path, "job").load() == record(9)
 
 
-def test_a_copy_that_is_put_back_is_in_doubt_and_the_journal_itself_is_not(tmp_path: Path) -> None:
+def test_a_file_that_was_set_aside_is_not_overwritten_by_the_next(tmp_path: Path) -> None:
     path = tmp_path / "j"
-    written(path, record(1))
-    assert loaded_doubt(path) == ""
-    yesterday = time.time() - 86400.0
-    path.write_bytes(framed(encode_record(record(1)), yesterday))
-    assert "copy" in loaded_doubt(path)
+    for damaged in (b"the first", b"everstep journal 2\nthe second"):
+        path.write_bytes(damaged)
+        written(path, record(1))
+    assert (tmp_path / "j.damaged").read_bytes() == b"the first"
+    assert (tmp_path / "j.damaged.2").read_bytes().endswith(b"the second")
 
 
-def loaded_doubt(path: Path) -> str:
+def test_the_times_and_the_mode_of_a_file_raise_no_doubt(tmp_path: Path) -> None:
+    path = tmp_path / "j"
+    path.write_bytes(framed(encode_record(record(1)), written_at=1000.0))
+    path.chmod(0o660)
+    os.utime(path, (5.0, 5.0))
     journal = Journal(path, "job")
     assert journal.load() == record(1)
-    return journal.doubt
+    assert journal.doubt == ""
 
 
 @given(at=st.integers(0, 400), bit=st.integers(0, 7))
@@ -107,13 +113,6 @@ def test_no_single_flipped_bit_makes_another_record(
     except ConfigError:
         return
     assert found in (None, record(1))
-
-
-def test_a_file_of_another_format_is_refused_with_its_first_bytes(tmp_path: Path) -> None:
-    path = tmp_path / "j"
-    path.write_bytes(b"everstep journal 7\nwhatever")
-    with pytest.raises(ConfigError, match=r"everstep journal 7.*run the release"):
-        Journal(path, "job").load()
 
 
 def test_another_jobs_record_is_refused(tmp_path: Path) -> None:

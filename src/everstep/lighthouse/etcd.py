@@ -24,7 +24,15 @@ from urllib.parse import parse_qsl, urlsplit
 
 from everstep.core.messages import JournalRecord
 from everstep.errors import ConfigError
-from everstep.lighthouse.journal import FORMAT, RECORD_BYTES_MAX, decode_record, encode_record
+from everstep.lighthouse.journal_formats import (
+    FORMAT,
+    RECORD_BYTES_MAX,
+    TooNew,
+    Unreadable,
+    decode_record,
+    encode_record,
+    split_version,
+)
 
 # whole seconds, and the least that etcd gives; it may take half a second more to notice the end of one
 LEASE_S = 2
@@ -132,7 +140,10 @@ class EtcdState:
     # ---- records
 
     def read(self, job_id: str) -> JournalRecord | None:
-        """The record when this lighthouse began to lead, or as it has written it since."""
+        """The record when this lighthouse began to lead, or as it has written it since.
+
+        Raises ConfigError for one that this release cannot read: that job is refused, and no other.
+        """
         value, _ = self._records.get(job_id, ("", ""))
         return _unpacked(value, job_id) if value else None
 
@@ -196,7 +207,7 @@ class EtcdState:
         return True
 
     def _read_all(self) -> None:
-        """Raises OSError, or ConfigError for a record that this release cannot read."""
+        """Raises OSError."""
         self._records.clear()
         key, end = self._jobs, self._jobs[:-1] + chr(ord("/") + 1)
         while True:
@@ -205,7 +216,6 @@ class EtcdState:
             for found in answer.get("kvs", []):
                 key = base64.b64decode(found["key"]).decode()
                 job_id = key.removeprefix(self._jobs)
-                _unpacked(found["value"], job_id)
                 self._records[job_id] = found["value"], found["mod_revision"]
             self._renew()
             if not answer.get("more"):
@@ -262,16 +272,18 @@ def _packed(record: JournalRecord) -> str:
 
 
 def _unpacked(value: str, job_id: str) -> JournalRecord:
+    record = f"the record of job {job_id!r} in etcd"
+    or_delete = "delete its key: the lighthouse then learns of the job from its members"
     try:
-        payload = zlib.decompressobj().decompress(base64.b64decode(value), RECORD_BYTES_MAX)
-        if not payload.startswith(FORMAT):
-            raise ValueError(f"its first bytes: {payload[:24]!r}")
-        return decode_record(payload[len(FORMAT) :])
-    except (ValueError, zlib.error) as error:
+        content = zlib.decompressobj().decompress(base64.b64decode(value), RECORD_BYTES_MAX)
+        _, payload = split_version(content)
+        return decode_record(payload)
+    except TooNew as error:
         raise ConfigError(
-            f"the record of job {job_id!r} in etcd cannot be read by this release of everstep ({error}): run the "
-            "release that wrote it, or delete its key: the lighthouse then learns of the job from its members"
+            f"{record} {error}: run the release that wrote it, or {or_delete}"
         ) from error
+    except (Unreadable, ValueError, zlib.error) as error:
+        raise ConfigError(f"{record} cannot be read ({error}); {or_delete}") from error
 
 
 def _only(found: dict[str, Any]) -> dict[str, Any]:

@@ -112,7 +112,7 @@ class Job(Generic[MachineT]):
 
     def start(self) -> None:
         if self._journal is not None and self._journal.doubt:
-            why = "so the job goes on from what its members know"
+            why = "the job goes on from what its members know"
             log.warning("journal in doubt job=%s: %s; %s", self.job_id, self._journal.doubt, why)
         self._driver.run(self.machine.start)
         self._driver.attach(asyncio.get_running_loop())

@@ -1,41 +1,39 @@
 """What a lighthouse remembers of its jobs over its own death: one file a job, with the job's last record.
 
-A file is a line that names the format, a checksum (8 bytes), when it was written (8), and a JournalRecord in
-MessagePack. Each record gets a new file, which takes the old one's place once it is on disk. So a crash leaves one of
-them, and it is whole.
+Each record gets a new file, which takes the old one's place once it is on disk. So a crash leaves
+one of them, and it is whole. journal_formats.py has the bytes.
 
-A file that is damaged is not read, and kept beside the new one. A copy that was put back is whole, but the file has
-changed after its record was written. In both cases newer records may be lost, and the lighthouse asks the members
-instead (`Strangers` in core/lighthouse/admission.py).
+A file that cannot be read is set aside, and the lighthouse asks the members instead. Whether a
+whole file is the newest, only the members can tell (core/lighthouse/strangers.py): its times, its
+mode and its owner say nothing. A file of a newer release stays as it is, and its job is refused.
 """
 
 import asyncio
-import contextlib
 import fcntl
 import hashlib
+import itertools
+import logging
 import os
-import struct
 import time
 from collections.abc import Callable
 from pathlib import Path
 from urllib.parse import quote
 
-import msgspec
-import xxhash
-
 from everstep import fork_guard
 from everstep.core.messages import JournalRecord
 from everstep.errors import ConfigError
+from everstep.lighthouse.journal_formats import (
+    RECORD_BYTES_MAX,
+    TooNew,
+    Unreadable,
+    encode_record,
+    framed,
+    read_file,
+)
 
-RECORD_BYTES_MAX = 64 << 20
-# a file that changed so long after its record was written is a copy; a slow disk takes seconds
-CHANGED_AFTER_S = 10.0
-FORMAT = b"everstep journal 3\n"
-_HEADER = struct.Struct("<Qd")
 _FILE_NAME_BYTES_MAX = 200
 
-encode_record: Callable[[JournalRecord], bytes] = msgspec.msgpack.Encoder().encode
-_decoder = msgspec.msgpack.Decoder(JournalRecord)
+log = logging.getLogger("everstep.lighthouse")
 
 
 class StateDir:
@@ -93,9 +91,16 @@ class StateDir:
         return Journal(self._path / _file_name(job_id), job_id)
 
     def check(self) -> None:
-        """Read every journal there is; raises ConfigError for the first that its job could not use."""
+        """Read every journal there is. Raises ConfigError for one that has another job's name.
+
+        A journal that cannot be used keeps its own job from starting, and no other.
+        """
         for path in sorted(self._path.glob("job-*.journal")):
-            record = Journal(path, None).load()
+            try:
+                record = Journal(path, None).load()
+            except ConfigError as error:
+                log.error("a job will be refused: %s", error)
+                continue
             if record is not None and path.name != _file_name(record.job_id):
                 raise _misplaced(path, record.job_id)
 
@@ -108,41 +113,31 @@ class Journal:
     def __init__(self, path: Path, job_id: str | None) -> None:
         self.path = path
         self._job_id = job_id  # None: any
-        self.doubt = ""  # why newer records than the one that `load` returned may be lost
+        # Why `load` returned no record although there is a file; "" if it did.
+        self.doubt = ""
+        # Where such a file is kept, from the next write on.
+        self._aside: Path | None = None
 
     def load(self) -> JournalRecord | None:
-        """The last record, None for a new job; raises ConfigError, having changed nothing."""
+        """Return the last record. None means a new job, unless `doubt` says otherwise.
+
+        Raises ConfigError, and changes nothing.
+        """
         try:
-            content, changed_at = self.path.read_bytes(), self.path.stat().st_ctime
+            record = read_file(self.path.read_bytes())
         except FileNotFoundError:
             return None
         except OSError as error:
             raise ConfigError(f"journal {self.path} cannot be read: {error.strerror}") from error
-        if (
-            not content.startswith(FORMAT)
-            and not FORMAT.startswith(content)
-            and content.strip(b"\0")
-        ):
+        except TooNew as error:
             raise ConfigError(
-                f"{self.path} is no journal of this release of everstep (its first bytes: {content[:24]!r}): run the "
-                "release that wrote it, or move the file away: the lighthouse then learns of the job from its members"
-            )
-        begin = len(FORMAT) + _HEADER.size
-        payload = content[begin:]
-        checksum, written_at = (
-            _HEADER.unpack_from(content, len(FORMAT)) if len(content) >= begin else (0, 0.0)
-        )
-        if len(content) < begin or _sum(written_at, payload) != checksum:
-            self.doubt = "it is damaged"
-            return None
-        if changed_at > written_at + CHANGED_AFTER_S:
-            self.doubt = "the file was changed after its record was written: is it a copy?"
-        try:
-            record = decode_record(payload)
-        except ValueError as error:
-            raise ConfigError(
-                f"journal {self.path} holds a record that this release cannot read: {error}"
+                f"journal {self.path} {error}: run the release that wrote it, or move the file "
+                "away: the lighthouse then learns of the job from its members"
             ) from error
+        except Unreadable as error:
+            self._aside = self._place_aside()
+            self.doubt = f"{error}; it is set aside as {self._aside}"
+            return None
         if self._job_id is not None and record.job_id != self._job_id:
             raise _misplaced(self.path, record.job_id)
         return record
@@ -157,10 +152,7 @@ class Journal:
             file.write(framed(payload, time.time()))
             file.flush()
             os.fsync(file.fileno())
-        if self.doubt:
-            with contextlib.suppress(FileNotFoundError):  # somebody has moved it
-                self.path.replace(self.path.with_name(self.path.name + ".damaged"))
-            self.doubt = ""
+        self._set_aside()
         new.replace(self.path)
         directory = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
@@ -168,16 +160,24 @@ class Journal:
         finally:
             os.close(directory)
 
+    def _set_aside(self) -> None:
+        """Keep a copy of an unreadable file. It stays in its place until the new one takes that.
+
+        If it were moved, a crash could leave no file at all, which would mean a new job.
+        """
+        # Somebody may have moved it meanwhile.
+        if self._aside is not None and self.path.exists():
+            self._aside.write_bytes(self.path.read_bytes())
+        self._aside, self.doubt = None, ""
+
+    def _place_aside(self) -> Path:
+        """Return a name that no file has which was set aside before."""
+        endings = itertools.chain([""], (f".{number}" for number in itertools.count(2)))
+        places = (self.path.with_name(f"{self.path.name}.damaged{ending}") for ending in endings)
+        return next(place for place in places if not place.exists())
+
     def __str__(self) -> str:
         return str(self.path)
-
-
-def decode_record(payload: bytes) -> JournalRecord:
-    """Raises ValueError for what this release cannot read."""
-    try:
-        return _decoder.decode(payload)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ValueError(str(error)) from error
 
 
 def _file_name(job_id: str) -> str:
@@ -194,12 +194,3 @@ def _misplaced(path: Path, job_id: str) -> ConfigError:
         f"journal {path} belongs to job {job_id!r}, whose file is {_file_name(job_id)}: give it that name again, or "
         "move it out of the state directory"
     )
-
-
-def framed(payload: bytes, written_at: float) -> bytes:
-    """A journal's content."""
-    return FORMAT + _HEADER.pack(_sum(written_at, payload), written_at) + payload
-
-
-def _sum(written_at: float, payload: bytes) -> int:
-    return xxhash.xxh3_64_intdigest(struct.pack("<d", written_at) + payload)

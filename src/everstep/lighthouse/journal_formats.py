@@ -1,0 +1,124 @@
+"""The bytes of a journal, in every format that a release has written.
+
+A journal begins with a line that names its format. A record is a JournalRecord in MessagePack, and
+a field that is added to it has a default, so that it needs no new format.
+
+| format | after the first line |
+|---|---|
+| 1 | frames, of which the last counts: length (4 bytes), its checksum (4), checksum (8), record |
+| 3 | checksum (8 bytes), when it was written (8), record |
+
+Format 3 is written. No release wrote format 2.
+"""
+
+import re
+import struct
+from collections.abc import Callable
+
+import msgspec
+import xxhash
+
+from everstep.core.messages import JournalRecord
+from everstep.core.types import QuorumId
+
+VERSION = 3
+FORMAT = b"everstep journal 3\n"
+RECORD_BYTES_MAX = 64 << 20
+
+_FIRST_LINE = re.compile(rb"everstep journal (\d{1,9})\n")
+_HEADER = struct.Struct("<Qd")
+_FRAME_HEADER_1 = struct.Struct("<IIQ")
+_decoder = msgspec.msgpack.Decoder(JournalRecord)
+
+encode_record: Callable[[JournalRecord], bytes] = msgspec.msgpack.Encoder().encode
+
+
+class Unreadable(Exception):
+    """No release could read this journal. The message says what is wrong with it."""
+
+
+class TooNew(Exception):
+    """A newer release wrote this journal. The message names both formats."""
+
+
+def framed(payload: bytes, written_at: float) -> bytes:
+    """Return the content of a file with this encoded record. The time decides nothing."""
+    return FORMAT + _HEADER.pack(_checksum(written_at, payload), written_at) + payload
+
+
+def read_file(content: bytes) -> JournalRecord:
+    """Return the record in a journal's file. Raises Unreadable or TooNew."""
+    version, body = split_version(content)
+    if version == 1:
+        return _with_counter(decode_record(_last_frame(body)))
+    if version != VERSION:
+        raise Unreadable(f"it has format {version}, which no release wrote")
+    if len(body) < _HEADER.size:
+        raise Unreadable("it is damaged: its header is cut")
+    checksum, written_at = _HEADER.unpack_from(body)
+    payload = body[_HEADER.size :]
+    if _checksum(written_at, payload) != checksum:
+        raise Unreadable("it is damaged: its checksum is wrong")
+    return decode_record(payload)
+
+
+def split_version(content: bytes) -> tuple[int, bytes]:
+    """Return the format's number, and what follows its line. Raises Unreadable or TooNew."""
+    line = _FIRST_LINE.match(content)
+    if line is None:
+        raise Unreadable(f"it is damaged, or no journal: it begins with {content[:24]!r}")
+    version = int(line[1])
+    if version > VERSION:
+        raise TooNew(
+            f"was written by a newer release of everstep (journal format {version}; "
+            f"this release reads up to {VERSION})"
+        )
+    return version, content[line.end() :]
+
+
+def decode_record(payload: bytes) -> JournalRecord:
+    """Decode one record. Raises Unreadable."""
+    try:
+        return _decoder.decode(payload)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise Unreadable(f"it is damaged: its record does not decode ({error})") from error
+
+
+def _checksum(written_at: float, payload: bytes) -> int:
+    return xxhash.xxh3_64_intdigest(struct.pack("<d", written_at) + payload)
+
+
+# ---- format 1
+
+
+def _last_frame(body: bytes) -> bytes:
+    """Return the last whole record.
+
+    A crash in the middle of an append left a torn frame at the end. It is ignored, since nothing
+    that rests on a record was sent before the record was on disk. No crash explains other damage.
+    """
+    last, at = None, 0
+    while len(body) - at >= _FRAME_HEADER_1.size:
+        length, length_checksum, checksum = _FRAME_HEADER_1.unpack_from(body, at)
+        if xxhash.xxh3_64_intdigest(body[at : at + 4]) & 0xFFFFFFFF != length_checksum:
+            if body[at:].strip(b"\0"):
+                raise Unreadable("it is damaged: the checksum of a length is wrong")
+            # The file had grown, and its bytes had not arrived.
+            break
+        begin = at + _FRAME_HEADER_1.size
+        at = begin + length
+        payload = body[begin:at]
+        if xxhash.xxh3_64_intdigest(payload) == checksum:
+            last = payload
+        elif at < len(body):
+            raise Unreadable("it is damaged: the checksum of a record is wrong")
+    if last is None:
+        raise Unreadable("it is damaged: it has no whole record")
+    return last
+
+
+def _with_counter(record: JournalRecord) -> JournalRecord:
+    """Format 1 did not store the newest quorum id. It is that of the newest quorum in the record."""
+    quorums = [*record.proposals, *filter(None, [record.current])]
+    newest = max((quorum.id for quorum in quorums), default=QuorumId(record.epoch, 0))
+    return msgspec.structs.replace(record, newest=newest)
