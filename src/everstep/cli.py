@@ -10,7 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from everstep import __version__
+from everstep import __version__, addresses, spelling
+from everstep.core.commands import everstep_command
 from everstep.errors import ConfigError, EverstepError
 
 if TYPE_CHECKING:
@@ -33,9 +34,8 @@ def main() -> None:
         if arguments[:1] == ["run"] or arguments[:2] == ["config", "show"]:
             sys.exit(_run(arguments))
         if arguments and arguments[0].endswith(".py"):
-            raise ConfigError(
-                f"{arguments[0]} is no command: to run a script, say `everstep run {arguments[0]}`"
-            )
+            meant = everstep_command("run", *arguments)
+            raise ConfigError(f"{arguments[0]} is no command: to run a script, say `{meant}`")
         said = _parser().parse_args(arguments or ["--help"])
         sys.exit(said.command(said))
     except KeyboardInterrupt:
@@ -88,13 +88,20 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def option(*flags: str, **how: Any) -> Option:
+def option(*flags: str, kind: spelling.Kind[Any] | None = None, **how: Any) -> Option:
+    """Declare an option for argparse. `kind` reads its value, and raises ConfigError."""
+    if kind is not None:
+        how["type"] = lambda text: kind.of(text, flags[-1])
     return flags, how
 
 
 def _seconds(flag: str, said: str) -> Option:
     return option(
-        flag, type=float, metavar="SECONDS", dest=f"{flag[2:].replace('-', '_')}_s", help=said
+        flag,
+        kind=spelling.SECONDS,
+        metavar="SECONDS",
+        dest=f"{flag[2:].replace('-', '_')}_s",
+        help=said,
     )
 
 
@@ -110,11 +117,11 @@ def command(*options: Option) -> Callable[[Command], Command]:
 
 def _path(text: str) -> Path:
     """An empty one would be the current folder: a variable of the shell that is not set."""
-    if not text.strip():
+    if not spelling.bare(text):
         raise ConfigError(
             "an option for a file or folder is empty: give its path, or leave the option out"
         )
-    return Path(text)
+    return Path(spelling.path(text))
 
 
 def _say(text: str) -> None:
@@ -127,26 +134,34 @@ TOKEN_FILE = option(
     "--token-file", type=_path, metavar="PATH", help="File of the job token, mode 0600."
 )
 LIGHTHOUSE = option(
-    "--lighthouse", metavar="HOST:PORT", help="One or several; EVERSTEP_LIGHTHOUSE by default."
+    "--lighthouse",
+    metavar="HOST:PORT",
+    help="One or several, or a port of this machine; EVERSTEP_LIGHTHOUSE by default.",
+)
+TLS_CA = option(
+    "--tls-ca", type=_path, metavar="PATH", help="PEM file of authorities for an https lighthouse."
 )
 OF_A_JOB = (
     LIGHTHOUSE,
-    option("--job", help="Which job; EVERSTEP_JOB_ID, else `default`."),
+    option("--job", kind=spelling.NAME, help="Which job; EVERSTEP_JOB_ID, else `default`."),
     TOKEN_FILE,
+    TLS_CA,
 )
-GROUP = option("group", help="The replica group's id, as `everstep status` shows it.")
+GROUP = option(
+    "group", kind=spelling.NAME, help="The replica group's id, as `everstep status` shows it."
+)
 
 
 # ---- the lighthouse
 
 
 @command(
-    option("--port", type=int, help="TCP port, 29520 by default; 0 takes any free one."),
+    option("--port", kind=addresses.PORT, help="TCP port, 29520 by default; 0 takes any free one."),
     option(
         "--bind",
         help="Address to listen on, 127.0.0.1 by default; beyond loopback a token is required.",
     ),
-    option("--min-replicas", type=int, help="Commit no step with fewer replica groups."),
+    option("--min-replicas", kind=spelling.COUNT, help="Commit no step with fewer replica groups."),
     _seconds("--join-timeout", "How long to wait for groups that do not come (10)."),
     _seconds("--heartbeat-timeout", "Silence that makes one suspect (2)."),
     option(
@@ -154,6 +169,7 @@ GROUP = option("group", help="The replica group's id, as `everstep status` shows
     ),
     option(
         "--state",
+        kind=spelling.BARE,
         metavar="URL",
         help="etcd://HOST:PORT/PREFIX: remember them there; any number stand by.",
     ),
@@ -161,8 +177,20 @@ GROUP = option("group", help="The replica group's id, as `everstep status` shows
     _seconds("--stuck-timeout", "How long one group may hold all others up."),
     option("--tls-cert", type=_path, metavar="PATH", help="PEM file of the certificate."),
     option("--tls-key", type=_path, metavar="PATH", help="PEM file of its key."),
-    option("--job", action="append", dest="jobs", help="Serve only this job; may be repeated."),
-    option("--log-format", choices=("text", "json"), default="text", help="Of the log, on stderr."),
+    option(
+        "--job",
+        kind=spelling.NAME,
+        action="append",
+        dest="jobs",
+        help="Serve only this job; may be repeated.",
+    ),
+    option(
+        "--log-format",
+        kind=spelling.WORD,
+        choices=("text", "json"),
+        default="text",
+        help="Of the log, on stderr.",
+    ),
 )
 def lighthouse(said: Said) -> None:
     """Serve the links of training jobs; SIGTERM or SIGINT ends it."""
@@ -172,6 +200,7 @@ def lighthouse(said: Said) -> None:
 
     given = {name: value for name, value in vars(said).items() if value is not None}
     given["jobs"] = tuple(given.get("jobs", ()))
+    given |= _where_to_listen(said.bind, said.port)
     known = {
         name: value
         for name, value in given.items()
@@ -182,13 +211,32 @@ def lighthouse(said: Said) -> None:
     serve(settings, lambda ready: _say(f"everstep lighthouse listening on {ready.address}"))
 
 
+def _where_to_listen(bind: str | None, port: int | None) -> dict[str, object]:
+    """Return the settings that `--bind HOST:PORT` and `--bind PORT` stand for."""
+    # `--bind 0` is short for 0.0.0.0, and the settings say what is wrong with an empty one.
+    if bind is None or spelling.bare(bind) in ("", "0"):
+        return {}
+    address = addresses.ADDRESS.of(bind, "--bind")
+    if address.port is None:
+        return {"bind": address.host}
+    if port not in (None, address.port):
+        raise ConfigError(f"--bind {bind} and --port {port} name two ports; give one of them")
+    return {"bind": address.host, "port": address.port}
+
+
 # ---- what operators ask of it
 
 
 def _target(said: Said) -> "LinkTarget":
     from everstep.subscribe import target
 
-    return target(lighthouse=said.lighthouse, job_id=said.job, token_file=said.token_file)
+    return target(
+        lighthouse=said.lighthouse, job_id=said.job, token_file=said.token_file, tls_ca=said.tls_ca
+    )
+
+
+def _names_lighthouse(said: Said) -> bool:
+    return bool(said.lighthouse or spelling.variable(os.environ, "EVERSTEP_LIGHTHOUSE"))
 
 
 def _ask(said: Said, request: str, **whom: str) -> None:
@@ -216,8 +264,10 @@ def new_history(said: Said) -> None:
 
 
 @command(
-    option("order", nargs="?", choices=("admit",), help="Let a node join again."),
-    option("node", nargs="?", help="Which one, as `everstep nodes` shows it."),
+    option(
+        "order", nargs="?", kind=spelling.WORD, choices=("admit",), help="Let a node join again."
+    ),
+    option("node", nargs="?", kind=spelling.NAME, help="Which one, as `everstep nodes` shows it."),
     *OF_A_JOB,
 )
 def nodes(said: Said) -> None:
@@ -229,13 +279,15 @@ def nodes(said: Said) -> None:
             raise ConfigError("which node? `everstep nodes` shows those that are left out")
         _ask(said, "admit-node", node=said.node)
         return
-    excluded = job_status(_target(said))["excluded_nodes"]
+    target = _target(said)
+    excluded = job_status(target)["excluded_nodes"]
     for node, reason in excluded.items():
         _say(f"{node}  excluded  ({reason})")
-    given = {"--lighthouse": said.lighthouse, "--job": said.job, "--token-file": said.token_file}
-    same = "".join(f" {flag} {value}" for flag, value in given.items() if value)
-    again = f"Mend it, then let it in again: everstep nodes admit {next(iter(excluded), '')}{same}"
-    _say(again if excluded else "no node is excluded")
+    if not excluded:
+        _say("no node is excluded")
+        return
+    admit = target.command("nodes", "admit", next(iter(excluded)))
+    _say(f"Mend it, then let it in again: {admit}")
 
 
 # ---- what people are shown
@@ -245,6 +297,7 @@ def nodes(said: Said) -> None:
     option("-f", "--follow", action="store_true", help="Go on with what happens from now on."),
     option(
         "--after",
+        kind=spelling.BARE,
         default="oldest",
         help="A cursor to go on from; `oldest`, the default: all that is kept.",
     ),
@@ -313,11 +366,7 @@ def report(said: Said) -> None:
     from everstep import local_lighthouses
     from everstep.link.operate import job_report
 
-    if (
-        said.lighthouse
-        or os.environ.get("EVERSTEP_LIGHTHOUSE")
-        or local_lighthouses.running(said.job)
-    ):
+    if _names_lighthouse(said) or local_lighthouses.running(said.job):
         text = job_report(_target(said))
     else:
         text = local_lighthouses.kept_report(said.job)
@@ -338,8 +387,12 @@ def page(said: Said) -> None:
     from urllib.parse import quote
 
     from everstep.link.auth import http_key
+    from everstep.link.operate import lighthouse_status
 
     target = _target(said)
+    if addresses.as_page(target.url) is not None:
+        # This raises if it is the address of a page already.
+        lighthouse_status(target)
     token = target.credentials.token
     key = (
         f"#key={http_key(token, 'operate' if said.operate else 'read')}"
@@ -358,16 +411,18 @@ def page(said: Said) -> None:
     ),
     LIGHTHOUSE,
     TOKEN_FILE,
+    TLS_CA,
 )
 def doctor(said: Said) -> int:
     """Check this machine before a job runs on it: each finding with its remedy. Exits with 1 if a job would fail."""
     from everstep.doctor import examine
     from everstep.subscribe import target
 
-    is_named, is_fatal = said.lighthouse or os.environ.get("EVERSTEP_LIGHTHOUSE"), False
-    for found in examine(
-        target(lighthouse=said.lighthouse, token_file=said.token_file) if is_named else None
-    ):
+    named = None
+    if _names_lighthouse(said):
+        named = target(lighthouse=said.lighthouse, token_file=said.token_file, tls_ca=said.tls_ca)
+    is_fatal = False
+    for found in examine(named):
         if said.node and (not found.is_fatal or found.what == "lighthouse"):
             continue
         is_fatal |= found.is_fatal

@@ -15,14 +15,17 @@ import stat
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
+from everstep import addresses, spelling
+from everstep.core.commands import shell_command
 from everstep.core.types import JOB_ID_CHARS_MAX, REPLICA_ID_CHARS_MAX
 from everstep.errors import ConfigError
 
 LIGHTHOUSE_PORT = 29520
 TOKEN_BYTES_MIN = 8
 TOKEN_BYTES_MAX = 4096
+# A file in UTF-32 has four bytes for each character.
+TOKEN_FILE_BYTES_MAX = 8 * TOKEN_BYTES_MAX
 REPLICA_GROUPS_MAX = 100_000
 GROUP_RANKS_MAX = 10_000
 WORKER_CHARS_MAX = 128
@@ -53,6 +56,8 @@ class ManagerSettings:
     lighthouse: str | None = None
     job_id: str = "default"
     token: bytes | None = dataclasses.field(default=None, repr=False)
+    # The file that the token was read from. Commands that are printed for people name it.
+    token_file: Path | None = dataclasses.field(default=None, compare=False)
     tls_ca: Path | None = None
     replica_group_id: str = "0"
     replica_groups: int = 0  # 0: not known
@@ -120,6 +125,7 @@ class LighthouseSettings:
     events_kept_max: int = 4096  # of each job, for readers that come late or fall behind
 
     def __post_init__(self) -> None:
+        self._read_as_written()
         check_count("port", self.port, 0, 65535)
         check_count("min_replicas", self.min_replicas, 1, REPLICA_GROUPS_MAX)
         check_count("jobs_max", self.jobs_max, 1, 1_000_000)
@@ -134,8 +140,6 @@ class LighthouseSettings:
             raise ConfigError(
                 "--state and --state-dir are two places to remember jobs in: give one of them"
             )
-        if not self.bind:
-            raise ConfigError("bind is empty: give an address, 127.0.0.1 or 0.0.0.0, say")
         if self.token is None and not is_loopback(self.bind):
             raise ConfigError(
                 f"bind={self.bind} opens the lighthouse to the network, and there is no job token: give --token-file "
@@ -143,6 +147,15 @@ class LighthouseSettings:
             )
         if (self.tls_cert is None) != (self.tls_key is None):
             raise ConfigError("--tls-cert and --tls-key belong together: give both, or neither")
+
+    def _read_as_written(self) -> None:
+        """Make `localhost` of `LOCALHOST`, `::1` of `[::1]`, and the home folder of `~`."""
+        if not spelling.bare(self.bind):
+            raise ConfigError("bind is empty: give an address, 127.0.0.1 or 0.0.0.0, say")
+        object.__setattr__(self, "bind", addresses.HOST.of(self.bind, "bind"))
+        for name in ("state_dir", "tls_cert", "tls_key"):
+            if getattr(self, name) is not None:
+                object.__setattr__(self, name, path_of(getattr(self, name)))
 
     @property
     def heartbeat_interval_s(self) -> float:
@@ -183,16 +196,18 @@ def manager_settings(
     env = os.environ if environ is None else environ
     if others.get("backend") == "nccl" and environ is None:
         os.environ.update(NCCL_VARIABLES)
-    address = lighthouse if lighthouse is not None else env.get("EVERSTEP_LIGHTHOUSE") or None
+    address = lighthouse
+    if address is None:
+        address = spelling.variable(env, "EVERSTEP_LIGHTHOUSE") or None
     named = "lighthouse" if lighthouse is not None else "EVERSTEP_LIGHTHOUSE"
-    authorities = tls_ca if tls_ca is not None else env.get("EVERSTEP_TLS_CA")
-    if address is None and env.get("TORCHFT_LIGHTHOUSE"):
+    authorities = tls_ca if tls_ca is not None else spelling.variable(env, "EVERSTEP_TLS_CA")
+    if address is None and spelling.variable(env, "TORCHFT_LIGHTHOUSE"):
         raise ConfigError(
             f"TORCHFT_LIGHTHOUSE={env['TORCHFT_LIGHTHOUSE']} is the address of torchft's lighthouse: start `everstep "
             "lighthouse`, and set EVERSTEP_LIGHTHOUSE"
         )
     group = (
-        str(replica_group_id) if replica_group_id is not None else env.get("REPLICA_GROUP_ID", "")
+        str(replica_group_id) if replica_group_id is not None else name_in(env, "REPLICA_GROUP_ID")
     )
     if address is not None and not group:
         raise ConfigError(
@@ -200,9 +215,10 @@ def manager_settings(
         )
     return ManagerSettings(
         lighthouse=lighthouse_url(address, named) if address is not None else None,
-        job_id=job_id if job_id is not None else env.get("EVERSTEP_JOB_ID") or "default",
+        job_id=job_id if job_id is not None else name_in(env, "EVERSTEP_JOB_ID") or "default",
         token=job_token(token, token_file, env),
-        tls_ca=Path(authorities) if authorities else None,
+        token_file=token_path(token_file, env) if token is None else None,
+        tls_ca=path_of(authorities) if authorities else None,
         replica_group_id=group or "0",
         replica_groups=replica_groups
         if replica_groups is not None
@@ -239,7 +255,7 @@ def own_group(
         and env.get("MASTER_ADDR")
         and env.get("MASTER_PORT")
     ):
-        store = env["MASTER_ADDR"], count_in(env, "MASTER_PORT")
+        store = addresses.HOST.of(env["MASTER_ADDR"], "MASTER_ADDR"), count_in(env, "MASTER_PORT")
     return GroupSettings(
         rank=rank,
         size=size,
@@ -258,63 +274,72 @@ def job_token(
     env = os.environ if environ is None else environ
     if token is not None:
         return token
-    path = token_file if token_file is not None else env.get("EVERSTEP_TOKEN_FILE")
-    if path:
-        return read_token_file(Path(path))
-    text = env.get("EVERSTEP_TOKEN", "").strip()
+    path = token_path(token_file, env)
+    if path is not None:
+        return read_token_file(path)
+    text = spelling.variable(env, "EVERSTEP_TOKEN").strip()
     if not text:
         return None
-    found = os.fsencode(text)  # the very bytes that were set, UTF-8 or not
+    found = _token_in(os.fsencode(text))  # the very bytes that were set, UTF-8 or not
     check_token("EVERSTEP_TOKEN", found)
     return found
 
 
+def token_path(token_file: str | Path | None, environ: Mapping[str, str]) -> Path | None:
+    """Return the file of the job token: the given one, else that of EVERSTEP_TOKEN_FILE, or None."""
+    if token_file is None:
+        token_file = spelling.variable(environ, "EVERSTEP_TOKEN_FILE")
+    return path_of(token_file) if token_file else None
+
+
 def read_token_file(path: Path) -> bytes:
-    """The token, without surrounding blanks. Raises ConfigError if other users can read the file."""
+    """Return the token that the file has. Raises ConfigError, also if others can read the file."""
     try:
         with path.open("rb") as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
-            content = file.read(TOKEN_BYTES_MAX + 1)
+            content = file.read(TOKEN_FILE_BYTES_MAX)
     except OSError as error:
         raise ConfigError(f"token file {path} cannot be read: {error.strerror}") from error
     if mode & 0o077:
-        raise ConfigError(
-            f"token file {path} has mode {mode:04o}, so others can read it: chmod 600 {path}"
-        )
-    token = content.strip()
+        remedy = shell_command("chmod", "600", path.absolute())
+        raise ConfigError(f"token file {path} has mode {mode:04o}, so others can read it: {remedy}")
+    token = _token_in(content)
     check_token(f"token file {path}", token)
     return token
 
 
-def lighthouse_url(address: str, name: str = "lighthouse") -> str:
-    """Turn `host:port` or an http(s) URL into a URL without a final slash; a comma separates several.
+def _token_in(content: bytes) -> bytes:
+    """Return the token without what editors and container runtimes have put around it.
 
-    `name` is for the error.
+    A token of random bytes is no text, and loses only the blanks around it.
     """
-    return ",".join(dict.fromkeys(_one_lighthouse_url(each, name) for each in address.split(",")))
-
-
-def _one_lighthouse_url(address: str, name: str) -> str:
-    text = address.strip()
     try:
-        parts = urlsplit(text if "://" in text else f"http://{text}")
-        port = parts.port if parts.port is not None or "://" in text else LIGHTHOUSE_PORT
-    except ValueError:
-        parts, port = urlsplit(""), 0
-    is_plain = (
-        parts.username is None
-        and not parts.query
-        and not parts.fragment
-        and not any(c.isspace() for c in text)
-    )
-    if parts.scheme not in ("http", "https") or not parts.hostname or port == 0 or not is_plain:
-        raise ConfigError(
-            f"{name}={address!r} is no address of a lighthouse; give host:port or http://host:port"
-        )
-    host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
-    return (
-        f"{parts.scheme}://{host}{f':{port}' if port is not None else ''}{parts.path.rstrip('/')}"
-    )
+        text = spelling.bare(spelling.decoded(content)).replace("\r\n", "\n")
+    except UnicodeDecodeError:
+        return content.strip()
+    is_text = "".join(text.split()).isprintable()
+    # A token that is long enough only with its quotes has been valid, and stays so.
+    needs_its_quotes = 0 < len(text.encode()) < TOKEN_BYTES_MIN and content[:1] in (b'"', b"'")
+    return text.encode() if is_text and not needs_its_quotes else content.strip()
+
+
+def path_of(path: str | os.PathLike[str]) -> Path:
+    """Return a path as its writer meant it, with the home folder in place of `~`."""
+    return Path(spelling.path(os.fspath(path)))
+
+
+def lighthouse_url(address: str, name: str = "lighthouse") -> str:
+    """Turn `host:port`, a port alone or an http(s) URL into a URL without a final slash.
+
+    A comma separates several. Raises ConfigError, which begins with `name`.
+    """
+    try:
+        return ",".join(addresses.lighthouse_urls(str(address), LIGHTHOUSE_PORT))
+    except ValueError as error:
+        is_explained = isinstance(error, spelling.Misspelled)
+        advice = error if is_explained else "give host:port or http://host:port"
+        shown = addresses.without_secrets(str(address))
+        raise ConfigError(f"{name}={shown!r} is no address of a lighthouse; {advice}") from None
 
 
 def is_ipv6(host: str) -> bool:
@@ -325,10 +350,10 @@ def is_ipv6(host: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    if host == "localhost":
-        return True
+    """Say whether only this machine can reach the host, however its name is spelled."""
     try:
-        return ipaddress.ip_address(host).is_loopback
+        name = addresses.host(host)
+        return name == "localhost" or ipaddress.ip_address(name).is_loopback
     except ValueError:
         return False
 
@@ -379,17 +404,14 @@ def check_name(name: str, value: str, chars_max: int) -> None:
 
 
 def count_in(env: Mapping[str, str], variable: str) -> int:
-    """The whole number there; 0 where there is none."""
-    text = env.get(variable, "")
-    if not text:
-        return 0
-    if not text.isascii() or not text.isdigit():
-        raise ConfigError(f"{variable}={text!r} must be a whole number")
-    return int(text[:12])
+    """Return the variable's whole number, or 0 where it is not set. Raises ConfigError."""
+    return spelling.COUNT.of(spelling.variable(env, variable) or "0", variable)
+
+
+def name_in(env: Mapping[str, str], variable: str) -> str:
+    """Return the name that the variable has, or "" where it is not set."""
+    return spelling.NAME.of(spelling.variable(env, variable), variable)
 
 
 def _flag_in(env: Mapping[str, str], variable: str, default: str) -> bool:
-    text = env.get(variable, "").strip().lower() or default
-    if text not in ("0", "1", "true", "false", "yes", "no", "on", "off"):
-        raise ConfigError(f"{variable}={text!r} must be 1 or 0")
-    return text in ("1", "true", "yes", "on")
+    return spelling.FLAG.of(spelling.variable(env, variable) or default, variable)

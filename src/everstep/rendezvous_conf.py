@@ -2,10 +2,10 @@
 
 import dataclasses
 import difflib
-import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from everstep import spelling
 from everstep.config import count_in
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.rendezvous.ranks import RankPolicy
@@ -18,6 +18,19 @@ OF_TORCH = (
     *("keep_alive_interval", "keep_alive_max_attempt"),
 )
 TORCHRUN_TIMEOUT_S = 900  # torch puts it into every configuration
+KINDS: dict[str, spelling.Kind[Any]] = {
+    "join_timeout": spelling.SECONDS,
+    "last_call_timeout": spelling.SECONDS,
+    "close_timeout": spelling.SECONDS,
+    "connect_timeout": spelling.SECONDS,
+    "ranks": spelling.WORD,
+    "node_id": spelling.NAME,
+    "group": spelling.NAME,
+    "topology": spelling.NAME,
+    "topology_size": spelling.COUNT,
+    "token_file": spelling.PATH,
+    "tls_ca": spelling.PATH,
+}
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -56,20 +69,12 @@ class RendezvousConf:
 
 def rendezvous_conf(said: Mapping[str, Any]) -> RendezvousConf:
     """Raises ConfigError for a key that neither Everstep nor torch's backends have, and names the nearest one."""
-    defaults = dataclasses.asdict(RendezvousConf())
-    conf = {key: value for key, value in said.items() if key not in OF_TORCH}
-    timeout = conf.pop("timeout", TORCHRUN_TIMEOUT_S)
-    if str(timeout) != str(TORCHRUN_TIMEOUT_S):
-        conf.setdefault("join_timeout", timeout)
-    for key, value in conf.items():
-        check_key("--rdzv-conf ", key, defaults)
-        if isinstance(defaults[key], float):
-            conf[key] = _duration(key, value)
-        else:
-            conf[key] = (
-                str(value) if isinstance(defaults[key], str) else count_in({key: str(value)}, key)
-            )
-    return RendezvousConf(**conf)
+    written = {spelling.key(key): str(value) for key, value in said.items()}
+    timeout = written.pop("timeout", str(TORCHRUN_TIMEOUT_S))
+    if timeout != str(TORCHRUN_TIMEOUT_S):
+        written.setdefault("join_timeout", timeout)
+    values = {key: _value(key, text) for key, text in written.items() if key not in OF_TORCH}
+    return RendezvousConf(**values)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -87,7 +92,7 @@ def scheduled(environ: Mapping[str, str]) -> NodeNumber:
         (
             name
             for name in ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "GROUP_RANK")
-            if environ.get(name)
+            if spelling.variable(environ, name)
         ),
         "",
     )
@@ -130,13 +135,15 @@ def check_key(prefix: str, key: str, known: Collection[str]) -> None:
         raise ConfigError(f"{prefix}{key} is unknown; {hint}")
 
 
-def _duration(key: str, value: Any) -> float:
-    try:
-        seconds = float(value)
-    except (TypeError, ValueError):
-        seconds = math.nan
-    if not 0 <= seconds <= DURATION_MAX_S or (seconds == 0 and key != "last_call_timeout"):
-        raise ConfigError(
-            f"--rdzv-conf {key}={value!r} is no duration: give seconds, up to {DURATION_MAX_S:g}"
-        )
-    return seconds
+def _value(key: str, text: str) -> Any:
+    check_key("--rdzv-conf ", key, KINDS)
+    if key == "topology_size" and not text:
+        return 0
+    value = KINDS[key].of(text, f"--rdzv-conf {key}")
+    if KINDS[key] is spelling.SECONDS:
+        may_be_zero = key == "last_call_timeout"
+        if value > DURATION_MAX_S or (value == 0 and not may_be_zero):
+            raise ConfigError(
+                f"--rdzv-conf {key}={text!r} is no duration: give seconds, up to {DURATION_MAX_S:g}"
+            )
+    return value

@@ -17,6 +17,7 @@ import msgspec
 
 from everstep import local_lighthouses
 from everstep.config import manager_settings
+from everstep.core.commands import option_words
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.errors import ConfigError
 from everstep.link.auth import Credentials
@@ -66,6 +67,7 @@ def target(
     lighthouse: str | None = None,
     job_id: str | None = None,
     token_file: str | Path | None = None,
+    tls_ca: str | Path | None = None,
     connect_timeout_s: float = 10.0,
 ) -> LinkTarget:
     """The lighthouse and the job, from these arguments and, where they are None, from the environment.
@@ -76,6 +78,7 @@ def target(
         lighthouse=lighthouse,
         job_id=job_id,
         token_file=token_file,
+        tls_ca=tls_ca,
         replica_group_id="0",
         connect_timeout_s=connect_timeout_s,
     )
@@ -94,6 +97,7 @@ def target(
         credentials=Credentials(job_id=job, token=token),
         connect_timeout_s=settings.connect_timeout_s,
         tls_ca=settings.tls_ca,
+        token_file=settings.token_file,
     )
 
 
@@ -103,7 +107,7 @@ def _local(url: str | None, job_id: str | None) -> LocalLighthouse | None:
     found = local_lighthouses.running(job_id)
     if len(found) > 1:
         jobs = "; ".join(
-            f"--lighthouse {urlsplit(here.url).netloc} --job {here.job_id}" for here in found
+            option_words(lighthouse=urlsplit(here.url).netloc, job=here.job_id) for here in found
         )
         raise ConfigError(f"{len(found)} jobs run here; say which: {jobs}")
     return found[0] if found else None

@@ -371,10 +371,13 @@ def test_how_long_and_by_which_signals_workers_are_ended() -> None:
         ("--rdzv-backend zk x.py", "zk is not supported; use one of static, c10d, everstep"),
         ("--nnodes 2 --rdzv-backend c10d x.py", "needs --rdzv-endpoint=HOST:PORT"),
         ("--nnodes 2 --rdzv-backend c10d --rdzv-endpoint h:0 x.py", "port 0 is for a single node"),
-        ("--nnodes 2 --rdzv-backend c10d --rdzv-endpoint h:99999 x.py", "with a port up to 65535"),
-        ("--nnodes 2 --rdzv-backend c10d --rdzv-endpoint 'h h:1' x.py", "is no address"),
+        (
+            "--nnodes 2 --rdzv-backend c10d --rdzv-endpoint h:99999 x.py",
+            "a port is a number up to 65535",
+        ),
+        ("--nnodes 2 --rdzv-backend c10d --rdzv-endpoint 'h h:1' x.py", "must be HOST:PORT"),
         ("--nnodes 2 --standalone x.py", "--standalone is one node, and --nnodes asks for 2"),
-        ("--nnodes 2 --master-port 70000 x.py", "is no address"),
+        ("--nnodes 2 --master-port 70000 x.py", "must be a port, up to 65535"),
         ("--nnodes 2 --lighthouse h --node-rank 2 x.py", "--node-rank=2 is beyond the 2 nodes"),
         ("--node-rank -1 x.py", "--node-rank='-1' must be a whole number, 0 or more"),
         ("--lighthouse a --rdzv-backend everstep --rdzv-endpoint b x.py", "are two lighthouses"),
@@ -415,13 +418,13 @@ def test_what_is_wrong_is_said_with_what_to_do(line: str, wrong: str) -> None:
     ("environ", "wrong"),
     [
         ({"SLURM_PROCID": "x"}, "SLURM_PROCID='x' must be a whole number"),
-        ({"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "x"}, "must be a whole number"),
+        ({"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "x"}, "must be a number of seconds"),
         (
             {"RANK": "1", "WORLD_SIZE": "4"},
             "give --nnodes, --node-rank, --master-addr",
         ),
         ({"PET_NNODES": "x"}, r"--nnodes \(PET_NNODES\)='x'"),
-        ({"EVERSTEP_JOB_ID": " "}, "EVERSTEP_JOB_ID"),
+        ({"EVERSTEP_JOB_ID": "a\tb"}, "EVERSTEP_JOB_ID"),
     ],
 )
 def test_a_wrong_variable_is_named_with_what_to_do(environ: dict[str, str], wrong: str) -> None:

@@ -88,7 +88,7 @@ def test_a_taken_port_is_one_line_and_exit_90(spawn: Spawner) -> None:
 @pytest.mark.parametrize(
     ("arguments", "wrong"),
     [
-        (["--heartbeat-timeout", "nan"], "heartbeat_timeout_s=nan"),
+        (["--heartbeat-timeout", "nan"], "--heartbeat-timeout='nan'"),
         (["--bind", "0.0.0.0"], "no job token"),
         (["--min-replicas", "0"], "min_replicas=0"),
         (["--token-file", "/nonexistent"], "token file /nonexistent cannot be read"),

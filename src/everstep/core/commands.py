@@ -5,6 +5,7 @@ and semicolons, or begin with a dash, and a command must mean the same after it 
 """
 
 import shlex
+from collections.abc import Mapping
 
 
 def shell_command(*words: object) -> str:
@@ -20,7 +21,7 @@ def everstep_command(name: str, /, *arguments: object, **options: object) -> str
     >>> everstep_command("drain", 0, job="night run", token_file=None)
     "everstep drain 0 --job 'night run'"
     """
-    flags = [word for option, value in options.items() for word in _option(option, value)]
+    flags = _options(options)
     words = [str(argument) for argument in arguments]
     if name == "run":
         # Whatever follows the script belongs to the script.
@@ -28,6 +29,15 @@ def everstep_command(name: str, /, *arguments: object, **options: object) -> str
     if any(word.startswith("-") for word in words):
         return shell_command("everstep", name, *flags, "--", *words)
     return shell_command("everstep", name, *words, *flags)
+
+
+def option_words(**options: object) -> str:
+    """Return options alone, for people to add to a command of theirs."""
+    return shell_command(*_options(options))
+
+
+def _options(options: Mapping[str, object]) -> list[str]:
+    return [word for name, value in options.items() for word in _option(name, value)]
 
 
 def _option(name: str, value: object) -> list[str]:

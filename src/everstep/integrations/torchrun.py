@@ -17,7 +17,6 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -34,7 +33,8 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousTimeoutError,
 )
 
-from everstep.config import check_job_id, is_loopback, job_token, lighthouse_url
+from everstep import addresses, spelling
+from everstep.config import check_job_id, is_loopback, job_token, lighthouse_url, path_of
 from everstep.core.rendezvous.node_messages import RoundInfo
 from everstep.core.types import host_and_port, joined
 from everstep.errors import (
@@ -82,13 +82,13 @@ class EverstepRendezvousHandler(RendezvousHandler):
     def __init__(self, params: RendezvousParameters, environ: Mapping[str, str]) -> None:
         check_job_id("--rdzv-id", params.run_id)
         self.conf = rendezvous_conf(params.config)
-        tls_ca = self.conf.tls_ca or environ.get("EVERSTEP_TLS_CA")
+        tls_ca = self.conf.tls_ca or spelling.variable(environ, "EVERSTEP_TLS_CA")
         token = job_token(None, self.conf.token_file or None, environ)
         self.target = LinkTarget(
             url=lighthouse_url(params.endpoint, "--rdzv-endpoint"),
             credentials=Credentials(job_id=params.run_id, role="node", token=token),
             connect_timeout_s=self.conf.connect_timeout,
-            tls_ca=Path(tls_ca) if tls_ca else None,
+            tls_ca=path_of(tls_ca) if tls_ca else None,
             named_by="--rdzv-endpoint",
         )
         self.spec = self.conf.spec(
@@ -99,7 +99,9 @@ class EverstepRendezvousHandler(RendezvousHandler):
         )
         # torch's own switch
         self._shares_store = environ.get("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "0") != "1"
-        self._local_addr = params.local_addr
+        self._local_addr = params.local_addr and addresses.HOST.of(
+            params.local_addr, "--local-addr"
+        )
         self._client = NodeClient(self.target, self.conf.group, self.spec)
         self._is_started = False
         self._closed: bool | None = None  # what `shutdown` has returned

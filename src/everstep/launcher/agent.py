@@ -164,6 +164,7 @@ class Agent:
             credentials=Credentials(job_id=settings.job_id, role="node", token=settings.token),
             connect_timeout_s=settings.rendezvous.connect_timeout,
             tls_ca=Path(settings.rendezvous.tls_ca) if settings.rendezvous.tls_ca else None,
+            token_file=settings.token_file,
             named_by="--lighthouse or --rdzv-endpoint",
         )
         devices = cuda_devices(settings.environment) if torch_accelerator() == "cuda" else ()

@@ -69,25 +69,25 @@ def lighthouse_of(settings: JobSettings) -> Iterator[str]:
             local = LocalLighthouse(url=lighthouse.url, job_id=settings.job_id)
             local_lighthouses.announce(local)
             stack.callback(local_lighthouses.forget, local)
-        here, job = lighthouse.address, settings.job_id
-        log.info("lighthouse in this agent: everstep status --lighthouse %s --job %s", here, job)
+        job = settings.job_id
+        target = LinkTarget(
+            url=lighthouse.url,
+            credentials=Credentials(job_id=job, token=settings.token),
+            token_file=settings.token_file,
+        )
+        # People get the address at which other machines reach it, too.
+        shown = dataclasses.replace(target, url=meeting.lighthouse or lighthouse.url)
+        log.info("lighthouse in this agent: %s", shown.command("status"))
         if settings.token is None:  # else `everstep page` gives the address, with a key
             log.info("web page of this job: %s/jobs/%s", lighthouse.url, quote(job, safe=""))
         else:
-            log.info(
-                "web page of this job, for you alone: everstep page --lighthouse %s --job %s",
-                here,
-                job,
-            )
+            log.info("web page of this job, for you alone: %s", shown.command("page"))
         yield meeting.lighthouse or lighthouse.url
         deadline = time.monotonic() + OTHERS_S
         while lighthouse.links > 0 and time.monotonic() < deadline:
             time.sleep(LOOK_S)
         # scripts without a Manager are no job to it
         with contextlib.suppress(ConfigError, LighthouseUnreachable):
-            target = LinkTarget(
-                url=lighthouse.url, credentials=Credentials(job_id=job, token=settings.token)
-            )
             report = job_report(target)
             try:
                 local_lighthouses.keep_report(job, report)

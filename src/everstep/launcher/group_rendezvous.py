@@ -143,8 +143,8 @@ class GroupRendezvous(NodeClient):
     def left_out(self, why: str) -> str:
         """What people read then."""
         node = self._agent.settings.node.excluded_as
-        where = f"--lighthouse {self.target.url} --job {self._agent.settings.job_id}"
-        return f"this node is left out of the job ({why}): mend it, then `everstep nodes admit {node} {where}`"
+        admit = self.target.command("nodes", "admit", node)
+        return f"this node is left out of the job ({why}): mend it, then `{admit}`"
 
     def _tell_agent(self, event: Event) -> None:
         if not self._is_leaving:

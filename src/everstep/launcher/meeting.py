@@ -6,7 +6,9 @@ Given `--lighthouse`, everything meets there. Else a node of the job has one in 
 
 from dataclasses import dataclass, replace
 
+from everstep import addresses
 from everstep.config import is_ipv6, is_loopback, lighthouse_url
+from everstep.core.types import joined
 from everstep.errors import ConfigError
 from everstep.launcher.machine import Machine
 from everstep.launcher.options import Values
@@ -39,11 +41,9 @@ ALONE = Meeting(hosts_lighthouse=True, is_alone=True)
 
 def where_to_meet(values: Values, node_rank: int | None, machine: Machine) -> Meeting:
     """Raises ConfigError for what contradicts itself, or is nowhere."""
-    backend, endpoint, nodes_max = (
-        values.rdzv_backend.strip(),
-        values.rdzv_endpoint.strip(),
-        values.nnodes[1],
-    )
+    backend = values.rdzv_backend
+    endpoint = values.rdzv_endpoint
+    nodes_max = values.nnodes[1]
     if backend not in PORTS:
         raise ConfigError(
             f"{values.named('rdzv_backend')}={backend} is not supported; use one of {', '.join(PORTS)}, or run "
@@ -69,7 +69,7 @@ def where_to_meet(values: Values, node_rank: int | None, machine: Machine) -> Me
                 "leave one of them out"
             )
         return ALONE
-    if endpoint.startswith(("http://", "https://")):
+    if endpoint.lower().startswith(("http://", "https://")):
         return Meeting(lighthouse=lighthouse_url(endpoint, values.named("rdzv_endpoint")))
     if not is_static and not endpoint and nodes_max > 1:
         raise ConfigError(
@@ -102,7 +102,7 @@ def _of_agents(values: Values, host: str, port: int, hosts: bool, only_if_free: 
     if is_alone or host == "localhost":
         host = "127.0.0.1"
     return Meeting(
-        lighthouse=lighthouse_url(f"[{host}]:{port}" if ":" in host else f"{host}:{port}"),
+        lighthouse=lighthouse_url(joined((host, port))),
         hosts_lighthouse=hosts,
         hosts_only_if_free=hosts and only_if_free,
         lighthouse_bind=host if is_loopback(host) else "::" if is_ipv6(host) else "0.0.0.0",
@@ -112,17 +112,13 @@ def _of_agents(values: Values, host: str, port: int, hosts: bool, only_if_free: 
 
 
 def _address(values: Values, endpoint: str) -> tuple[str, int]:
-    """The endpoint's, else that of the static backend's options."""
-    default = PORTS[values.rdzv_backend.strip()]
-    if not endpoint and default == PORTS["static"]:
-        port = default if values.master_port is None else values.master_port
-        endpoint = f"[{values.master_addr.strip(' []')}]:{port}"
-    host, colon, digits = (endpoint or "localhost").rpartition(":")
-    if not colon or endpoint.endswith("]") or (host.count(":") and not host.startswith("[")):
-        host, digits = endpoint or "localhost", str(default)  # a name, an IPv4 or an IPv6 address
-    host = host.strip("[]")
-    if not host or any(c.isspace() for c in host) or not digits.isdecimal() or int(digits) > 65535:
-        raise ConfigError(
-            f"{endpoint!r} is no address where nodes could meet; give HOST:PORT, with a port up to 65535"
-        )
-    return host, int(digits)
+    """Return the endpoint's host and port, or else those of the static backend's options."""
+    default_port = PORTS[values.rdzv_backend]
+    if endpoint:
+        host, port = addresses.ADDRESS.of(endpoint, values.named("rdzv_endpoint"))
+    elif values.rdzv_backend == "static":
+        host = addresses.HOST.of(values.master_addr, values.named("master_addr"))
+        port = values.master_port
+    else:
+        host, port = "localhost", None
+    return host, default_port if port is None else port

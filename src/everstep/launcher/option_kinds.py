@@ -7,7 +7,7 @@ import shlex
 import signal
 from collections.abc import Mapping
 
-from everstep import spelling
+from everstep import addresses, spelling
 from everstep.spelling import OFF, Kind, Misspelled
 
 NODES_MAX = 100_000
@@ -90,6 +90,10 @@ def _limits_by_section(table: Mapping[str, str]) -> Mapping[str, float | None]:
     return {name.strip(): spelling.limit(limit) for name, limit in table.items()}
 
 
+def _optional_host(text: str) -> str:
+    return addresses.host(text) if spelling.bare(text) else ""
+
+
 def _health_check(text: str) -> str:
     """Return a command as it stands. Words that switch the check off are no commands."""
     said = spelling.word(text)
@@ -141,6 +145,7 @@ SETTINGS = Kind(
 )
 SECTIONS = Kind("a list, name:seconds,name:null", _sections, read_table=_limits_by_section)
 LIGHTHOUSES = spelling.listed("HOST:PORT", spelling.bare)
+OPTIONAL_HOST = Kind(addresses.HOST.said, _optional_host)
 HEALTH_CHECK = Kind("a command, or off", _health_check)
 FILTERS: Kind[tuple[str, ...]] = Kind("a list", _split_at_commas, read_list=tuple)
 SCRIPT_ARGUMENTS: Kind[tuple[str, ...]] = Kind(

@@ -8,6 +8,7 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 from typing import Any, TypeVar, overload
 
+from everstep.addresses import PORT
 from everstep.launcher import option_kinds as kinds
 from everstep.spelling import (
     BARE,
@@ -251,12 +252,12 @@ class TorchrunOptions:
         default="127.0.0.1",
     )
     master_port: int | None = option(
-        COUNT,
+        PORT,
         "The workers' MASTER_PORT there; 29500 by default. The lighthouse of the job's agents has "
         "the port 10,000 below; above, up to 20000.",
     )
     local_addr: str | None = option(
-        BARE, "Where others reach this node. Default: as the lighthouse does."
+        kinds.OPTIONAL_HOST, "Where others reach this node. Default: as the lighthouse does."
     )
     max_restarts: int = option(
         COUNT, "Restarts after failures before giving up, a budget of the job.", default="0"

@@ -24,6 +24,7 @@ import sys
 import threading
 import types
 
+from everstep.core.commands import shell_command
 from everstep.error_file import write_error
 from everstep.monitor.page import show_stacks_on_request
 
@@ -212,11 +213,9 @@ def _exec(channel: socket.socket, command: list[str]) -> None:
         # the channel closes with it: that is how the agent learns of success
         os.execvp(command[0], command)
     except (OSError, ValueError) as error:
-        hint = (
-            f"; make it executable: chmod +x {command[0]}"
-            if isinstance(error, PermissionError)
-            else ""
-        )
+        hint = ""
+        if isinstance(error, PermissionError):
+            hint = f"; make it executable: {shell_command('chmod', '+x', command[0])}"
         tell_problem(channel, f"{command[0]}: {error}{hint}")
         os._exit(NOT_RUN)
 

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import msgspec
 
-from everstep.config import check_job_id, check_name, count_in, is_loopback, job_token
+from everstep import spelling
+from everstep.config import check_job_id, check_name, is_loopback, job_token, name_in
 from everstep.core.hangs.hang import HangPolicy
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy
 from everstep.core.rendezvous.node_messages import NodeSpec
@@ -70,6 +71,11 @@ class JobSettings:
     shutdown_timeout_s: float  # from the first signal to SIGKILL; 0: SIGKILL at once
     monitor: MonitorSettings
 
+    @property
+    def token_file(self) -> Path | None:
+        """Return the file that the job token is from, if it is from one."""
+        return Path(self.rendezvous.token_file) if self.rendezvous.token_file else None
+
 
 def settings_of(arguments: Sequence[str], environ: Mapping[str, str]) -> JobSettings:
     """What `everstep run ARGUMENTS` is told on this machine. Raises ConfigError."""
@@ -104,7 +110,7 @@ def job_settings(values: Values, machine: Machine) -> JobSettings:
     )
     policy = _restart_policy(values, groups)
     run_as = _run_as(values)
-    python = machine.environ.get("PYTHON_EXEC") or machine.python
+    python = spelling.path(spelling.variable(machine.environ, "PYTHON_EXEC")) or machine.python
     # Workers find the token and the authorities where the agent was told of them, by an option too, from any folder.
     inherited = {"EVERSTEP_TOKEN_FILE": conf.token_file, "EVERSTEP_TLS_CA": conf.tls_ca}
     return JobSettings(
@@ -154,7 +160,7 @@ def _run_as(values: Values) -> RunAs:
 
 def _conf(values: Values) -> RendezvousConf:
     """What has an option too may be said either way."""
-    if values.rdzv_conf.get("store_type", "tcp").lower() != "tcp":
+    if spelling.word(values.rdzv_conf.get("store_type", "tcp")) != "tcp":
         raise ConfigError(
             f"{values.named('rdzv_conf')}: nodes meet at a lighthouse, so leave store_type out"
         )
@@ -198,10 +204,12 @@ def _restart_policy(values: Values, groups: tuple[str, ...]) -> RestartPolicyNam
 def _job_id(
     values: Values, meeting: Meeting, groups: tuple[str, ...], environ: Mapping[str, str]
 ) -> str:
-    if values.is_given("rdzv_id") or environ.get("EVERSTEP_JOB_ID"):
-        found = values.rdzv_id if values.is_given("rdzv_id") else environ["EVERSTEP_JOB_ID"]
+    if values.is_given("rdzv_id") or name_in(environ, "EVERSTEP_JOB_ID"):
+        found = (
+            values.rdzv_id if values.is_given("rdzv_id") else name_in(environ, "EVERSTEP_JOB_ID")
+        )
         check_job_id(values.named("rdzv_id"), found)
-        return str(found)
+        return found
     is_own = values.nnodes[1] == 1 and (meeting.is_alone or not groups)
     return secrets.token_hex(8) if is_own else "default"  # nobody else needs to know it
 
@@ -210,7 +218,9 @@ def _shutdown_timeout(values: Values, environ: Mapping[str, str]) -> float:
     for given in (values.shutdown_timeout, values.workers_stop_timeout):
         if given is not None:
             return float(given)
-    return float(count_in(environ, "TORCH_ELASTIC_SHUTDOWN_TIMEOUT") or SHUTDOWN_TIMEOUT_S)
+    variable = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
+    text = spelling.variable(environ, variable)
+    return spelling.SECONDS.of(text, variable) if text else float(SHUTDOWN_TIMEOUT_S)
 
 
 def monitor_settings(values: Values) -> MonitorSettings:
@@ -341,7 +351,7 @@ def _split_devices(
 
 def _workers_per_node(values: Values, groups: int, machine: Machine) -> int:
     """Of one group. `auto` and `gpu` count its share of the devices."""
-    text, name = values.nproc_per_node.strip().lower(), values.named("nproc_per_node")
+    text, name = values.nproc_per_node, values.named("nproc_per_node")
     if text == "cpu" or (text == "auto" and not machine.devices and machine.accelerator != "hip"):
         return machine.cpus
     if text in ("gpu", "auto") and machine.devices:

@@ -20,8 +20,9 @@ import threading
 import time
 import zlib
 from typing import Any
-from urllib.parse import parse_qsl, urlsplit
+from urllib.parse import parse_qsl
 
+from everstep import addresses, spelling
 from everstep.core.messages import JournalRecord
 from everstep.errors import ConfigError
 from everstep.lighthouse.journal_formats import (
@@ -57,13 +58,14 @@ class Etcd:
         options = dict(parse_qsl(query, keep_blank_values=True))
         members = [_host_and_port(member) for member in self.where.split(",")]
         self._members = [member for member in members if member is not None]
-        if scheme != "etcd" or None in members or set(options) - {"ca", "cert", "key"}:
+        if scheme.lower() != "etcd" or None in members or set(options) - {"ca", "cert", "key"}:
             raise ConfigError(
                 f"--state {url}: give etcd://HOST:PORT/PREFIX, with a comma between several HOST:PORT; where etcd "
                 "speaks TLS add ?ca=FILE, and &cert=FILE&key=FILE if it asks for a certificate"
             )
         self.prefix = path.strip("/") or "everstep"
-        self._tls = _tls(options) if options else None
+        files = {name: spelling.path(file) for name, file in options.items()}
+        self._tls = _tls(files) if files else None
 
     def call(self, method: str, body: dict[str, Any]) -> dict[str, Any]:
         """Raises OSError if no member answers, or etcd refuses. The request may have been executed all the same."""
@@ -299,10 +301,10 @@ def _bytes(text: str) -> str:
 
 def _host_and_port(text: str) -> tuple[str, int] | None:
     try:
-        parts = urlsplit(f"//{text}")
-        return (parts.hostname, parts.port or PORT) if parts.hostname and "@" not in text else None
+        host, port = addresses.address(text)
     except ValueError:
         return None
+    return host.lower(), port or PORT
 
 
 def _tls(options: dict[str, str]) -> ssl.SSLContext:

@@ -4,10 +4,13 @@ import asyncio
 import dataclasses
 import os
 import ssl
+from http import HTTPStatus
 from pathlib import Path
 
 import aiohttp
 
+from everstep import addresses
+from everstep.core.commands import everstep_command, option_words
 from everstep.core.messages import Refused
 from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.errors import ConfigError, LighthouseRefused
@@ -34,10 +37,40 @@ class LinkTarget:
     connect_timeout_s: float = 30.0
     named_by: str = "EVERSTEP_LIGHTHOUSE"  # what to correct if nobody answers there
     tls_ca: Path | None = None
+    # The file that the token is from, if it is from one.
+    token_file: Path | None = None
 
     @property
     def urls(self) -> tuple[str, ...]:
         return tuple(self.url.split(","))
+
+    @property
+    def options(self) -> dict[str, object]:
+        """Return the options with which a command reaches this lighthouse, from any folder."""
+        return {
+            "lighthouse": ",".join(map(addresses.shortest, self.urls)),
+            "token_file": self.token_file and self.token_file.absolute(),
+            "tls_ca": self.tls_ca and self.tls_ca.absolute(),
+        }
+
+    def command(self, name: str, *arguments: object) -> str:
+        """Return the line that runs `everstep NAME` for this job, for people to copy."""
+        options = self.options
+        lighthouse = options.pop("lighthouse")
+        job = self.credentials.job_id
+        return everstep_command(name, *arguments, lighthouse=lighthouse, job=job, **options)
+
+
+def page_instead(url: str) -> str:
+    """Return what to tell somebody who got a web page from a URL that should be a lighthouse's."""
+    page = addresses.as_page(url)
+    if page is None:
+        return f"what answers at {url} is no lighthouse: check the port, and the path if it has one"
+    lighthouse = option_words(lighthouse=addresses.shortest(page.lighthouse))
+    return (
+        f"{url} is the web page of a job, not the lighthouse's own address: give {lighthouse}, "
+        f"and name the job by {option_words(job=page.job_id)} (--rdzv-id, EVERSTEP_JOB_ID)"
+    )
 
 
 async def dial(
@@ -77,12 +110,17 @@ async def dial(
 async def _dial(
     session: aiohttp.ClientSession, target: LinkTarget, url: str
 ) -> aiohttp.ClientWebSocketResponse:
-    websocket = await session.ws_connect(
-        url + "/link",
-        max_msg_size=codec.FRAME_BYTES_MAX,
-        timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_S),
-        heartbeat=PING_S if len(target.urls) > 1 else None,
-    )
+    try:
+        websocket = await session.ws_connect(
+            url + "/link",
+            max_msg_size=codec.FRAME_BYTES_MAX,
+            timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_S),
+            heartbeat=PING_S if len(target.urls) > 1 else None,
+        )
+    except aiohttp.WSServerHandshakeError as error:
+        if error.status == HTTPStatus.OK and addresses.as_page(url) is not None:
+            raise LighthouseRefused(RefusalCode.BAD_CONFIG, page_instead(url)) from error
+        raise
     try:
         await _shake_hands(websocket, target.credentials)
     except BaseException:

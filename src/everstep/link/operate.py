@@ -30,10 +30,11 @@ from everstep import fork_guard
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.errors import ConfigError, EverstepError, LighthouseUnreachable
 from everstep.link import auth
-from everstep.link.dial import CONNECT_S, LinkTarget, trust, why
+from everstep.link.dial import CONNECT_S, LinkTarget, page_instead, trust, why
 from everstep.peer_auth import tune
 
 PATH = "/api/v1/events"
+NO_SUCH_ROUTE = "404: Not Found"  # aiohttp's answer
 LINE_BYTES_MAX = 16 << 20  # a resync of a very large job
 QUEUE_MAX = 1024
 RETRY_FIRST_S, RETRY_MAX_S = 0.02, 2.0
@@ -58,8 +59,12 @@ def ask(target: LinkTarget, request: str, **query: str) -> str:
 
 def lighthouse_status(target: LinkTarget) -> dict[str, Any]:
     """The answer of /api/v1/status; `at` is the lighthouse's clock. Raises as `ask` does."""
-    status: dict[str, Any] = msgspec.json.decode(_request(target, "GET", "/api/v1/status", "read"))
-    return status
+    text = _request(target, "GET", "/api/v1/status", "read")
+    with contextlib.suppress(msgspec.DecodeError):
+        status = msgspec.json.decode(text, type=dict[str, Any])
+        if "jobs" in status:
+            return status
+    raise ConfigError(page_instead(target.url))
 
 
 def job_status(target: LinkTarget) -> dict[str, Any]:
@@ -107,6 +112,19 @@ def request(
     return response
 
 
+def _check_that_a_lighthouse_answers(response: http.client.HTTPResponse, url: str) -> None:
+    """Raise ConfigError for an answer that no route of a lighthouse's API gives."""
+    is_web_page = response.headers.get_content_type() == "text/html"
+    # A proxy's page for an error of 500 or more says that the lighthouse is away for now.
+    is_final = response.status in (http.client.OK, http.client.NOT_FOUND)
+    has_no_such_method = response.status in (
+        http.client.METHOD_NOT_ALLOWED,
+        http.client.NOT_IMPLEMENTED,
+    )
+    if (is_web_page and is_final) or has_no_such_method:
+        raise ConfigError(page_instead(url))
+
+
 def _request(target: LinkTarget, method: str, path: str, scope: str) -> str:
     reasons = []
     for url in target.urls:
@@ -114,6 +132,7 @@ def _request(target: LinkTarget, method: str, path: str, scope: str) -> str:
             connection = connect(target, url, target.connect_timeout_s)
             try:
                 response = request(connection, target, method, urlsplit(url).path + path, scope)
+                _check_that_a_lighthouse_answers(response, url)
                 text = response.read().decode(errors="replace").strip()
                 break
             finally:
@@ -127,6 +146,8 @@ def _request(target: LinkTarget, method: str, path: str, scope: str) -> str:
     if response.status == http.client.SERVICE_UNAVAILABLE:
         raise LighthouseUnreachable(text)
     if response.status != http.client.OK:
+        if text == NO_SUCH_ROUTE and urlsplit(url).path:
+            raise ConfigError(page_instead(url))
         raise ConfigError(text or f"HTTP {response.status}")
     return text
 
@@ -277,6 +298,7 @@ class Subscription:
                 return
             path = f"{urlsplit(url).path}{PATH}?{urlencode(query)}"
             with request(connection, self._target, "GET", path, "read") as response:
+                _check_that_a_lighthouse_answers(response, url)
                 if response.status != http.client.OK:
                     text = response.read(500).decode(errors="replace").strip()
                     if response.status == http.client.NOT_FOUND:
