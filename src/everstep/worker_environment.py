@@ -5,6 +5,7 @@ may be another one in each attempt.
 """
 
 import contextlib
+import enum
 import os
 from collections.abc import Iterator, Mapping
 
@@ -18,6 +19,32 @@ def monitor_paths() -> tuple[str, str] | None:
 def error_path() -> str:
     """Where this process says what ended it; "": nobody asks."""
     return os.environ.get("TORCHELASTIC_ERROR_FILE", "")
+
+
+def agent_folder() -> str:
+    """Return the folder in which the agent reads its workers' notes, or "" without an agent."""
+    return os.environ.get("EVERSTEP_AGENT_FOLDER", "")
+
+
+class Grouping(enum.Enum):
+    """How the agent has divided the job's workers, as it says in EVERSTEP_GROUPING."""
+
+    # One world of several workers, which the agent may start again as replica groups.
+    WORLD = "world"
+    # Replica groups that the agent has made of nodes or processes.
+    AUTOMATIC = "automatic"
+    # As the options said, or there is no agent.
+    GIVEN = ""
+
+
+def grouping() -> Grouping:
+    said = os.environ.get("EVERSTEP_GROUPING", "")
+    return next((it for it in Grouping if it.value == said), Grouping.GIVEN)
+
+
+def has_lighthouse() -> bool:
+    """Return whether the environment names a lighthouse."""
+    return bool(os.environ.get("EVERSTEP_LIGHTHOUSE"))
 
 
 # What an agent tells its workers, and what says where the nodes of their job meet.

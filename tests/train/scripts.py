@@ -362,7 +362,7 @@ class Worker:
             presence = manager._presence
             assert presence is not None
             presence.group = FaultyGroup(presence.group, self)
-            model = es.DistributedDataParallel(manager, net)
+            model = es.DistributedDataParallel(manager, net, ranks="parts")
             commits = self.commits = Commits(manager)
             optimizer = es.Optimizer(manager, inner)
             sampler = RecordingSampler(
@@ -480,19 +480,3 @@ def train(plan: Plan, pipe: Connection) -> None:
         pipe.send({"event": "done"})
         raise
     pipe.send({"event": "done"})
-
-
-def refusal_of_a_rank(place: dict[str, str]) -> str:
-    """What a process is told that has this environment, and trains a step."""
-    os.environ.update(place)
-    net = torch.nn.Linear(4, 1)
-    with es.Manager() as manager:
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
-        optimizer.zero_grad()
-        try:
-            model(torch.ones(2, 4)).sum().backward()
-            optimizer.step()
-        except es.ConfigError as error:
-            return str(error)
-    return ""

@@ -1,15 +1,12 @@
 """What cannot work is refused at the first step, with the remedy."""
 
-import multiprocessing
 from collections.abc import Callable
 
 import pytest
 import torch
-from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 import everstep as es
 from tests.train.pair import pair
-from tests.train.scripts import refusal_of_a_rank
 
 
 def step_once(
@@ -164,24 +161,6 @@ def test_a_script_that_does_something_in_one_group_only(what: str, said: str, wi
 
     with pytest.raises(es.ConfigError, match=said):
         pair(train)
-
-
-def test_several_processes_without_replica_groups() -> None:
-    """As torchrun starts them: each would train a model of its own."""
-    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    place = {
-        "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": str(store.port),
-        "TORCHELASTIC_USE_AGENT_STORE": "True",
-    }
-    places = [{"RANK": str(rank), "WORLD_SIZE": "2", **place} for rank in range(2)]
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["tests.train.preloaded"])
-    with context.Pool(2) as ranks:
-        for said in ranks.map_async(refusal_of_a_rank, places, chunksize=1).get(timeout=60.0):
-            assert said.startswith(
-                "2 processes were started (WORLD_SIZE), and each would train a model of its own"
-            )
 
 
 def test_other_settings_in_one_group_give_way_to_those_of_the_first_and_that_is_said_once(

@@ -76,6 +76,12 @@ class NcclProcessGroup(RebuiltProcessGroup):
         gpu = Gpu(device=device, even_alone=even_alone)
         super().__init__(lambda membership: NcclGroup(membership, gpu), HELPER_NAME)
 
+    @property
+    def torch_group(self) -> object:
+        """Torch's own group of the current quorum, for operations that no abort has to judge."""
+        assert isinstance(self._current, NcclGroup), "an operation before the first configure"
+        return self._current.torch_group
+
 
 class ProcessGroupByDevice(ReconfigurableProcessGroup):
     """CUDA tensors travel over `cuda`, all others over `cpu`: what the members tell each other is on the CPU.
@@ -240,6 +246,10 @@ class NcclGroup(QuorumGroup[NcclWork]):
     @property
     def is_usable(self) -> bool:
         return self._is_connected and not self.is_severed
+
+    @property
+    def torch_group(self) -> object:
+        return self._nccl
 
     def allreduce(self, tensor: Tensor, op: ReduceOp) -> NcclWork:
         return self._issue(lambda nccl: nccl.allreduce([tensor], _OPTIONS[op]))

@@ -39,12 +39,19 @@ class Reduction(Protocol):
 class TensorReduction:
     """A script's own allreduce: the result replaces the tensor's content; an average divides it by the members."""
 
-    def __init__(self, tensor: torch.Tensor, op: ReduceOp, is_average: bool) -> None:
+    def __init__(
+        self,
+        tensor: torch.Tensor,
+        op: ReduceOp,
+        is_average: bool,
+        brought: torch.Tensor | None = None,
+    ) -> None:
+        """`brought` is what this member brings, where that is not the tensor's content."""
+        if brought is None:
+            brought = tensor.detach().clone(memory_format=torch.contiguous_format)
         self._tensor = tensor
-        self._input: torch.Tensor | None = tensor.detach().clone(
-            memory_format=torch.contiguous_format
-        )
-        self._buffer = torch.empty_like(self._input)
+        self._input: torch.Tensor | None = brought
+        self._buffer = torch.empty_like(brought)
         self._work: Work | None = None
         self._op = op
         self._is_average = is_average

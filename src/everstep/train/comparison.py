@@ -47,6 +47,8 @@ class Finding:
     verdict: Verdict
     differing: tuple[int, ...] = ()  # ranks, where a majority is equal
     text: str = ""  # for people: what, where, since when, and what to do
+    # Which parameter differs, and since when.
+    what: str = dataclasses.field(default="", compare=False)
 
 
 class Comparison:
@@ -64,6 +66,7 @@ class Comparison:
         if within < 0:
             raise ValueError(f"within={within} steps; use 1 or more, or 0 for no comparison")
         self._within = within
+        self._host = host
         self.levels = levels  # also where nobody can tell whose weights are right
         self._parameters = WatchedParameters(within, host)
         self._first_step: int | None = None  # of this member's comparisons
@@ -73,6 +76,21 @@ class Comparison:
     def watch(self, name: str, thing: object) -> None:
         """Compare the parameters of this module or optimizer, or of the one that this is a method of."""
         self._parameters.watch(name, thing)
+
+    def another(self) -> "Comparison":
+        """Return a comparison with the same settings, which watches nothing yet."""
+        return Comparison(self._within, levels=self.levels, host=self._host)
+
+    def modules(self) -> dict[str, torch.nn.Module]:
+        """Return the watched modules, by their names."""
+        return self._parameters.modules()
+
+    def parameters(self) -> list[Tensor]:
+        return [watched.parameter for watched in self._parameters.look_again().watched]
+
+    def optimizer_state(self, module: torch.nn.Module) -> list[Tensor]:
+        """Return the tensors that the watched optimizers keep for this module's parameters."""
+        return self._parameters.optimizer_state(module)
 
     def digest(self, step: int) -> int:
         """Of this step's part of the weights: 0 to 2**62 - 1, or NOTHING.
@@ -164,7 +182,8 @@ class Comparison:
             else ""
         )
         self._levelled_at = step
-        return Finding(Verdict.ROUNDING, text=text)
+        what = f"{layout.watched[differing[0]].name} differs by rounding, {when}"
+        return Finding(Verdict.ROUNDING, text=text, what=what)
 
     def find_odd(
         self, group: ProcessGroupWithVotes, members: Sequence[MemberId], next_: str
@@ -216,16 +235,30 @@ class Comparison:
         self._under_way.clear()
 
 
+def extremes(digest: int | None) -> tuple[int, int]:
+    """Return what a member brings to a MIN over all, from whose results `are_equal` tells."""
+    if digest is None or digest == NOTHING:
+        return NOTHING, NOTHING
+    return digest, -digest
+
+
+def are_equal(least: int, least_negated: int) -> bool:
+    return least + least_negated >= 0
+
+
 def _real(rows: Sequence[Hashable], names: Sequence[str], what: str) -> Finding:
     """A difference that is no rounding. `rows`: what each member has; equal ones have the same."""
     common, count = Counter(rows).most_common(1)[0]
     if 2 * count <= len(rows):
-        return Finding(Verdict.NO_MAJORITY, text=_NO_MAJORITY.format(_listed(names), what))
+        return Finding(
+            Verdict.NO_MAJORITY, text=_NO_MAJORITY.format(_listed(names), what), what=what
+        )
     differing = tuple(rank for rank, row in enumerate(rows) if row != common)
     return Finding(
         Verdict.SOME_DIFFER,
         differing,
         _SOME_DIFFER.format(_listed([names[it] for it in differing]), what),
+        what,
     )
 
 

@@ -19,6 +19,8 @@ from everstep.collectives.torch_private import (
 from everstep.errors import ConfigError
 from everstep.recovery.layout import is_sharded
 from everstep.train.buckets import Bucket, GradientReduction, local_part, make_buckets
+from everstep.train.copied_gradients import CopiedGradients
+from everstep.train.copies import Copies
 from everstep.train.inner_parallelism import (
     FlatState,
     changes_gradients_at_the_end,
@@ -60,6 +62,11 @@ class DistributedDataParallel(torch.nn.Module):
     (BatchNorm's statistics) become the first member's when the step commits. The module's state is registered with the
     manager as `name`, so that joiners recover it. The script may call the inner module too. All on one thread.
 
+    In a replica group of several ranks, `ranks="copies"` says that each holds the whole module: all
+    begin with the weights of rank 0, and are averaged as one model. `ranks="parts"` says that they
+    hold stages or shards: rank r is averaged with rank r of the other groups alone. docs/groups.md
+    says what is assumed without the argument.
+
     Sparse gradients are reduced as dense ones. A copy, or what comes out of a pickle, is an `Unmanaged` module. Options
     of torch's class such as `find_unused_parameters` are accepted, and not needed. Raises ConfigError for those that
     would change the training, and for a module with nothing to train.
@@ -71,6 +78,7 @@ class DistributedDataParallel(torch.nn.Module):
         module: torch.nn.Module,
         *,
         name: str = "model",
+        ranks: str | None = None,
         **not_needed: object,
     ) -> None:
         super().__init__()
@@ -99,6 +107,7 @@ class DistributedDataParallel(torch.nn.Module):
             log.warning(
                 "SyncBatchNorm takes its statistics over the ranks of each replica group, not over all groups"
             )
+        manager.holdings.add(name, module, ranks)
         self.module = module
         self._reducer = Reducer(manager, module, name)
         state = FlatState(module) if flat_parameters(module) else module
@@ -179,6 +188,10 @@ class Reducer:
         # the initial state: every member has the first one's
         self._is_shared = not manager.has_begun
         self._has_begun = False
+        # Whether the ranks of this group hold copies is asked once, before the first pass.
+        self._knows_holding = False
+        self._copies: Copies | None = None
+        self._copied_gradients: CopiedGradients | None = None
         self.is_used = False  # in this step, by a forward pass
         self._passes = 0  # reduced in this step
         self._pass: _BackwardPass | None = None  # under way
@@ -242,6 +255,7 @@ class Reducer:
                 f"{', '.join(self.differing[:4])}: not in every replica group's module. Build it alike everywhere; "
                 "if the script changes it later, as by pruning, let manager.current_step() say when"
             )
+        self._find_holding()
         if not self._is_shared:
             self._is_shared = True
             self._manager.reduce(InitialValues(self._module))
@@ -254,6 +268,14 @@ class Reducer:
             if not self.is_used:
                 self.is_used = True
                 self.buffers.remember()
+
+    def _find_holding(self) -> None:
+        if self._knows_holding and (self._copies is None or self._copies.is_open):
+            return
+        self._knows_holding = True
+        self._copies = self._manager.holdings.begin_training(self._name)
+        if self._copies is not None:
+            self._copied_gradients = CopiedGradients(self._copies.siblings, self._between_groups)
 
     # ---- what a joiner takes over: its script may be past the line that freezes or unfreezes a layer, or not there yet
 
@@ -281,11 +303,13 @@ class Reducer:
         """A member whose step had no backward pass still issues what the others issue, and waits for it as they do."""
         if self._passes == 0 or self._pass is not None:
             self._reduce_rest()
-            self._manager.complete_reductions()
+            self._complete()
 
     def flush(self) -> None:
         """Before a vote, after `average`."""
         if len(self.buffers):
+            if self._copies is not None:
+                self._copies.share(self.buffers.unchanged())
             self._manager.reduce(self.buffers)
 
     def step_decided(self, is_committed: bool) -> None:
@@ -351,11 +375,20 @@ class Reducer:
             )
         self._reduce_rest()
         self._overlaps = self._may_overlap and self._manager.has_one_reducer
+        self._complete()
+
+    def _complete(self) -> None:
+        """Wait until every gradient is the average."""
+        if self._copied_gradients is not None:
+            self._copied_gradients.send_last()
         self._manager.complete_reductions()
         if not self._batches.is_known:
             self._batches.compare()
+        if self._copied_gradients is not None:
+            self._copied_gradients.gather()
 
     def _reduce_rest(self) -> None:
+        self._find_holding()  # the script may have called a part of the module only
         here, self._pass = self._pass or _BackwardPass(self._buckets()), None
         while here.launched < len(here.buckets):
             self._reduce_next(here)
@@ -367,10 +400,16 @@ class Reducer:
         for stream in here.streams:
             torch.cuda.current_stream(stream.device).wait_stream(stream)
         bucket = here.buckets[here.launched]
+        if self._copied_gradients is not None:
+            self._copied_gradients.add(bucket)
+        else:
+            self._between_groups(bucket)
+        here.launched += 1
+
+    def _between_groups(self, bucket: Bucket) -> None:
         if not self._batches.is_known and self._manager.num_participants() > 1:
             self._batches.remember(bucket.parameters)
         self._manager.reduce(GradientReduction(bucket))
-        here.launched += 1
 
 
 class _SameBatches:

@@ -17,6 +17,7 @@ from everstep.collectives.torch_private import copy_each, step_optimizer
 from everstep.config import check_count
 from everstep.errors import ConfigError
 from everstep.train.buckets import Bucket, GradientReduction, make_buckets
+from everstep.train.copied_gradients import CopiedGradients
 from everstep.train.ddp import BeforeForward, DistributedDataParallel
 from everstep.train.manager import Manager
 from everstep.train.optimizer import Optimizer
@@ -43,6 +44,8 @@ class DiLoCo:
     - `fragments`: so many parts of the model take turns, one every `sync_every / fragments` steps. Or name the modules.
     - `delay`: a part travels while so many steps more are made; then the group goes on with
       `alpha` * its own weights + (1 - `alpha`) * those agreed on.
+    - `ranks`: as for DistributedDataParallel. Ranks that hold copies average their gradients within
+      the group in `step()`.
 
     Takes torch's own module and optimizer. Buffers stay each group's own. Joiners recover everything from one group.
     All on one thread.
@@ -60,6 +63,7 @@ class DiLoCo:
         delay: int = 0,
         alpha: float = 0.0,
         name: str = "diloco",
+        ranks: str | None = None,
     ) -> None:
         check_count("sync_every", sync_every, 1, 1 << 30)
         count = fragments if isinstance(fragments, int) else len(fragments)
@@ -74,20 +78,25 @@ class DiLoCo:
             raise ConfigError(
                 "Everstep's own wrappers average in every step: pass torch's module and optimizer"
             )
+        manager.holdings.add(name, module, ranks)
         self._manager = manager
+        self._name = name
         self._optimizer = optimizer
+        self._has_begun = False
+        self._within_group: CopiedGradients | None = None
         self._delay = delay
         self._alpha = alpha
         self.made = 0  # inner steps since the last average
         self._is_new = True  # the script may still load a model
         self._own = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._agreed = torch.nn.ParameterList(parameter.detach().clone() for parameter in self._own)
+        self._own_buckets = make_buckets(self._own)
         self.outer_optimizer = outer_optimizer([*self._agreed])
         self._fragments = [
             _Fragment(*pairs) for pairs in _split(self._own, [*self._agreed], fragments)
         ]
         module.register_forward_pre_hook(
-            BeforeForward(weakref.ref(manager), manager.start_step, module), prepend=True
+            BeforeForward(weakref.ref(manager), self._before_forward, module), prepend=True
         )  # joins, recovers
         # By functions, so that only the weights agreed on are compared between groups.
         manager.register_state_dict_fn(
@@ -110,9 +119,24 @@ class DiLoCo:
 
     def begin_step(self) -> None:
         """What `step` does before the optimizer's."""
-        self._manager.start_step()
+        self._before_forward()
         self._agree_at_first()
         self._is_new = False
+        if self._within_group is not None:
+            for bucket in self._own_buckets:
+                self._within_group.add(bucket)
+            self._within_group.send_last()
+            self._within_group.gather()
+
+    def _before_forward(self) -> None:
+        self._manager.start_step()
+        if self._has_begun:
+            return
+        self._has_begun = True
+        copies = self._manager.holdings.begin_training(self._name)
+        if copies is not None:
+            copies.share([*self._agreed])
+            self._within_group = CopiedGradients(copies.siblings, reduce=lambda _: None)
 
     def note_step(self) -> StepResult | None:
         """What `step` does after the optimizer's, for those who step that themselves."""
@@ -156,9 +180,16 @@ class LocalSGD(DiLoCo):
         *,
         sync_every: int,
         name: str = "local_sgd",
+        ranks: str | None = None,
     ) -> None:
         super().__init__(
-            manager, module, optimizer, sync_every=sync_every, outer_optimizer=whole_way, name=name
+            manager,
+            module,
+            optimizer,
+            sync_every=sync_every,
+            outer_optimizer=whole_way,
+            name=name,
+            ranks=ranks,
         )
 
 

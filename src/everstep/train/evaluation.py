@@ -4,6 +4,9 @@ The groups that made the last step have equal weights, and are at the same place
 over its share of the batches, and exchanges sums with each of the others: two meet in the store of the first of them.
 Where one has died, or does not come, each of the others evaluates that share, too. So nobody decides anything, nobody
 waits for good, and all get the same bits: the shares, and the order in which they are added, stay what they were.
+
+Ranks that hold copies of the model each take a part of the batches. Rank r does all of the above for
+part r, with rank r of the other groups. At the end the ranks of each group add up their parts.
 """
 
 import contextlib
@@ -26,6 +29,7 @@ from everstep.core.messages import Activity
 from everstep.core.types import MemberId, host_and_port
 from everstep.errors import ConfigError, StepInterrupted
 from everstep.train.presence import Presence
+from everstep.train.siblings import Siblings
 
 LOOK_S = 0.05  # how soon a wait notices what else has happened
 BRING_S = 10.0
@@ -73,7 +77,10 @@ class Evaluation:
         members: tuple[MemberId, ...],
         name: str,
         settle: Callable[[], None],
+        copies: Siblings | None = None,
     ) -> None:
+        """`copies` are the ranks of this group, if each holds the whole model."""
+        self._copies = copies
         self._presence = presence
         self._settle = settle
         self._name = name
@@ -98,21 +105,24 @@ class Evaluation:
         order = 0 if indices is None else xxhash.xxh3_64_intdigest(repr(indices).encode())
 
         def evaluate(number: int) -> Share:
-            count = len(self._members)
-            if indices is None:
-                return Share(
-                    order, *self._sum(itertools.islice(loader, number, None, count), measure)
-                )
-            return Share(order, *self._sum(like(loader, indices[number::count]), measure))
+            first, stride = number, len(self._members)
+            if self._copies is not None:
+                first, stride = first + stride * self._copies.rank, stride * self._copies.size
+            batches: Iterable[Any] = (
+                itertools.islice(loader, first, None, stride)
+                if indices is None
+                else like(loader, indices[first::stride])
+            )
+            return Share(order, *self._sum(batches, measure))
 
         started_at = time.monotonic()
         shares = {self._rank: evaluate(self._rank)}
         if len(self._members) > 1:
             timeout_s = max(SHARE_TIMEOUT_S, SHARE_TIMEOUT_FACTOR * (time.monotonic() - started_at))
             shares |= self._exchange(shares[self._rank], timeout_s)
-            missing = self._missing_on_a_rank(
-                [n for n in range(len(self._members)) if n not in shares]
-            )
+            missing = [number for number in range(len(self._members)) if number not in shares]
+            if self._copies is None:
+                missing = self._missing_on_a_rank(missing)
             shares = {number: share for number, share in shares.items() if number not in missing}
         for number, member in enumerate(self._members):
             if number not in shares:
@@ -122,9 +132,12 @@ class Evaluation:
                 raise ConfigError(
                     f"group {member.replica_id} evaluates other batches: give all the same loader"
                 )
+        every = [share for _, share in sorted(shares.items())]
+        if self._copies is not None:
+            every = self._of_all_ranks(self._copies, every)
         totals = [
             torch.tensor(share.sums, dtype=torch.float64, device="cpu").view(share.shape)
-            for _, share in sorted(shares.items())
+            for share in every
             if share.sums
         ]
         if not totals:
@@ -167,6 +180,26 @@ class Evaluation:
                         values[int(number > self._rank)], type=Share
                     )
         return found
+
+    def _of_all_ranks(self, copies: Siblings, own: list[Share]) -> list[Share]:
+        """Return the shares of every rank's part. Raises ConfigError if their batches differ."""
+        found = [
+            share
+            for value in copies.gather(msgspec.msgpack.encode(own), self._settle_after_failure)
+            for share in msgspec.msgpack.decode(value, type=list[Share])
+        ]
+        if any(share.order != own[0].order for share in found):
+            raise ConfigError(
+                "the ranks of this group evaluate different batches: give all the same loader, "
+                "without torch's DistributedSampler"
+            )
+        return found
+
+    def _settle_after_failure(self) -> None:
+        """The one that is waited for may have to settle with this one before it can come."""
+        if len(self._members) > 1 and not self._presence.replica.is_settled:
+            self._settle()
+            self._presence.mark(Activity.WAITING)
 
     def _missing_on_a_rank(self, missing: list[int]) -> list[int]:
         """The shares that any rank lacks. All ranks evaluate the same: forward passes may need each other."""
@@ -219,10 +252,7 @@ class Evaluation:
             self._presence.check()
             if self._is_gone(number) or time.monotonic() >= deadline:
                 return False
-            if not self._presence.replica.is_settled:
-                # After a death. The one that is waited for may have to settle with this one before it can come.
-                self._settle()
-                self._presence.mark(Activity.WAITING)
+            self._settle_after_failure()
         return True
 
     def _is_gone(self, number: int) -> bool:

@@ -18,6 +18,7 @@ from collections.abc import Callable
 import torch.distributed
 from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
 
+from everstep.collectives.store import HostedStore
 from everstep.collectives.torch_private import default_store
 from everstep.config import ManagerSettings
 from everstep.core.lighthouse.agents import DETAIL_CHARS_MAX
@@ -40,6 +41,7 @@ from everstep.core.types import QuorumId, host_and_port
 from everstep.errors import ConfigError, GroupFailed
 from everstep.link.group_channel import GroupClient, GroupServer
 from everstep.train.presence import Presence, address_towards
+from everstep.train.siblings import Siblings
 
 MEET_S = 60.0  # beyond the time to connect: ranks import, build and load at different speeds
 LEAVE_S = 60.0
@@ -65,6 +67,8 @@ class RankPresence(Presence):
     _channel: GroupServer | GroupClient | None = None
     _exit_timer: threading.Timer | None = None
     _asked_grace_s: float | None = None
+    # Address and key, as a follower has read them last.
+    _leaders_store: tuple[str, bytes]
 
     def _own_host(self) -> str:
         if self._host is not None:
@@ -101,10 +105,21 @@ class RankPresence(Presence):
     def _locate_leader(self) -> tuple[str, int, bytes]:
         """Its host, port and key. After a restart they may be the old leader's. Raises OSError while there are none."""
         try:
-            address, secret = self._store_of_ranks.get(self._name_there).decode().split()
+            address, secret, store = self._store_of_ranks.get(self._name_there).decode().split()
         except RuntimeError as error:  # torch's DistStoreError among them
             raise TimeoutError(f"the leader has published no address: {str(error)[:200]}") from None
+        self._leaders_store = store, self._key(secret)
         return (*host_and_port(address), self._key(secret))
+
+    def _meet_siblings(self, store: str, key: bytes) -> None:
+        self.siblings = Siblings(
+            self,
+            store=store,
+            key=key,
+            host=self._own_host(),
+            timeout_s=self._settings.collective_timeout_s,
+            environ=self._settings.nccl_environment,
+        )
 
     # ---- life
 
@@ -158,6 +173,8 @@ class RankPresence(Presence):
                 return
             self._error = GroupFailed(f"this replica group has failed: {detail}")
             self.group.abort(EVERY_QUORUM)
+            if self.siblings is not None:
+                self.siblings.abort()
             if self._fetch is not None:
                 self._fetch.abort()
             self.changed.notify_all()
@@ -175,6 +192,8 @@ class RankPresence(Presence):
         super()._close_servers()
         if self._channel is not None:
             self._channel.close()
+        if self.siblings is not None:
+            self.siblings.close()
 
 
 class LeaderPresence(RankPresence):
@@ -182,13 +201,17 @@ class LeaderPresence(RankPresence):
 
     _channel: GroupServer | None = None
     _ended_by: BaseException | None = None
+    _siblings_store: HostedStore | None = None
 
     def _start(self) -> None:
         secret = secrets.token_hex(16)
         self._channel = GroupServer(self.group_size, self._key(secret), self)
         address = self._channel.listen(self._own_host())
+        self._siblings_store = HostedStore(self._own_host(), self._key(secret))
+        store = self._siblings_store.address
+        self._meet_siblings(store, self._key(secret))
         # who knows the secret has read it there
-        self._store_of_ranks.set(self._name_there, f"{address} {secret}")
+        self._store_of_ranks.set(self._name_there, f"{address} {secret} {store}")
         missing = self._channel.wait_complete(self._settings.connect_timeout_s + MEET_S)
         if missing:
             raise GroupFailed(
@@ -232,6 +255,8 @@ class LeaderPresence(RankPresence):
             )
             self._channel.send(GroupEnds(detail[:500]))
         super()._close_servers()
+        if self._siblings_store is not None:
+            self._siblings_store.close()
 
     # ---- LeaderHandler: the channel's thread
 
@@ -271,6 +296,7 @@ class FollowerPresence(RankPresence):
             raise GroupFailed(
                 f"the leader (rank 0) of this replica group was not found: {error}"
             ) from error
+        self._meet_siblings(*self._leaders_store)
         if not self._wait_until(lambda: self.follower.has_view, 2 * timeout_s):
             raise GroupFailed("the leader (rank 0) of this replica group never joined the job")
 

@@ -77,6 +77,22 @@ def fsdp2_parts(module: torch.nn.Module) -> int:
     return sum(_is_a(part, "FSDPModule") for part in module.modules())
 
 
+def spans_ranks(module: torch.nn.Module) -> bool:
+    """Return whether the module works across the ranks by itself: DTensors, FSDP, torch's DDP."""
+    return any(map(is_sharded, module.parameters())) or any(
+        isinstance(part, torch.nn.parallel.DistributedDataParallel)
+        or _is_a(part, "FullyShardedDataParallel")
+        or _is_a(part, "FSDPModule")
+        for part in module.modules()
+    )
+
+
+def has_parameters_of_each_rank(module: torch.nn.Module) -> bool:
+    """Return whether torch's DDP is told to leave some of its parameters alone, such as experts."""
+    ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
+    return any(name in ignored for name, _ in module.named_parameters())
+
+
 def is_tensor_parallel(module: torch.nn.Module) -> bool:
     """All ranks of the group work on the same batch: nothing within the module averages over them."""
     return any(map(is_sharded, module.parameters())) and not fsdp2_parts(module)

@@ -26,15 +26,21 @@ from everstep.errors import ConfigError
 from everstep.inprocess.interrupt import at_early_end
 from everstep.recovery import RecoveryTransport
 from everstep.train.comparison import WITHIN_STEPS, Comparison
+from everstep.train.copies import Copies
 from everstep.train.evaluation import Evaluation
 from everstep.train.group_presence import make_presence
 from everstep.train.header import Contribution
+from everstep.train.holdings import Holdings
 from everstep.train.job_time import JobTimes
 from everstep.train.members_group import MembersGroup
+from everstep.train.own_count import OwnCount
 from everstep.train.presence import DrainOnSigterm, Presence
 from everstep.train.recovering import Checkpoints, LiveState, Recovery, Stateful
+from everstep.train.regrouping import start_again_as_groups
+from everstep.train.script_loop import IsMain, Steps
 from everstep.train.stepper import Stepper, StepResult
 from everstep.train.turns import ANYBODYS, BETWEEN, BY_SCRIPT, STEPS_KEPT, Turns
+from everstep.worker_environment import has_lighthouse
 
 if TYPE_CHECKING:
     from everstep.train.ddp import Reducer
@@ -150,7 +156,10 @@ class Manager:
         self._batches_committed = 0
         # the script, and a module's gradients, in this step
         self._reduces_itself = self._has_gradients = False
-        self._trains_apart = False  # several processes, and no replica groups
+        self.holdings = Holdings(self._comparison)
+        # Whether this rank is the main one; None before its first step.
+        self._is_main: bool | None = None
+        self._own_count = OwnCount()
         self._hook: Any = None
         self._error: Exception | None = None
         self._last_members: tuple[MemberId, ...] = ()  # who made the last committed step
@@ -166,6 +175,9 @@ class Manager:
         """
         if self._presence is not None:
             raise ConfigError("the Manager is started already")
+        is_by_environment = all(self._arguments[name] is None for name in _PLACE_ARGUMENTS)
+        if is_by_environment and has_lighthouse() and not dist.is_initialized():
+            start_again_as_groups()  # a world has no name to give to that lighthouse
         settings: ManagerSettings = manager_settings(**self._arguments)
         config = ReplicaConfig(
             replica_id=settings.replica_group_id,
@@ -177,14 +189,12 @@ class Manager:
             aborts_on_notice=settings.proactive_recovery,
             collective_timeout_s=settings.collective_timeout_s,
         )
-        is_by_environment = self._arguments["group_size"] is None
-        self._trains_apart = (
-            settings.lighthouse is None and settings.group.size > 1 and is_by_environment
-        )
         self.rank_name = f"{settings.replica_group_id}/{settings.group.rank}"
         presence = make_presence(settings, config, self._host)
         presence.__enter__()
         self._presence = presence
+        self.holdings.start(presence.siblings, is_one_world=is_by_environment)
+        self._own_count.manager_starts()
         self._times.begin(presence.replica)
         recovery = Recovery(presence, self.live_state)
         self._stepper = Stepper(
@@ -221,6 +231,7 @@ class Manager:
         if self._hook is not None:
             self._hook.remove()
         presence, self._presence = self._presence, None
+        self.holdings.end()
         try:
             if presence is not None:
                 presence.__exit__(None, error, None)
@@ -367,6 +378,40 @@ class Manager:
             ]
             return made_it.index(replica.member) if replica.member in made_it else None
 
+    @property
+    def is_main(self) -> IsMain:
+        """True on one rank of the whole job: the one that logs, shows progress and saves.
+
+        Before the first step that is rank 0 of group 0. From then on it is rank 0 of the first
+        group that trains, so another rank takes over when that group dies. Reading it never joins
+        or waits, and it may be stored: `is_main = manager.is_main` follows a failover, too.
+
+        It changes only where a step begins or ends, and keeps its last value after the job's end.
+        """
+        return IsMain(self._is_main_now)
+
+    def _is_main_now(self) -> bool:
+        if self._is_main is not None:
+            return self._is_main
+        settings = manager_settings(**self._arguments)
+        is_only_group = settings.lighthouse is None or settings.replica_groups == 1
+        return settings.group.rank == 0 and (is_only_group or settings.replica_group_id == "0")
+
+    def _find_main(self) -> None:
+        """A step has begun. The main group is the first of its members that made the last step.
+
+        A group that has just joined has made none, and does not know who has.
+        """
+        presence = self._here()
+        begun = self._steps().drawn_among()
+        first = next((member for member in self._last_members if member in begun.members), None)
+        if first is None:
+            with presence.changed:
+                lineage = presence.replica.lineage
+            if lineage is not None and lineage == genesis(lineage.history, lineage.step):
+                first = next(iter(begun.members), None)  # nobody has made a step yet
+        self._is_main = first == begun.member and presence.group_rank == 0
+
     def is_participating(self) -> bool:
         return self.participating_rank() is not None
 
@@ -412,8 +457,30 @@ class Manager:
             self._sits_out = self._sits_out or STEPS_KEPT
         if self._sits_out:
             return
-        self._steps().begin()
+        if self._steps().begin():
+            self._find_main()
         self.live_state.load_late()
+
+    def steps(self, count: int) -> Steps:
+        """Iterate until the job has made `count` steps: `for step in manager.steps(1000):`.
+
+        `step` is the number of steps that the job has committed, so an undisturbed job counts as
+        `range(count)` does. After a restart or a return the loop begins at the job's step, and it
+        ends in all groups after the same step. A step that did not commit comes again.
+
+        Every optimizer's `step()` counts as one. `len()` is the number of steps left, for tqdm.
+        """
+        check_count("steps", count, 0, 1 << 48)
+        self._own_count.follows_job()
+        return Steps(count, self._step_to_make, self.current_step)
+
+    def _step_to_make(self, count: int) -> int:
+        """Return the job's step, and begin the next one unless the job has made `count`."""
+        if not self._has_gradients:
+            self.skip_open_step()  # reductions of the script's own, after the last step
+        if not self.ends_loop(self._known_step() >= count):
+            self.start_step()
+        return self._known_step()
 
     def zero_gradients(self, place: tuple[CodeType, int]) -> None:
         """An optimizer's `zero_grad()`, called at this line: a step begins where the first one of this process did.
@@ -440,14 +507,30 @@ class Manager:
 
         `op`: "avg", "sum", "min" or "max". The tensor changes in `wait()`, or in the vote; what it holds then is final,
         and the same on every member, whatever fails.
+
+        Where the ranks of a group hold copies of the model, all ranks of all groups take part.
+        Else rank r reduces with rank r of the other groups.
         """
+        return self._allreduce(tensor, op, self.holdings.copies_of_all())
+
+    def allreduce_between_groups(self, tensor: torch.Tensor, op: str) -> "AllReduce":
+        """Do as `allreduce`, but always with the same rank of the other groups alone."""
+        return self._allreduce(tensor, op, None)
+
+    def _allreduce(self, tensor: torch.Tensor, op: str, copies: Copies | None) -> "AllReduce":
         if op not in _REDUCE_OPS:
             raise ConfigError(f"op={op!r} is no reduction; use one of {', '.join(_REDUCE_OPS)}")
         if op == "avg" and not (tensor.is_floating_point() or tensor.is_complex()):
             raise ConfigError(
                 f"the average of {tensor.dtype} is no {tensor.dtype}; reduce a float, or use op='sum'"
             )
-        return self.issue(TensorReduction(tensor, _REDUCE_OPS[op], is_average=op == "avg"))
+        of_group = None
+        if copies is not None:
+            self.start_step()  # a sibling may need this rank to settle in a new quorum first
+            of_group = copies.reduce(tensor, _REDUCE_OPS[op])
+            if op == "avg":
+                of_group /= copies.siblings.size
+        return self.issue(TensorReduction(tensor, _REDUCE_OPS[op], op == "avg", of_group))
 
     @property
     def process_group(self) -> MembersGroup:
@@ -465,11 +548,14 @@ class Manager:
         of correct answers. It runs without gradients. `batches` is a DataLoader without shuffling, or a list.
 
         Between steps; every group calls it, after the same step. All get the same bits, whoever dies meanwhile: the
-        others evaluate its share as well. The ranks of one group all evaluate the same batches.
+        others evaluate its share as well. Ranks that hold copies of the model share their group's
+        batches out again. Ranks that hold parts of it all evaluate the same batches.
         """
         self._evaluations += 1
         name = f"{self.current_step()}.{self._evaluations}"
-        evaluation = Evaluation(self._here(), self._last_members, name, self._settle)
+        copies = self.holdings.copies_of_all()
+        siblings = None if copies is None else copies.siblings
+        evaluation = Evaluation(self._here(), self._last_members, name, self._settle, siblings)
         return evaluation.run(batches, measure)
 
     def _settle(self) -> None:
@@ -489,6 +575,7 @@ class Manager:
         self.live_state.end_first_step()
         self._zeroes_first_at = self._zeroes_first_at or _AFTER_A_STEP
         self._turns.take(turn)
+        self._own_count.look(self._known_step(), self._here())
         self._average()
         for reducer in self._reducers.values():
             reducer.flush()
@@ -512,6 +599,7 @@ class Manager:
                 decision.step, is_due=decision.saves, is_first=is_first
             )
             self._last_members, self._evaluations = tuple(decision.contributions), 0
+            self._is_main = is_first and self._here().group_rank == 0
             self._times.step_committed(
                 decision.participants / max(decision.participants, self.announced_groups)
             )
@@ -521,6 +609,8 @@ class Manager:
             _BETWEEN_STEPS,
         ):  # once, however often a loop repeats its mistake
             self._here().log.warning("step %d not committed: %s", decision.step + 1, decision.why)
+        if decision.is_left_out:
+            self._is_main = False
         # a loop may do so in every iteration
         if not decision.committed or self._said_why != _SKIPPED:
             self._said_why = "" if decision.committed else decision.why
@@ -532,6 +622,8 @@ class Manager:
             self._samples.step_decided(decision)
         self._error, self._has_gradients, self._reduces_itself = None, False, False
         self.accumulated, self.accumulates = 0, False
+        if decision.committed:
+            self.holdings.step_committed(decision.step - 1)
         return decision
 
     def skip_open_step(self) -> None:
@@ -625,7 +717,7 @@ class Manager:
             "all replica groups train on the same batches, so that they learn no more than one would. Draw them by an "
             "es.DistributedSampler, or shuffle with another seed in each group (docs/data.md)"
         )
-        if self.participating_rank() == 0:
+        if self.is_main:
             self._here().log.warning(text)
 
     def set_samples(self, samples: "DistributedSampler | ShardedLoader[Any]") -> None:
@@ -644,18 +736,9 @@ class Manager:
         if self._presence is not None:
             self._open_checkpoints()
 
-    def _check_together(self) -> None:
-        if self._trains_apart and not dist.is_initialized():
-            size = self.group_place()[1]
-            raise ConfigError(
-                f"{size} processes were started (WORLD_SIZE), and each would train a model of its own. To train one "
-                f"model, start them by `everstep run --replica-groups {size}` in place of --nproc-per-node. If the "
-                "model is to be sharded over them, call torch.distributed.init_process_group() first"
-            )
-
     def _open_checkpoints(self) -> None:
         if type(self.live_state.checkpoints) is not Checkpoints:
-            self._check_together()
+            self.holdings.ask_for_groups()
         self.live_state.checkpoints.open(*self.group_place())
         self._last_step = self.live_state.checkpoints.newest() or self._last_step
 
@@ -704,7 +787,6 @@ class Manager:
             )
 
     def reduce(self, reduction: Reduction) -> None:
-        self._check_together()
         self._has_gradients = True
         if not self._sits_out:
             self._steps().append(reduction)
@@ -755,6 +837,7 @@ class Manager:
 
     def _load_own(self, state: dict[str, Any]) -> None:
         self._comparison.load_state_dict(state["comparison"])
+        self.holdings.state_replaced()
         self._turns.load_state_dict(state["turns"])
         self._batches_committed = state["batches_committed"]
         self._times.load_state_dict(state["time"])
@@ -786,6 +869,8 @@ class AllReduce:
             self._stepper.wait_for(self._reduction)
 
 
+# With none of these, the launcher alone says where this process stands in the job.
+_PLACE_ARGUMENTS = ("lighthouse", "replica_group_id", "group_size")
 _AFTER_A_STEP = "after a step"
 _SKIPPED = "this step was skipped: a GradScaler found infinities, or step() was never called"
 _BETWEEN_STEPS = "nothing was to be committed: only manager.allreduce was called"

@@ -59,7 +59,9 @@ class MembersGroup(torch.distributed.ProcessGroup):
     def allreduce(self, tensors: Any, opts: Any = None) -> "Ended":  # type: ignore[override]  # torch has other overloads
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         op = "sum" if opts is None else name_of_reduction(opts)
-        return Ended([self._manager.allreduce(tensor, op=op) for tensor in tensors], tensors)
+        return Ended(
+            [self._manager.allreduce_between_groups(tensor, op=op) for tensor in tensors], tensors
+        )
 
     allreduce_coalesced = reduce = allreduce  # type: ignore[assignment]
 
@@ -78,7 +80,9 @@ class MembersGroup(torch.distributed.ProcessGroup):
             for row, tensor in zip(rows, tensors, strict=True):
                 hand_out(row, [tensor])
 
-        return Ended([self._manager.allreduce(row, op="sum") for row in rows], tensors, take)
+        return Ended(
+            [self._manager.allreduce_between_groups(row, op="sum") for row in rows], tensors, take
+        )
 
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> "Ended":  # noqa: ARG002
         members, me = self._members()
@@ -90,7 +94,9 @@ class MembersGroup(torch.distributed.ProcessGroup):
             for of_members, output in zip(rows, outputs, strict=True):
                 hand_out(of_members, output)
 
-        return Ended([self._manager.allreduce(each, op="sum") for each in rows], outputs, take)
+        return Ended(
+            [self._manager.allreduce_between_groups(each, op="sum") for each in rows], outputs, take
+        )
 
     def all_gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Ended":
         return self.allgather([_rows(output, self.size())], [source], opts)
@@ -105,7 +111,11 @@ class MembersGroup(torch.distributed.ProcessGroup):
             for output, stack in zip(outputs, stacks, strict=True):
                 output.copy_(stack[me].view(output.shape))
 
-        return Ended([self._manager.allreduce(stack, op=op) for stack in stacks], outputs, take)
+        return Ended(
+            [self._manager.allreduce_between_groups(stack, op=op) for stack in stacks],
+            outputs,
+            take,
+        )
 
     def reduce_scatter_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Ended":
         return self.reduce_scatter([output], [_rows(source, self.size())], opts)

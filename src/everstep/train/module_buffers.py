@@ -51,6 +51,13 @@ class ModuleBuffers:
         values = [getattr(owner, name, None) for owner, name in self._owners]
         return [None if value is None else local_part(value.detach()) for value in values]
 
+    def unchanged(self) -> list[torch.Tensor | None]:
+        """Return the buffers, with None for each whose shape or dtype is no longer the first."""
+        return [
+            buffer if buffer is not None and (buffer.shape, buffer.dtype) == first else None
+            for buffer, first in zip(self._now(), self._layout, strict=True)
+        ]
+
     def remember(self) -> None:
         """These values are what every member has; an aborted step returns to them."""
         if self._owners:

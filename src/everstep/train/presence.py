@@ -74,6 +74,7 @@ from everstep.link.path_watch import LongWait, PathWatch
 from everstep.logs import JobLog
 from everstep.monitor.beats import here
 from everstep.recovery import Fetching, Place
+from everstep.train.siblings import Siblings
 from everstep.train.transports import open_transport, transport_for
 
 log = logging.getLogger("everstep")
@@ -122,6 +123,8 @@ class Presence:
         # the incident under way, and since when
         self._noticed: tuple[Quorum, dict[str, object], float] | None = None
         self.phases = Phases()
+        # The other ranks of this replica group, if it has several.
+        self.siblings: Siblings | None = None
         self.leaves_alone = False  # asked to leave, and there is nobody to tell
 
     @property

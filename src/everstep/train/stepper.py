@@ -34,7 +34,7 @@ from everstep.core.messages import Activity, Effect
 from everstep.core.types import MemberId, Quorum, QuorumId
 from everstep.errors import ConfigError, GroupDrained, OperationsDiffer, PeerLost, StepInterrupted
 from everstep.train.buckets import GradientReduction
-from everstep.train.comparison import NOTHING, Comparison, Verdict
+from everstep.train.comparison import NOTHING, Comparison, Verdict, are_equal, extremes
 from everstep.train.header import Contribution, Contributions, StepHeader
 from everstep.train.presence import REDUCTION, VOTE, Presence
 from everstep.train.recovering import WAIT_SLICE_S, Recovery, reporting
@@ -120,13 +120,14 @@ class Stepper:
         with self._presence.changed:
             return self._begun or self._replica.beginning()
 
-    def begin(self) -> None:
+    def begin(self) -> bool:
         """Be a settled member that holds the state: joins, recovers, builds as needed. Cheap when nothing is to do.
 
         A follower begins what its leader has begun, settled or not: the leader's script may wait for this one's.
+        Returns False if the step was begun already.
         """
         if self._begun is not None:
-            return
+            return False
         replica = self._replica
         with self._presence.changed:
             if self._presence.leaves_alone or (replica.has_left and not replica.has_begun):
@@ -137,6 +138,7 @@ class Stepper:
         self.recovery.save_if_due()
         self._drive(lambda move: isinstance(move, Reduce) or replica.has_begun)
         self._begun = self._presence.begin_batch()
+        return True
 
     def settle(self) -> None:
         """As `begin`, and again if a failure has come since: others may wait for this member to build the new group."""
@@ -330,13 +332,13 @@ class Stepper:
             number,
             settings,
             -settings,
-            *_extremes(cast[0].weights),
+            *extremes(cast[0].weights),
         ]
         what = "the end of the step"
         is_ok, highest, lowest, *settings_and_weights = self._presence.group.least(what, numbers)
-        are_equal = _are_equal(*settings_and_weights[:2]) and _are_equal(*settings_and_weights[2:])
+        is_alike = are_equal(*settings_and_weights[:2]) and are_equal(*settings_and_weights[2:])
         ended = VoteEnded(
-            quorum.id, bool(is_ok), _quorum_id(lowest), _quorum_id(-highest), are_equal=are_equal
+            quorum.id, bool(is_ok), _quorum_id(lowest), _quorum_id(-highest), are_equal=is_alike
         )
         self._presence.feed(ended)
 
@@ -351,7 +353,7 @@ class Stepper:
         if overruled and self._overruled_by != members[oldest]:
             self._overruled_by = members[oldest]
             self._presence.log.warning(_OVERRULED, overruled, members[oldest].replica_id)
-        if _are_equal(*group.least("the weights", _extremes(self._weights()))):
+        if are_equal(*group.least("the weights", extremes(self._weights()))):
             self._presence.feed(Compared(quorum.id, Difference.NONE, ""))
             return
         finding = self._comparison.investigate(
@@ -454,15 +456,6 @@ _OVERRULED = (
     "this group's script would step with %s. The settings of group %s count, which has been in the job for longest. "
     "Compute such settings from manager.current_step(): a count of the script's own begins anew when a group comes back"
 )
-
-
-def _extremes(digest: int | None) -> tuple[int, int]:
-    """For a MIN over the members: `_are_equal` tells from the two results."""
-    return (NOTHING, NOTHING) if digest is None else (digest, -digest)
-
-
-def _are_equal(least: int, most: int) -> bool:
-    return least + most >= 0
 
 
 def _number(quorum_id: QuorumId) -> int:

@@ -188,6 +188,19 @@ class WatchedParameters:
             self._optimizers[name] = owner
         self._layout = None
 
+    def modules(self) -> dict[str, torch.nn.Module]:
+        return dict(self._modules)
+
+    def optimizer_state(self, module: torch.nn.Module) -> list[Tensor]:
+        """Return the tensors that the optimizers keep for this module's parameters."""
+        return [
+            value
+            for optimizer in self._optimizers.values()
+            for parameter in module.parameters()
+            for _, value in sorted(optimizer.state.get(parameter, {}).items())
+            if isinstance(value, Tensor)
+        ]
+
     def settings(self) -> list[float]:
         """What the optimizers step with now: the learning rates, and what else scripts change as they train."""
         return [number for _, group, key in self._settings() for number in _numbers(group[key])]
@@ -279,6 +292,12 @@ class Digest:
         while self._under_way:
             self._host.update(self._under_way.pop(0).read().to_bytes(8, "little", signed=True))
         return self._host.intdigest() >> 2
+
+
+def digest_of_all(parameters: Iterable[Tensor]) -> int:
+    """Return a digest of every byte of these parameters. It waits for their devices."""
+    layout = Layout([Watched("", parameter) for parameter in parameters], parts_max=1, host="cpu")
+    return Digest(layout.pieces(0), seed=0).value()
 
 
 class _Copy:

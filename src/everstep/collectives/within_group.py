@@ -1,0 +1,117 @@
+"""Collectives among the ranks of one replica group, over Gloo and NCCL.
+
+These ranks live and die together. So their process group is built once, and knows no quorums.
+
+On a GPU an operation is ordered with the current stream, as torch's own are, and the host does not
+wait for it. When a rank dies, its communicator is not aborted before `close`: an abort lets kernels
+end with anything in their output, and the next reduction would send that to the other groups.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from everstep.collectives.gloo import GlooProcessGroup
+from everstep.collectives.nccl import NcclProcessGroup
+from everstep.collectives.process_group import Membership, ReduceOp, Work, nothing
+from everstep.collectives.torch_private import allreduce_options, broadcast_options
+from everstep.collectives.votes import CONTENT_MAX, Ended, ProcessGroupWithVotes
+
+
+class WithinGroup:
+    """The ranks of one replica group. All issue the same operations in the same order.
+
+    Tensors are dense and contiguous, and every operation works in place. An operation raises
+    StepInterrupted when a rank is gone, and OperationsDiffer when the ranks do different things.
+    Only `abort` may be called from another thread.
+    """
+
+    def __init__(self, membership: Membership, host: str, environ: Mapping[str, str]) -> None:
+        """`host` is this rank's address for the others. `environ` has torch's variables."""
+        self._membership = membership
+        self._environ = environ
+        self._gloo = GlooProcessGroup(bind_host=host)
+        self._nccl: NcclProcessGroup | None = None
+        self.on_cpu = ProcessGroupWithVotes(self._gloo)
+
+    def connect(self) -> None:
+        """Wait for all ranks. NCCL connects later, with the first tensor on a GPU."""
+        self.on_cpu.configure(self._membership)
+
+    def allreduce(self, tensor: Tensor, op: ReduceOp, what: str) -> Work:
+        """Combine the ranks' tensors. The ranks compare `what` it is, where it is on the CPU."""
+        if tensor.is_cuda:
+            return _OnStream(self._on_gpu(tensor).allreduce([tensor], allreduce_options(op)))
+        return self.on_cpu.allreduce(tensor, op, what)
+
+    def reduce_scatter(self, rows: Tensor, what: str) -> Work:
+        """Leave the sum of all ranks' row r in row r of rank r. The other rows become undefined."""
+        if rows.is_cuda:
+            nccl = self._on_gpu(rows)
+            start = getattr(nccl, "reduce_scatter_single", None) or nccl._reduce_scatter_base
+            return _OnStream(start(rows[self._membership.rank].view(-1), rows.view(-1)))
+        # Gloo's own reduce-scatter is an allreduce, too, of a copy.
+        return self.on_cpu.allreduce(rows, ReduceOp.SUM, what)
+
+    def all_gather(self, rows: Tensor) -> Work:
+        """Give every rank row r of rank r, for each r."""
+        own = rows[self._membership.rank]
+        if rows.is_cuda:
+            nccl = self._on_gpu(rows)
+            start = getattr(nccl, "all_gather_single", None) or nccl._allgather_base
+            return _OnStream(start(rows.view(-1), own.view(-1)))
+        if rows.nbytes <= CONTENT_MAX:
+            rows.copy_(self.on_cpu.allgather(own))
+            return Ended()
+        return _All([self._gloo.broadcast(row, rank) for rank, row in enumerate(rows)])
+
+    def broadcast(self, tensor: Tensor) -> Work:
+        """Give every rank the tensor of rank 0."""
+        if tensor.is_cuda:
+            return _OnStream(self._on_gpu(tensor).broadcast([tensor], broadcast_options(0)))
+        return self._gloo.broadcast(tensor, 0)
+
+    def abort(self) -> None:
+        """End whatever waits on the CPU. Never blocks."""
+        self.on_cpu.abort(self._membership.quorum_id)
+
+    def close(self) -> None:
+        self.on_cpu.close()
+        if self._nccl is not None:
+            self._nccl.close()
+
+    def _on_gpu(self, tensor: Tensor) -> Any:
+        """Return torch's NCCL group of these ranks."""
+        if self._nccl is None:
+            self._nccl = NcclProcessGroup(tensor.device, environ=self._environ)
+            self._nccl.configure(self._membership)
+        return self._nccl.torch_group
+
+
+class _OnStream:
+    """An operation on a GPU. `wait` makes the current stream wait for it, and returns at once."""
+
+    def __init__(self, work: torch.distributed.Work) -> None:
+        self._work = work
+
+    def wait(self, meanwhile: Callable[[], object] = nothing) -> None:  # noqa: ARG002
+        self._work.wait()
+
+    def is_completed(self) -> bool:
+        return self._work.is_completed()
+
+
+class _All:
+    """Several operations as one."""
+
+    def __init__(self, works: list[Work]) -> None:
+        self._works = works
+
+    def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
+        for work in self._works:
+            work.wait(meanwhile)
+
+    def is_completed(self) -> bool:
+        return all(work.is_completed() for work in self._works)

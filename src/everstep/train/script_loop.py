@@ -1,0 +1,62 @@
+"""What a script's loop gets from its Manager: the steps to make, and whether it is the main rank."""
+
+import logging
+from collections.abc import Callable, Iterator
+
+from everstep.errors import ConfigError
+
+# An iteration may accumulate gradients, or its step may not commit. So many in a row are a mistake.
+ITERATIONS_WITHOUT_STEP_MAX = 10_000
+
+log = logging.getLogger("everstep")
+
+
+class Steps:
+    """The steps that the job has still to make, as `manager.steps(count)` returns them."""
+
+    def __init__(
+        self, count: int, step_to_make: Callable[[int], int], current_step: Callable[[], int]
+    ) -> None:
+        self._count = count
+        self._step_to_make = step_to_make
+        self._current_step = current_step
+
+    def __len__(self) -> int:
+        return max(0, self._count - self._current_step())
+
+    def __iter__(self) -> Iterator[int]:
+        step = self._step_to_make(self._count)
+        if step >= self._count > 0:
+            log.warning(
+                "nothing is left of manager.steps(%d): the job is at step %d", self._count, step
+            )
+        repeats = 0
+        while step < self._count:
+            yield step
+            before, step = step, self._step_to_make(self._count)
+            repeats = repeats + 1 if step == before else 0
+            if repeats == ITERATIONS_WITHOUT_STEP_MAX:
+                raise ConfigError(
+                    f"the loop over manager.steps() has run {repeats} times without a committed "
+                    f"step, so it stays at step {step}: call optimizer.step() in every iteration. "
+                    "To accumulate gradients, write an inner loop over the batches of one step"
+                )
+
+
+class IsMain:
+    """`manager.is_main`: a truth value that is looked up whenever it is tested."""
+
+    def __init__(self, look: Callable[[], bool]) -> None:
+        self._look = look
+
+    def __bool__(self) -> bool:
+        return self._look()
+
+    def __int__(self) -> int:
+        return int(self._look())
+
+    def __eq__(self, other: object) -> bool:
+        return self._look() == other
+
+    def __repr__(self) -> str:
+        return repr(self._look())
