@@ -190,7 +190,7 @@ class _ReplicaGroup(Accelerated):
             assert self._loader is not None
             place = json.loads(file.read_text())
             self.manager.load_state_dict(place)
-            self._saves.iteration = place["saves"]
+            self._saves.iteration = place.get("saves", self._saves.iteration)
             self._loader.go_on(place["samples"])
 
     def skip_first_batches(self, own: Callable[..., Any], loader: Any, num_batches: int = 0) -> Any:

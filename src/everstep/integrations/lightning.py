@@ -21,7 +21,7 @@ from typing import Any
 import torch
 
 from everstep.errors import ConfigError
-from everstep.integrations.trainer import SharedLoader, let_first_write
+from everstep.integrations.trainer import SharedLoader, is_position, let_first_write
 from everstep.monitor.client import RankMonitorClient
 from everstep.train.ddp import DistributedDataParallel
 from everstep.train.manager import Manager
@@ -160,7 +160,8 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
         if self._checkpoint:
             places = self._checkpoint["loops"]["fit_loop"]["state_dict"].get("combined_loader")
             epochs = self._trainer.fit_loop.epoch_progress.current.processed
-            self._loader.go_on(places[0] if places and "cursor" in places[0] else {"epoch": epochs})
+            has_position = bool(places) and is_position(places[0])
+            self._loader.go_on(places[0] if has_position else {"epoch": epochs})
             self._checkpoint = {}
         if callable(self._sigterm):  # Lightning's own handler ends each group after another step
             signal.signal(signal.SIGTERM, self._sigterm)

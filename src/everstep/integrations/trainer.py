@@ -8,6 +8,7 @@ from typing import Any
 from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler
 
 from everstep.errors import ConfigError
+from everstep.train import formats
 from everstep.train.evaluation import like
 from everstep.train.manager import Manager
 from everstep.train.sampler import DistributedSampler
@@ -92,7 +93,7 @@ class SharedLoader:
 
     def go_on(self, position: dict[str, Any]) -> None:
         """From a checkpoint of this job, or of a Trainer without Everstep, which has only the epoch."""
-        if "epoch" in position:
+        if not is_position(position):
             cursor = round(position["epoch"] * len(self.dataset))
             position = {"seed": self._seed, "cursor": cursor, "holes": [], "contributors": []}
         self._sampler.load_state_dict(position)
@@ -117,3 +118,8 @@ class SharedLoader:
     def is_at_end(self) -> bool:
         """The step at hand takes the last batches of the epoch; after it: the epoch is over."""
         return self._sampler.is_at_end
+
+
+def is_position(state: dict[str, Any]) -> bool:
+    """Say whether `SharedLoader.position` has made this state, in whichever release."""
+    return formats.KEY in state or "cursor" in state

@@ -17,6 +17,7 @@ import xxhash
 
 from everstep.config import check_count, check_flag
 from everstep.errors import ConfigError
+from everstep.train import formats
 from everstep.train.header import Contribution, Contributions
 from everstep.train.manager import Manager, check_manager
 from everstep.train.stepper import StepResult
@@ -291,14 +292,16 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return len(self._used)
 
     def state_dict(self) -> dict[str, object]:
-        return {
+        state = {
             "seed": self._seed,
             "cursor": self._stream.cursor,
             "holes": list(self._stream.holes),
             "contributors": list(self._contributors),
         }
+        return formats.SAMPLER.write(state)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        state = formats.SAMPLER.read(state)
         if state["seed"] != self._seed:
             raise ConfigError(
                 f"this sampler has seed={self._seed}, the state was made with seed={state['seed']}"

@@ -15,6 +15,7 @@ from everstep.collectives.step_journal import TensorReduction
 from everstep.config import check_count
 from everstep.errors import ConfigError
 from everstep.recovery import Arrival, Snapshot
+from everstep.train import formats
 from everstep.train.evaluation import indices_of, like
 from everstep.train.header import Contribution, bytes_of
 from everstep.train.manager import Manager, check_manager
@@ -113,15 +114,17 @@ class ShardedLoader(Generic[Shard]):
         )
 
     def state_dict(self) -> dict[str, object]:
-        return {
+        state = {
             "next": self._queue.next,
             "begun": [[*item] for item in self._queue.begun.items()],
             "readers": [[*item] for item in self._queue.readers.items()],
             "history": self._history,
             "states": [[shard, *state] for shard, state in self._states.items()],
         }
+        return formats.SHARDED_LOADER.write(state)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        state = formats.SHARDED_LOADER.read(state)
         self._queue.next = state["next"]
         self._queue.begun = dict(state["begun"])
         self._queue.readers = dict(state["readers"])

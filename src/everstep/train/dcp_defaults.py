@@ -1,0 +1,59 @@
+"""Lets `torch.distributed.checkpoint.load` open a state that an earlier release has saved.
+
+A script hands `dcp.load` today's `state_dict()` to be filled, and torch refuses a checkpoint that
+lacks any key of it. So each key that a state gains, even its version, would lock all older
+checkpoints out. A state has no say in how it is loaded, and the script makes the call. That leaves
+one way: torch's default planner is extended, for Everstep's states alone.
+"""
+
+import functools
+import sys
+from collections.abc import Collection, Mapping
+from typing import Any
+
+PLANNERS = "torch.distributed.checkpoint.default_planner"
+
+
+def let_dcp_omit_keys(beside: str) -> None:
+    """From now on `dcp.load` drops keys that the checkpoint lacks from dicts that have `beside`.
+
+    Nothing happens in a script that has not imported torch.distributed.checkpoint.
+    """
+    planner = getattr(sys.modules.get(PLANNERS), "DefaultLoadPlanner", None)
+    if planner is not None:
+        _extend(planner, beside)
+
+
+@functools.cache
+def _extend(planner: Any, marker: str) -> None:
+    set_up = planner.set_up_planner
+
+    @functools.wraps(set_up)
+    def set_up_planner(
+        self: object, state_dict: Any, metadata: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        if metadata is not None:
+            _drop_unsaved(state_dict, "", metadata.state_dict_metadata, marker)
+        set_up(self, state_dict, metadata, *args, **kwargs)
+
+    planner.set_up_planner = set_up_planner
+
+
+def _drop_unsaved(state: object, prefix: str, saved: Collection[str], marker: str) -> None:
+    """Walk the state as torch does, which names each value by its path: `manager.step`."""
+    if isinstance(state, dict) and marker in state:
+        is_saved = {key: _is_saved(f"{prefix}{key}", saved) for key in state}
+        # If the checkpoint has nothing of this state, torch is right to refuse it.
+        if any(is_saved.values()):
+            for key in [key for key in state if not is_saved[key]]:
+                del state[key]
+    elif isinstance(state, Mapping):
+        for key, value in state.items():
+            _drop_unsaved(value, f"{prefix}{key}.", saved, marker)
+    elif isinstance(state, list):
+        for index, value in enumerate(state):
+            _drop_unsaved(value, f"{prefix}{index}.", saved, marker)
+
+
+def _is_saved(path: str, saved: Collection[str]) -> bool:
+    return path in saved or any(name.startswith(f"{path}.") for name in saved)

@@ -1,0 +1,85 @@
+"""The formats of the state_dicts that scripts store, each with its version.
+
+A state says its version under the key `everstep_format`. Releases 0.1.0 and 0.2.0 wrote no such
+key: their formats count as 1 and 2, and differ only in which keys they have.
+
+A key that is added to a format gets a default here. The version rises when an older release
+would misread the state, and `read` then converts the older one.
+"""
+
+import copy
+import dataclasses
+from collections.abc import Mapping
+from typing import Any
+
+from everstep import __version__
+from everstep.errors import ConfigError
+from everstep.train.dcp_defaults import let_dcp_omit_keys
+
+KEY = "everstep_format"
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Format:
+    """The keys of one kind of state. `of` names that kind in errors."""
+
+    of: str
+    version: int
+    required: tuple[str, ...]
+    defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+
+    def write(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the state with its version."""
+        let_dcp_omit_keys(beside=KEY)
+        return {**state, KEY: self.version}
+
+    def read(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the state with defaults for the keys that it lacks.
+
+        Raises ConfigError if a newer release wrote it, or if it is no state of this kind.
+        """
+        if not isinstance(state, Mapping):
+            raise ConfigError(
+                f"the state of {self.of} is a dict, and this is a {type(state).__name__}: pass "
+                "what its state_dict() has returned"
+            )
+        version = state.get(KEY, 0)
+        if type(version) is not int or version > self.version:
+            raise ConfigError(
+                f"this state of {self.of} has format {version!r}, so a newer release of Everstep "
+                f"wrote it; {__version__} reads formats up to {self.version}. Install that release"
+            )
+        missing = [key for key in self.required if key not in state]
+        if missing:
+            raise ConfigError(
+                f"this is no state of {self.of}: it lacks {', '.join(map(repr, missing))}. Pass "
+                "what its state_dict() has returned"
+            )
+        return copy.deepcopy(dict(self.defaults)) | dict(state)
+
+
+MANAGER = Format(
+    of="a Manager",
+    version=3,
+    required=("step",),
+    defaults={"batches_committed": 0, "time": None},
+)
+SAMPLER = Format(
+    of="a DistributedSampler",
+    version=3,
+    required=("seed", "cursor"),
+    defaults={"holes": [], "contributors": []},
+)
+SHARDED_LOADER = Format(
+    of="a ShardedLoader",
+    version=3,
+    # Without any of these, samples would be skipped or repeated.
+    required=("next", "begun", "readers", "history", "states"),
+)
+RNG = Format(
+    of="an RngState",
+    version=3,
+    required=("torch", "python"),
+    # A state without an owner is taken over as it is.
+    defaults={"owner": None},
+)
