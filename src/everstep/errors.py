@@ -72,6 +72,10 @@ class NodeExcluded(EverstepError):
     exit_code = ExitCode.DRAINED
 
 
+class NodeEvicted(EverstepError):
+    """Nothing raises this since release 0.2.0: a node that was silent hears that its round is over."""
+
+
 class NodeNeededElsewhere(EverstepError):
     """This node waits in vain, and replica group `group` lacks a node."""
 

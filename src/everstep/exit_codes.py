@@ -17,4 +17,10 @@ class ExitCode(enum.IntEnum):
     DRAINED = 92
     # what failed would fail again: a crash loop, no restarts left, a job that others have ended
     DO_NOT_RESTART = 93
+    EVICTED = 94  # reserved; no process ends with it, since an evicted group joins again
     STUCK = 95  # the training thread stood still; every thread's stack is on stderr
+
+    @property
+    def should_restart(self) -> bool:
+        """Say whether it may help to start a process again that has ended with this code."""
+        return self.name in ("USER_CODE", "LIGHTHOUSE_UNREACHABLE", "EVICTED", "STUCK")

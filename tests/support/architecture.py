@@ -76,7 +76,7 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
         "logs",
     },
     "demo": None,
-    "compat": SHELLS_ALL | {"train"},
+    "compat": SHELLS_ALL | {"train", "core"},
     "integrations": SHELLS_ALL
     | {
         "integrations",
@@ -92,8 +92,8 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "__init__": None,
     "__main__": None,
 }
-# Not part of the layering: reading the version needs no arrow.
-ALWAYS_IMPORTABLE = f"{PACKAGE}.__version__"
+# These are no part of the layering: the version, and the adapters for earlier releases.
+ALWAYS_IMPORTABLE = (f"{PACKAGE}.__version__", f"{PACKAGE}.compat.releases")
 
 TORCH_UNITS = frozenset(
     {"collectives", "inprocess", "recovery", "train", "integrations", "compat", "demo"}
@@ -233,7 +233,7 @@ def import_direction(source: Source) -> Iterator[str]:
         return
     for use in source.imports:
         parts = use.name.split(".")
-        if parts[0] != PACKAGE or use.name == ALWAYS_IMPORTABLE:
+        if parts[0] != PACKAGE or use.name.startswith(ALWAYS_IMPORTABLE):
             continue
         unit = parts[1] if len(parts) > 1 and parts[1] in MAY_IMPORT else "__init__"
         if unit not in allowed:

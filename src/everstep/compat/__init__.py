@@ -1,1 +1,1 @@
-"""Names of other libraries, so that scripts written for them run here with another import."""
+"""Names of other libraries and of earlier releases, so that programs written for them run here."""

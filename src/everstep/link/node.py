@@ -10,7 +10,11 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from typing import Any
 
+from everstep.compat.releases import CloseScope as CloseScope
+from everstep.compat.releases import round_store, takes_close_scope
+from everstep.core.lighthouse.agents import worker_name
 from everstep.core.rendezvous.node import NodeMachine, NodeStage, Report
 from everstep.core.rendezvous.node_messages import (
     Fence,
@@ -75,6 +79,8 @@ class NodeClient:
         self._client: LinkClient[ToNode] = LinkClient(target, self, codec.decode_to_node)
         self._beating: asyncio.Task[None] | None = None
         self._error: Exception | None = None
+        # The tokens of the workers that were started with a pid, by their names on the link.
+        self._tokens: dict[str, str] = {}
         self._closed_at: float | None = None  # since when a link that was open is lost
 
     def __enter__(self) -> "NodeClient":
@@ -181,6 +187,17 @@ class NodeClient:
             )
         return left
 
+    def leave_round(self, reason: str = "") -> bool:
+        """End the round that this node is in; all may join the next. Returns False without a link."""
+        with self._changed:
+            self._say(self._machine.leave(reason))
+            self._changed.notify_all()
+            return self.is_open
+
+    def store(self, info: RoundInfo) -> Any:
+        """Return a `torch.distributed.Store` of this round, in the TCPStore that rank 0 has opened."""
+        return round_store(info.store, str(info.round))
+
     def stand(self, health: NodeHealth) -> None:
         """Report this node's health in its round. When all healthy nodes have FINISHED, the rendezvous is closed."""
         with self._changed:
@@ -241,6 +258,7 @@ class NodeClient:
     def closed(self) -> RendezvousClosed | None:
         return self._machine.closed
 
+    @takes_close_scope
     def close(self, reason: str = "", timeout_s: float = 2.0) -> bool:
         """Close the rendezvous for all nodes. Returns whether the lighthouse confirmed it in time."""
         with self._changed:
@@ -253,10 +271,16 @@ class NodeClient:
 
     # ---- workers
 
-    def worker_started(self, worker: str) -> None:
-        """It runs, under this name (`worker_name`); none is used twice. Any thread; never blocks."""
+    def worker_started(self, worker: str, pid: int | None = None) -> None:
+        """It runs, under this name (`worker_name`); none is used twice. Any thread; never blocks.
+
+        With `pid`, `worker` is its EVERSTEP_WORKER, here and in all other calls and callbacks.
+        """
+        name = worker if pid is None else worker_name(worker, pid)
         with self._changed:
-            self._say(self._machine.worker_started(worker))
+            if name != worker:
+                self._tokens[name] = worker
+            self._say(self._machine.worker_started(name))
 
     def worker_ended(self, worker: str, detail: str, *, is_clean: bool = False) -> None:
         """It has ended, for certain; `detail` says how: "SIGKILL", "exit code 1", "out of memory".
@@ -266,7 +290,9 @@ class NodeClient:
         blocks.
         """
         with self._changed:
-            self._say(self._machine.worker_ended(WorkerEnded(worker, detail, is_clean)))
+            name = next((name for name, token in self._tokens.items() if token == worker), worker)
+            self._tokens.pop(name, None)
+            self._say(self._machine.worker_ended(WorkerEnded(name, detail, is_clean)))
 
     def report(self, report: Report) -> bool:
         """For the job's events and its nodes' logs; an ExcludeNode keeps this node out from its next join on.
@@ -294,9 +320,9 @@ class NodeClient:
     def on_message(self, message: ToNode) -> None:
         match message:
             case VouchFor(worker):
-                self._client.send(Vouched(worker, self.vouch(worker)))
+                self._client.send(Vouched(worker, self.vouch(self._tokens.get(worker, worker))))
             case Fence(worker):
-                self.on_fence(worker)
+                self.on_fence(self._tokens.get(worker, worker))
             case ShowLogs(number):
                 # A thread of its own: a file system that hangs must not silence this node.
                 threading.Thread(target=self._answer_logs, args=(number,), daemon=True).start()

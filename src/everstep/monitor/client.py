@@ -6,9 +6,10 @@ ranks of a job saw.
 """
 
 import dataclasses
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
+from everstep import __version__
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Observed
 from everstep.errors import EverstepError
 from everstep.monitor.beats import Beats, attach, here, say, tell
@@ -54,9 +55,22 @@ class SectionTimeouts:
 
 
 class RankMonitorClient:
-    """`safety_factor`: by default that of the agent's settings."""
+    """`safety_factor`: by default that of the agent's settings.
 
-    def __init__(self, *, safety_factor: float | None = None, beats: Beats | None = None) -> None:
+    `maximum` is given this rank's longest intervals when timeouts are calculated, and returns the
+    largest of all ranks. `maximum_timeout_s` has no effect: no other rank is waited for.
+    """
+
+    def __init__(
+        self,
+        maximum: Callable[[list[float]], Sequence[float]] | None = None,
+        *,
+        safety_factor: float | None = None,
+        beats: Beats | None = None,
+        maximum_timeout_s: float = 60.0,
+    ) -> None:
+        del maximum_timeout_s
+        self._maximum = maximum
         self._factor = safety_factor
         self._beats = here if beats is None else beats
         self._timeouts: dict[str, float | None] = {}
@@ -125,7 +139,11 @@ class RankMonitorClient:
 
     def _calculate(self, keys: list[str], skip_if_not_ready: bool) -> bool:
         observed = self._beats.observed()
-        missing = [key for key in keys if key not in observed]
+        longest = {key: observed[key].longest_s for key in keys if key in observed}
+        if self._maximum is not None:
+            of_all = self._maximum([longest.get(key, 0.0) for key in keys])
+            longest = {key: found for key, found in zip(keys, of_all, strict=True) if found > 0}
+        missing = [key for key in keys if key not in longest]
         if missing or not keys:
             if skip_if_not_ready:
                 return False
@@ -134,7 +152,7 @@ class RankMonitorClient:
             )
         factor = self._factor or self._beats.safety_factor or LimitPolicy().safety_factor
         for key in keys:
-            limit, before = factor * observed[key].longest_s, self._timeouts.get(key)
+            limit, before = factor * longest[key], self._timeouts.get(key)
             self._timeouts[key] = limit if before is None else (limit + before) / 2
         tell(timeouts=self._timeouts)
         return True
@@ -150,11 +168,20 @@ class RankMonitorClient:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """At any time. What it holds counts as if this process had seen it."""
-        if state.get("version") != STATE_VERSION:  # NVIDIA's client has saved it, say
+        version = state.get("version")
+        if isinstance(version, int) and version > STATE_VERSION:
+            raise RankMonitorClientError(
+                f"this state has format {version}, so a newer release of Everstep wrote it; "
+                f"{__version__} reads formats up to {STATE_VERSION}. Install that release"
+            )
+        if version != STATE_VERSION:  # NVIDIA's client has saved it, say
             say("these timeouts are of another client, and are calculated anew")
             return
-        self._timeouts = dict(state["timeouts"])
-        self._beats.seed({key: Observed(**one) for key, one in state["observed"].items()})
+        self._timeouts = dict(state.get("timeouts", {}))
+        observed = state.get("observed", {})
+        self._beats.seed(
+            {key: Observed(one["count"], one["longest_s"]) for key, one in observed.items()}
+        )
         if self.is_initialized and self._timeouts:
             tell(timeouts=self._timeouts)
 

@@ -7,6 +7,7 @@ from everstep.torch_version import check_torch
 check_torch(torch)  # before the first name that an unfit torch lacks
 
 # ruff: noqa: E402
+from everstep.compat.releases import TransferAuth as TransferAuth
 from everstep.recovery.arrival import Arrival as Arrival
 from everstep.recovery.arrival import FetchReport as FetchReport
 from everstep.recovery.http_transport import HttpTransport as HttpTransport

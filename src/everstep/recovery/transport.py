@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, runtime_checkable
 
+from everstep.compat.releases import TransferAuth
 from everstep.core.types import QuorumId
 from everstep.recovery.arrival import Arrival, FetchReport
 from everstep.recovery.snapshot import Snapshot
@@ -30,6 +31,15 @@ class Place:
     host: str
     token: bytes = field(default=b"", repr=False)
     timeout_s: float = 300.0
+    # It signs and verifies with the token. None: there is no token.
+    auth: TransferAuth | None = None
+
+    def __post_init__(self) -> None:
+        """Make `token` and `auth` agree, whichever was given."""
+        if self.token:
+            object.__setattr__(self, "auth", TransferAuth(self.token))
+        elif self.auth is not None:
+            object.__setattr__(self, "token", self.auth.token)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,6 +11,7 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from everstep.collectives.torch_private import import_for_step, step_optimizer, untraced
+from everstep.compat.releases import run_before_step
 from everstep.config import check_flag
 from everstep.errors import ConfigError
 from everstep.train.buckets import local_part
@@ -34,6 +35,7 @@ class Optimizer(torch.optim.Optimizer):
     - `schedulers` advance when a step commits, and only then. Those that the script steps itself need not be named.
       Joiners recover both with the optimizer.
     - `skip_nonfinite`: abort the step on every member when an averaged gradient is infinite or NaN.
+    - `before_step` is called in `step()`, before the vote. It is there for scripts of release 0.1.0.
 
     `zero_grad()` begins a step, unless the script calls it after `step()`: then the forward pass does. A step that was
     reduced and never decided (a GradScaler skipped it) is voted down in `zero_grad()`.
@@ -48,12 +50,15 @@ class Optimizer(torch.optim.Optimizer):
         manager: Manager,
         optimizer: torch.optim.Optimizer,
         *,
+        before_step: Callable[[], object] | None = None,
         schedulers: Sequence[Stateful] = (),
         skip_nonfinite: bool = False,
         name: str = "optimizer",
     ) -> None:
         check_manager("Optimizer", manager)
         check_flag("skip_nonfinite", skip_nonfinite)
+        if not (before_step is None or callable(before_step)):
+            raise ConfigError(f"before_step={before_step!r} is no function: pass it uncalled")
         if isinstance(optimizer, torch.optim.LBFGS):
             raise ConfigError(
                 "LBFGS computes the loss several times within one step, and each would have to be averaged over the "
@@ -61,6 +66,7 @@ class Optimizer(torch.optim.Optimizer):
             )
         self._manager = manager
         self._optimizer = optimizer
+        self._before_step = before_step
         self._script_schedulers = ScriptSchedulers(optimizer, self)
         # everything that it steps was averaged when so many modules had been wrapped
         self._checked_at = 0
@@ -98,6 +104,8 @@ class Optimizer(torch.optim.Optimizer):
                 f"{self._name!r} is {self._kind} in this group, and {self._other} in the others: make optimizers and "
                 "schedulers alike in every group, those of a later phase when manager.current_step() says so"
             )
+        if self._before_step is not None:
+            run_before_step(self._manager, self._before_step)
         if self._skip_nonfinite and not all(
             bool(torch.isfinite(it).all()) for it in self._gradients()
         ):

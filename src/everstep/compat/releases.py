@@ -1,0 +1,119 @@
+"""Adapts what earlier releases offered to today's code, where that takes more than a line or two.
+
+A program of an earlier release must keep working (docs/upgrade.md). It gets one line in its log
+that says what to write now. Every layer may import this file, so it loads none of them, and no
+torch. release_options.py does the same for the options of `everstep run`.
+"""
+
+import dataclasses
+import datetime
+import enum
+import functools
+import hmac
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+
+from everstep import peer_auth
+from everstep.core.types import host_and_port
+
+if TYPE_CHECKING:
+    from torch.distributed import Store  # type: ignore[attr-defined]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+ROUND_STORE_TIMEOUT = datetime.timedelta(seconds=300)
+
+NO_CRASH_LOOPS = (
+    "the lighthouse holds no group back any more; `everstep run --max-restarts N` gives up a "
+    "group that fails again and again"
+)
+
+log = logging.getLogger("everstep")
+
+
+@functools.cache
+def say_outdated(old: str, remedy: str) -> None:
+    """Log what to write in place of `old`, once in each process."""
+    log.warning("%s is outdated: %s", old, remedy)
+
+
+# ---- the training loop
+
+
+def takes_before_step(decide: Callable[P, T]) -> Callable[P, T]:
+    """Let `Manager.decide` also be called as 0.1.0 had it: `decide(before_step, objection)`."""
+
+    @functools.wraps(decide)
+    def adapted(manager: Any, *args: Any, before_step: Any = None, **kwargs: Any) -> T:
+        if args and not isinstance(args[0], str):
+            before_step, args = args[0], args[1:]
+        if before_step is not None:
+            run_before_step(manager, before_step)
+        call: Callable[..., T] = decide
+        return call(manager, *args, **kwargs)
+
+    return adapted  # type: ignore[return-value]
+
+
+def run_before_step(manager: Any, before_step: Callable[[], object]) -> None:
+    """Call `before_step` as 0.1.0 did: when all reductions of the step have their results."""
+    say_outdated("before_step", "call that function yourself, between backward() and step()")
+    manager.start_step()
+    manager.end_batches()
+    if manager.has_open_step:
+        manager.complete_reductions()
+    before_step()
+
+
+# ---- recovery transports
+
+
+@dataclasses.dataclass(frozen=True)
+class TransferAuth:
+    """Signs and verifies with the job token. It is `place.auth` of a recovery transport."""
+
+    token: bytes = dataclasses.field(repr=False)
+
+    def sign(self, *parts: bytes) -> bytes:
+        return peer_auth.sign(self.token, *parts)
+
+    def verify(self, mac: bytes, *parts: bytes) -> bool:
+        return hmac.compare_digest(mac, self.sign(*parts))
+
+
+# ---- agents of one's own
+
+
+class CloseScope(str, enum.Enum):
+    """What `NodeClient.close` ends."""
+
+    # The round that this node is in. All nodes may join the next one.
+    ROUND = "round"
+    # The rendezvous, for good.
+    JOB = "job"
+
+
+def takes_close_scope(close: Callable[P, bool]) -> Callable[P, bool]:
+    """Let `NodeClient.close` also be called as 0.1.0 had it: `close(scope, reason, timeout_s)`."""
+
+    @functools.wraps(close)
+    def adapted(node: Any, *args: Any, scope: Any = CloseScope.JOB, **kwargs: Any) -> bool:
+        if args and isinstance(args[0], CloseScope):
+            scope, args = args[0], args[1:]
+        if scope is CloseScope.ROUND:
+            return bool(node.leave_round(args[0] if args else kwargs.get("reason", "")))
+        call: Callable[..., bool] = close
+        return call(node, *args, **kwargs)
+
+    return adapted  # type: ignore[return-value]
+
+
+def round_store(address: str, round_name: str) -> "Store":
+    """Connect to the TCPStore that rank 0 has opened for a round, under keys of that round."""
+    from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]
+
+    host, port = host_and_port(address)
+    store = TCPStore(host, port, timeout=ROUND_STORE_TIMEOUT, wait_for_workers=False)
+    return PrefixStore(f"everstep/round/{round_name}", store)
