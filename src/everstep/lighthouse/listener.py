@@ -21,8 +21,15 @@ from everstep.peer_auth import tune
 BACKLOG = 4096
 # a connection that is neither a link nor an event stream begins a request this often, or is cut
 REQUEST_S = 15.0
-# its head, and on a link all that comes before the proof of the job token
+# The limit of one request, and on a link of all that comes before the proof of the job token.
 REQUEST_BYTES_MAX = 32 << 10
+TOO_LARGE = (
+    f"a request to a lighthouse has at most {REQUEST_BYTES_MAX >> 10} kB, with its address and "
+    "headers, and none needs a body. In a browser, delete the cookies of this host.\n"
+)
+# Most clients send all of a request before they read. So the rest of one that is too large is
+# dropped unread, for so long: a connection that is cut loses its answer.
+DROP_S = 5.0
 FDS_RESERVED = 64  # beyond those open at the start: journals, and what the process itself opens
 LOG_REPEAT_S = 60.0
 # they look after their connections themselves
@@ -35,7 +42,7 @@ _http_log = logging.getLogger("everstep.http")
 class Connection(web.RequestHandler):
     """One connection, and the instant until which it must have begun a request."""
 
-    __slots__ = ("_allowance", "_request_s", "_timer")
+    __slots__ = ("_allowance", "_request_s", "_timer", "is_refused", "lost")
 
     def __init__(self, server: web.Server, request_s: float) -> None:
         super().__init__(
@@ -45,10 +52,14 @@ class Connection(web.RequestHandler):
             logger=_http_log,
             keepalive_timeout=request_s,
             lingering_time=0.0,  # nothing here reads a body
+            max_line_size=REQUEST_BYTES_MAX,
+            max_field_size=REQUEST_BYTES_MAX,
         )
         self._request_s = request_s
         self._timer: asyncio.TimerHandle | None = None
         self._allowance: float = REQUEST_BYTES_MAX  # what it may still send
+        self.is_refused = False
+        self.lost = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         tune(transport.get_extra_info("socket"))
@@ -57,14 +68,33 @@ class Connection(web.RequestHandler):
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self.expect_nothing()
+        self.lost.set()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        self._allowance -= len(data)
-        if self._allowance < 0 and self.transport is not None:
-            self.transport.abort()
+        if self.is_refused:
             return
-        super().data_received(data)
+        self._allowance -= len(data)
+        if self._allowance >= 0:
+            super().data_received(data)
+        elif self._timer is not None:
+            self.refuse_as_too_large()
+        elif self.transport is not None:
+            # Without a timer it is a link or an event stream, and no further answer fits into those.
+            self.transport.abort()
+
+    def refuse_as_too_large(self) -> None:
+        """Answer with status 413, and take no further request from this connection."""
+        if self.transport is None or self.is_refused:
+            return
+        self.is_refused = True
+        head = (
+            "HTTP/1.1 413 Content Too Large\r\nContent-Type: text/plain\r\n"
+            f"Content-Length: {len(TOO_LARGE)}\r\nConnection: close\r\n\r\n"
+        )
+        self.transport.write((head + TOO_LARGE).encode())
+        self.expect_nothing()
+        self._timer = asyncio.get_running_loop().call_later(DROP_S, self.transport.abort)
 
     def trust(self) -> None:
         """A link that has proved itself: its frames have limits of their own."""
@@ -77,6 +107,8 @@ class Connection(web.RequestHandler):
 
     def expect_request(self) -> None:
         """From now on; also that what was answered to the last one is taken."""
+        if self.is_refused:
+            return
         self.expect_nothing()
         self._allowance = REQUEST_BYTES_MAX
         if self.transport is not None:
@@ -136,6 +168,12 @@ async def look_after(
     connection = request.protocol
     if not isinstance(connection, Connection):
         return await handler(request)
+    if (request.content_length or 0) > REQUEST_BYTES_MAX:
+        connection.refuse_as_too_large()
+    if connection.is_refused:
+        # It has its answer. aiohttp would send a second one and close, so wait until it is cut.
+        await connection.lost.wait()
+        return web.Response()
     if request.path in _LONG_LIVED:
         connection.expect_nothing()
     else:
