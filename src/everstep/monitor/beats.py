@@ -24,6 +24,7 @@ from everstep.errors import ConfigError
 from everstep.monitor import page
 from everstep.monitor.page import (
     NAME_BYTES_MAX,
+    NAMES_MAX,
     ROW_WORDS,
     ROWS,
     ROWS_MAX,
@@ -34,6 +35,11 @@ from everstep.monitor.page import (
 from everstep.worker_environment import monitor_paths
 
 WINDOW_NS = 60_000_000_000
+# The name of the row that stands for a thread's sections beyond NAMES_MAX.
+UNWATCHED = "<not watched>"
+UNCOUNTED_ROW = page.WORDS - ROW_WORDS
+# So many limits fit into one line for the agent, whatever their names are.
+LIMITS_A_LINE = 7
 
 _log = logging.getLogger("everstep.monitor")
 _said: set[str] = set()
@@ -144,6 +150,34 @@ class SectionHandle:
             self._ceiling, self._due = self.track.note(self._number, lasted, now)
 
 
+class _UnwatchedSection(SectionHandle):
+    """A section for whose name the page has no room.
+
+    It has no limit. But the agent must not take the time in it for time outside of all sections,
+    which has one. So the thread's row UNWATCHED is open for as long as any such section is. A
+    script may make up a name for every step, so the thread knows this one only while it is open.
+    """
+
+    __slots__ = ("_row",)
+
+    def __init__(self, beats: "Beats", name: str, row: int, thread: "_Thread") -> None:
+        super().__init__(beats, name, UNCOUNTED_ROW, thread)
+        self._row = row
+
+    def __enter__(self) -> None:
+        super().__enter__()
+        self.thread.sections[self.name] = self
+        self.thread.unwatched.add(self)
+        self._beats.words[self._row] = self.opened_at << 1 | 1
+
+    def __exit__(self, *_: object) -> None:
+        super().__exit__()
+        self.thread.sections.pop(self.name, None)
+        self.thread.unwatched.discard(self)
+        if not self.thread.unwatched:
+            self._beats.words[self._row] = self.thread.closed_at << 1
+
+
 class _Thread:
     """What the sections of one thread share: whether one is open, and since when none is."""
 
@@ -151,6 +185,9 @@ class _Thread:
         self.number = number
         self.has_ended = False
         self.sections: dict[str, SectionHandle] = {}
+        # Its open sections beyond NAMES_MAX, and the first word of the row that stands for them.
+        self.unwatched: set[SectionHandle] = set()
+        self.unwatched_row: int | None = None
         self.depth = 0
         self.closed_at = 0
         self.ceiling = -1
@@ -183,7 +220,7 @@ class Beats:
         self._on_first_use: Callable[[], object] | None = on_first_use
         self._lock = threading.Lock()
         self._rows: list[SectionHandle] = []
-        self._flags: dict[str, int] = {}
+        self._flags: dict[str, int] = {UNWATCHED: page.FLAG_JUDGED}
         self._threads = 0
         self._here = threading.local()
         self._is_full = False
@@ -248,7 +285,9 @@ class Beats:
                 self.words[ROWS + number * ROW_WORDS + page.R_SECTION] = 0
 
     def open_rows(self) -> list[SectionHandle]:
-        return [row for row in list(self._rows) if row.is_open]
+        rows = list(self._rows)
+        unwatched = [one for row in rows[NAMES_MAX:] for one in list(row.thread.unwatched)]
+        return [row for row in (*rows, *unwatched) if row.is_open]
 
     # ---- the page
 
@@ -320,25 +359,35 @@ class Beats:
 
     def _new(self, name: str) -> SectionHandle:
         self._begin()
-        if not name or name.startswith("<") or len(name.encode()) > NAME_BYTES_MAX:
-            raise ConfigError(
-                f"a section's name has 1 to {NAME_BYTES_MAX} bytes, and no < first; not {name!r}"
-            )
+        _check_name(name)
         with self._lock:
             if not hasattr(self._here, "thread"):
                 is_main = threading.current_thread() is threading.main_thread()
                 self._threads += not is_main
                 thread = self._here.thread = _Thread(0 if is_main else self._threads, self._outside)
                 self._here.alive = _Alive(functools.partial(self._release, thread))
-            section = self._make(name, self._here.thread)
-        section.thread.sections[name] = section
-        return section
+            number = self._free_row(name, NAMES_MAX)
+            if number is None:
+                return self._unwatched(name, self._here.thread)
+            return self._make(name, number, self._here.thread)
 
-    def _make(self, name: str, thread: _Thread) -> SectionHandle:
-        number = self._free_row(name)
-        if number is None:
-            # a row that is not counted
-            return SectionHandle(self, name, page.WORDS - ROW_WORDS, thread)
+    def _unwatched(self, name: str, thread: _Thread) -> SectionHandle:
+        if not self._is_full:
+            self._is_full = True
+            say(
+                f"section {name!r} and new ones after it are not watched: a process has at most "
+                f"{NAMES_MAX} names. Give what repeats one name, without the number of the step"
+            )
+        if thread.unwatched_row is None:
+            thread.unwatched_row = UNCOUNTED_ROW
+            # Other threads leave the last counted row to the main one, which trains.
+            rows_max = ROWS_MAX - 1 if thread.number == 0 else ROWS_MAX - 2
+            if (number := self._free_row(UNWATCHED, rows_max)) is not None:
+                self._make(UNWATCHED, number, thread)
+                thread.unwatched_row = ROWS + number * ROW_WORDS
+        return _UnwatchedSection(self, name, thread.unwatched_row, thread)
+
+    def _make(self, name: str, number: int, thread: _Thread) -> SectionHandle:
         words, at = self.words, ROWS + number * ROW_WORDS
         section = SectionHandle(self, name, at, thread)
         words[at + page.R_SECTION] = 0
@@ -352,21 +401,16 @@ class Beats:
             words[page.W_ROWS] = len(self._rows)
         else:
             self._rows[number] = section
+        if name != UNWATCHED:
+            thread.sections[name] = section
         return section
 
-    def _free_row(self, name: str) -> int | None:
-        """That of an ended thread for the same name, else a new one; None when the page is full."""
+    def _free_row(self, name: str, rows_max: int) -> int | None:
+        """Return the row that an ended thread had for this name, else a new one, else None."""
         for number, row in enumerate(self._rows):
             if row.thread.has_ended and row.name == name:
                 return number
-        if len(self._rows) < ROWS_MAX - 1:
-            return len(self._rows)
-        if not self._is_full:
-            self._is_full = True
-            say(
-                f"section {name!r} and those after it are not watched: there are {ROWS_MAX - 1} already"
-            )
-        return None
+        return len(self._rows) if len(self._rows) < rows_max else None
 
     def _release(self, thread: _Thread) -> None:
         """It has ended: what it left open is closed."""
@@ -377,6 +421,15 @@ class Beats:
         thread.has_ended = True  # last: from here on others may have its rows
 
 
+def _check_name(name: object) -> None:
+    if isinstance(name, str) and name[:1] != "<" and 0 < len(name.encode()) <= NAME_BYTES_MAX:
+        return
+    raise ConfigError(
+        f"a section's name is a text of 1 to {NAME_BYTES_MAX} bytes, with no < first; "
+        f"not {name!r:.100}"
+    )
+
+
 # ---- this process and its agent
 
 
@@ -385,15 +438,33 @@ def tell(**what: object) -> bool:
     wake_path = attach()
     if not wake_path:
         return False
-    line = json.dumps({"pid": os.getpid(), **what}).encode() + b"\n"
+    lines = _lines(what)
     try:
         fd = os.open(wake_path, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         with open(fd, "wb", buffering=0) as pipe:
-            # so much is written in one piece, or not at all
-            return pipe.write(line[: select.PIPE_BUF]) == len(line)
+            return all(
+                len(line) <= select.PIPE_BUF and pipe.write(line) == len(line) for line in lines
+            )
     except OSError as error:
         say(f"the agent does not answer ({error}); nothing watches this process")
         return False
+
+
+def _lines(what: dict[str, object]) -> list[bytes]:
+    """Return the lines that say it. A pipe takes PIPE_BUF bytes in one piece, or not at all."""
+
+    def line(said: dict[str, object]) -> bytes:
+        text = json.dumps({"pid": os.getpid(), **said}, ensure_ascii=False)
+        return f"{text}\n".encode(errors="replace")
+
+    timeouts = what.get("timeouts")
+    if len(line(what)) <= select.PIPE_BUF or not isinstance(timeouts, dict):
+        return [line(what)]
+    limits = list(timeouts.items())
+    return [
+        line({"timeouts": dict(limits[first : first + LIMITS_A_LINE]), "adds": first > 0})
+        for first in range(0, len(limits), LIMITS_A_LINE)
+    ]
 
 
 def attach() -> str:

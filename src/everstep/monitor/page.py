@@ -34,7 +34,10 @@ FLAG_OVER = 1  # watch me no more
 
 ROWS = 64
 ROW_WORDS = 16
-ROWS_MAX = 256
+ROWS_MAX = 508
+# So many rows have a section's name. Each of the next ones stands for all further sections of one
+# thread. The very last row is never counted, and takes what nobody is to read.
+NAMES_MAX = 500
 # Words of a row.
 R_SECTION, R_THREAD, R_FLAGS, R_COUNT, R_LONGEST, R_NAME_BYTES, R_NAME = 0, 1, 2, 3, 4, 5, 6
 # warm: this process has had the first ones

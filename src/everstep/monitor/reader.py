@@ -73,6 +73,8 @@ class WatchedRank:
     log_fd: int | None
     name: str
     tell: Callable[[Finding], None]
+    # The limits that its script has calculated. Many of them come in several lines.
+    timeouts: dict[str, float | None] = dataclasses.field(default_factory=dict)
 
     @property
     def source(self) -> StackSource:
@@ -251,6 +253,9 @@ class Monitor:
                     early.append(line)
                 case {"timeouts": dict(timeouts)}:
                     limits = {key: limit for key, limit in timeouts.items() if _is_limit(limit)}
+                    if said.get("adds"):
+                        limits = self._ranks[rank].timeouts | limits
+                    self._ranks[rank].timeouts = limits
                     self._judge.set_timeouts(rank, limits, time.monotonic())
                 case {"action": str(action), "reason": str(reason)} if (
                     action in WorkloadAction.__members__
