@@ -196,8 +196,10 @@ PICKLING_CALLS = frozenset(
         ]
     }
 )
-# Files that may read or write pickles, each with why. Empty, and better so.
-PICKLING_ALLOWED: dict[str, str] = {}
+# Files that may read or write pickles, each with why.
+PICKLING_ALLOWED: dict[str, str] = {
+    f"src/{PACKAGE}/train/checkpoints/dcp_format.py": "torch's format of checkpoints; files only",
+}
 
 WALL_CLOCKS = frozenset(
     {"time.time", "time.time_ns", "datetime.datetime.now", "datetime.datetime.utcnow"}
@@ -214,6 +216,7 @@ WALL_CLOCK_FILES = frozenset(
             "launcher/workers",
         ),
         *("node_health", "error_file", "train/job_time"),
+        *("train/checkpoints/ownership", "train/checkpoints/saving"),
     ]
 )
 

@@ -15,51 +15,9 @@ import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import everstep as es
-from everstep.train.checkpointer import CheckpointFolder
 from tests.support.processes import Spawner
+from tests.train.checkpoints.training import Training, make_net, same, saved
 from tests.train.pair import groups_of
-
-
-def make_net() -> torch.nn.Module:
-    return torch.nn.Sequential(
-        torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1)
-    )
-
-
-class Training:
-    """A script alone: `run` is one start of it, from `net`'s weights."""
-
-    def __init__(self, folder: str | Path, **options: Any) -> None:
-        self.folder = folder
-        self.options = options
-        self.seen: list[tuple[int, torch.Tensor]] = []  # after each step: its number, and a weight
-
-    def run(self, steps: int, net: torch.nn.Module | None = None) -> torch.nn.Module:
-        """Up to step `steps`."""
-        net = net or make_net()
-        with es.Manager() as manager:
-            model = es.DistributedDataParallel(manager, net)
-            adam = torch.optim.AdamW(net.parameters())
-            # its state has integers for keys
-            scheduler = torch.optim.lr_scheduler.MultiStepLR(adam, [3, 6])
-            optimizer = es.Optimizer(manager, adam, schedulers=[scheduler])
-            es.RngState(manager)
-            es.Checkpointer(manager, self.folder, **self.options)
-            while manager.current_step() < steps:
-                optimizer.zero_grad()
-                model(torch.randn(6, 4)).square().mean().backward()
-                result = optimizer.step()
-                self.seen.append((result.step, next(net.parameters()).detach().clone()))
-        return net
-
-
-def saved(folder: Path) -> list[int]:
-    return sorted(int(path.name.removeprefix("step-")) for path in folder.glob("step-*"))
-
-
-def same(one: torch.nn.Module, other: torch.nn.Module) -> bool:
-    pairs = zip(one.state_dict().values(), other.state_dict().values(), strict=True)
-    return all(torch.equal(a, b) for a, b in pairs)
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
@@ -87,22 +45,13 @@ def test_a_checkpoint_holds_exactly_the_step_that_it_is_named_after(tmp_path: Pa
     assert saved(tmp_path)[-1] == 20
 
 
-def test_the_newest_are_kept_and_one_that_was_never_completed_counts_for_nothing(
-    tmp_path: Path,
-) -> None:
-    training = Training(tmp_path, every_steps=1, keep=2)
-    training.run(6)
-    assert len(saved(tmp_path)) == 2
-    (tmp_path / "step-6" / ".metadata").unlink()
-    before = saved(tmp_path)[0]
-    training.seen.clear()
-    training.run(8)
-    assert training.seen[0][0] == before + 1
-    assert saved(tmp_path)[-1] == 8
-    assert all((path / ".metadata").exists() for path in tmp_path.glob("step-*"))
+def test_the_newest_are_kept_over_all_starts_of_a_job(tmp_path: Path) -> None:
+    for steps in (1, 2, 3, 4):
+        Training(tmp_path, keep=2).run(steps)
+    assert saved(tmp_path) == [3, 4]
 
 
-def test_two_jobs_that_save_to_one_folder_are_told_so(
+def test_a_later_checkpoint_that_appears_in_the_folder_is_named(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     Training(tmp_path / "other").run(9)
@@ -112,7 +61,7 @@ def test_two_jobs_that_save_to_one_folder_are_told_so(
         shutil.copytree(tmp_path / "other" / "step-9", folder / "step-9", dirs_exist_ok=True)
 
     net.register_forward_hook(other_job_saves)
-    Training(folder, every_steps=2).run(4, net)
+    Training(folder).run(4, net)
     assert (
         f"another job saves to the same folder: there is {folder}/step-9, and this job is at step 4"
         in caplog.text
@@ -126,12 +75,12 @@ def test_one_that_cannot_be_written_is_an_error_in_the_log_and_training_goes_on(
     folder.mkdir()
     for step in range(1, 5):
         (folder / f"step-{step}").write_text("a file where a folder is to be")
-    training = Training(folder, every_steps=1)
+    training = Training(folder, every_steps=1, retry_s=0)
     with caplog.at_level(logging.ERROR):
         training.run(4)
     assert [step for step, _ in training.seen] == [1, 2, 3, 4]
     assert "the checkpoint of step 4 was not written" in caplog.text
-    assert saved(folder) == []  # what is left of one would keep a full disk full
+    assert saved(folder) == [1, 2, 3, 4], "these files are not Everstep's to delete"
 
 
 @pytest.mark.parametrize("folder", ["checkpoints", "~/checkpoints"])
@@ -194,7 +143,7 @@ def test_a_folder_that_nothing_can_be_written_to_is_an_error_at_the_start(
     folder: str, why: str
 ) -> None:
     with pytest.raises(es.ConfigError, match=why), es.Manager() as manager:
-        es.Checkpointer(manager, folder)
+        es.Checkpointer(manager, folder, retry_s=0)
 
 
 def test_a_checkpoint_of_another_model_is_named_with_what_differs(tmp_path: Path) -> None:
@@ -215,16 +164,25 @@ TREES: Sequence[dict[str, Any]] = (
             "none": torch.empty(0, 2),
         }
     },
+    {"in a tuple": (torch.ones(2), [torch.zeros(1), 3]), "a.b": torch.ones(1), "a": {"b": 2}},
+    {1: torch.ones(1), "1": torch.zeros(1), "nested": [[{"k": 1}], []]},
+    {
+        str(dtype): torch.tensor([0.5, 3.0]).to(dtype)
+        for dtype in (torch.bfloat16, torch.float8_e4m3fn, torch.bool, torch.complex64)
+    },
 )
 
 
 @pytest.mark.parametrize("tree", TREES)
 def test_every_kind_of_value_comes_back_as_it_was(tmp_path: Path, tree: dict[str, Any]) -> None:
-    folder = CheckpointFolder(tmp_path)
-    folder.open(0, 1)
-    folder.save(1, tree).result()
-    loaded = folder.load(1, tree)
-    assert repr(loaded) == repr(tree)
+    loaded: list[object] = []
+    for state in (tree, {}):
+        with es.Manager() as manager:
+            manager.register_state_dict_fn("own", loaded.append, lambda state=state: state)
+            es.Checkpointer(manager, tmp_path)
+            manager.should_commit()
+    assert repr(loaded) == repr([tree])
+    dcp_to_torch_save(tmp_path / "step-1", tmp_path / "all.pt")
 
 
 def train_sharded(spawn: Spawner, folder: Path, steps: int, ranks: int = 2) -> list[dict[str, Any]]:

@@ -17,6 +17,8 @@
   plain `init_process_group()` dials a store, for half an hour where that has gone. `TCPStore.__init__`, replaced for a
   while: it retries until its timeout, and no signal ends that.
 - `distributed_c10d._get_default_store`: the only way to the store that the script's `init_process_group` has made.
+- `checkpoint.filesystem._StorageInfo`: a checkpoint's `.metadata` says by these where each value lies, and every
+  reader of the format unpickles them.
 - `Variable._execution_engine.queue_callback`: the only way to run code when `backward()` has computed everything but
   has not returned; torch's own FSDP uses it.
 - `_current_graph_task_id` and `_current_autograd_node`: whether a backward pass runs within another one.
@@ -388,6 +390,12 @@ def enclosing_backward_node() -> "torch.autograd.graph.Node | None":
 def default_store() -> Store:
     """Of the script's own process group, which must be initialized."""
     return torch.distributed.distributed_c10d._get_default_store()
+
+
+def checkpoint_place(file: str, offset: int, length: int) -> object:
+    """Return what torch.distributed.checkpoint's `.metadata` holds for these bytes of a file."""
+    filesystem = importlib.import_module("torch.distributed.checkpoint.filesystem")
+    return filesystem._StorageInfo(file, offset, length)
 
 
 def import_dynamo() -> None:

@@ -13,6 +13,7 @@ from everstep.collectives.step_journal import StepJournal
 from everstep.core.member.replica_events import (
     BarrierEnded,
     CollectiveFailed,
+    ReadyToJoin,
     Recover,
     StateRecovered,
 )
@@ -33,6 +34,7 @@ from everstep.errors import (
 )
 from everstep.recovery import Arrival, FetchReport, Meeting, Peer, Snapshot, Transfer
 from everstep.train.presence import Presence
+from everstep.train.rank_exchange import RankExchange
 
 LOOK_S = 0.25  # between two looks at a fetch
 WAIT_SLICE_S = 0.5  # so that Python runs signal handlers while it waits
@@ -61,6 +63,11 @@ class Checkpoints:
     saved_at: float | None = None
     """When the newest was made that this process has written, or begun with (monotonic)."""
 
+    saves_to = ""
+    """The folder, where this one knows it."""
+    saved_job = ""
+    """Names the job in its checkpoints, over all its starts."""
+
     def open(self, rank: int, ranks: int) -> None:
         """`rank` of `ranks` of this replica group. Raises ConfigError."""
 
@@ -71,6 +78,31 @@ class Checkpoints:
     def load(self, step: int, own: Mapping[str, object]) -> dict[str, object] | None:
         """What was saved after `step`; None if it is in place already. Raises ConfigError if it does not fit `own`."""
         raise NotImplementedError
+
+    def begin_history(
+        self,
+        lineage: Lineage,
+        own: Callable[[], Mapping[str, object]],
+        *,
+        is_expected: bool,
+    ) -> tuple[int, dict[str, object] | None] | None:
+        """Read what a history begins with. Return its step and what `load` does, or None.
+
+        `is_expected`: the step of `lineage` is that of a checkpoint, not of the script's own state.
+        """
+        newest = self.newest()
+        if newest is None and not is_expected:
+            return None
+        if newest != lineage.step:
+            found = "this group has none" if newest is None else f"the newest is of step {newest}"
+            raise RecoveryFailed(
+                f"the job was to begin with the checkpoint of step {lineage.step}, but {found}: "
+                "let all groups see the same checkpoints, and start this one again"
+            )
+        return lineage.step, self.load(lineage.step, own())
+
+    def meet_groups(self, history: str, saved_job: str, folders: Mapping[str, str]) -> None:
+        """Learn in a new quorum what its holders of the state know, and each group's folder."""
 
     def state_replaced(self, since_due_s: float) -> None:
         """By a checkpoint, or by the state of another group."""
@@ -101,6 +133,10 @@ class LiveState:
         self._recovered: dict[str, object] = {}  # until this group has made a step
         self._late: dict[str, None] = {}  # parts that were made, or have changed, since
         self.checkpoints = Checkpoints()
+        # How this rank agrees with the others of its group. It is there once the Manager has started.
+        self.ranks: RankExchange | None = None
+        # What was loaded last has come from a checkpoint, not from another group.
+        self.is_from_checkpoint = False
 
     def register(self, name: str, save: Save, load: Load, *, may_replace: bool) -> None:
         if name in self._parts and not may_replace:
@@ -116,8 +152,9 @@ class LiveState:
     def save(self) -> dict[str, object]:
         return {name: dict(save()) for name, (save, _) in self._parts.items()}
 
-    def load(self, state: dict[str, object]) -> None:
+    def load(self, state: dict[str, object], *, is_from_checkpoint: bool = False) -> None:
         """Apply a state whose every byte is verified."""
+        self.is_from_checkpoint = is_from_checkpoint
         self._recovered, self._late = state, dict.fromkeys(self._parts)
         self.load_late()
 
@@ -215,13 +252,15 @@ class RankClaim(msgspec.Struct, frozen=True, array_like=True):
     """A member's claim, of one rank of it: how many ranks the group has, and where this one serves its live state.
 
     `recovery` is "" for rank 0: its address stands in the quorum. `transport`: the name of its recovery transport,
-    which must be the same on all.
+    which must be the same on all. `saves_to` and `saved_job` are those of its Checkpoints.
     """
 
     claim: Claim
     group_size: int = 1
     recovery: str = ""
     transport: str = "http"
+    saves_to: str = ""
+    saved_job: str = ""
 
 
 _pack = msgspec.msgpack.Encoder().encode
@@ -263,6 +302,11 @@ class Recovery:
         self._fetch_again_s = FETCH_AGAIN_S[0]
         self._is_torn = False  # this member's own tensors hold neither the old state nor a new one
         self._has_begun = -1  # after how many evictions it last had a state to train with
+        # The step of the state that the script has made, or loaded by itself.
+        self._own_step = presence.replica.config.start_step
+        # The step of the checkpoint that was read, while the machine does not know it yet.
+        self._read_step: int | None = None
+        state.ranks = RankExchange(presence)
 
     # ---- disk
 
@@ -277,29 +321,47 @@ class Recovery:
                 self.checkpoints.save(self._state.save())
 
     def _hold(self, lineage: Lineage) -> None:
-        """This member is said to hold the state of `lineage`. Where a history begins, that is the newest on disk.
+        """Have the state that this member is said to hold. A history begins with a checkpoint.
 
-        Raises RecoveryFailed if it cannot have it, ConfigError if the checkpoint does not fit this script.
+        Raises RecoveryFailed if it cannot have it, ConfigError if the checkpoint does not fit this
+        script.
         """
         evictions = self._presence.replica.evictions
-        newest = self.checkpoints.newest() if self._has_begun != evictions else None
-        if newest is not None and newest != lineage.step:
-            raise RecoveryFailed(
-                f"the job was to begin at step {lineage.step}, but the newest checkpoint is of step {newest}: "
-                "start this replica group again"
-            )
-        if newest is not None:
+        if self._has_begun != evictions:
+            self._read_step = None
             with self._presence.section("checkpoint"):
-                state = self.checkpoints.load(newest, self._state.save())
-                if state is not None:
-                    self._state.load(state)
-            self._is_torn = False
+                self._read_checkpoint(lineage)
         self._has_begun = evictions
         if self._is_torn:
             raise RecoveryFailed(
                 "a new history was to begin with this process's weights, but a transfer of live state that did not end "
                 "has overwritten a part of them: start this replica group again"
             )
+
+    def _read_checkpoint(self, lineage: Lineage) -> None:
+        is_expected = lineage.step != self._own_step
+        read = self.checkpoints.begin_history(lineage, self._state.save, is_expected=is_expected)
+        if read is not None:
+            self._read_step, state = read
+            if state is not None:
+                self._state.load(state, is_from_checkpoint=True)
+            self._is_torn = False
+
+    def _begins_at(self, lineage: Lineage) -> bool:
+        """Tell whether the history begins at the step that was read. If not, have it begin there.
+
+        The newest checkpoint may have proved damaged. The other groups take the step from this
+        one's claim, so nobody else must be told.
+        """
+        presence, step = self._presence, self._read_step
+        if step is None or step == lineage.step or presence.group_rank > 0:
+            self._read_step = None
+            return True
+        with presence.changed:
+            # A frozen member has told its step to a failure round, which must end with that one.
+            if not presence.replica.is_frozen and presence.replica.lineage == lineage:
+                presence.feed(ReadyToJoin(step))
+        return False
 
     # ---- a new quorum
 
@@ -311,6 +373,8 @@ class Recovery:
         presence = self._presence
         if claim.lineage is not None:
             self._hold(claim.lineage)
+            if not self._begins_at(claim.lineage):
+                return
         with presence.changed:
             rank, round_ = presence.replica.rank, presence.replica.round
         if rank is None:
@@ -330,10 +394,16 @@ class Recovery:
             token=presence.token,
         )
         own = RankClaim(
-            claim, presence.group_size, presence.own_recovery, transport=presence.transport.name
+            claim,
+            presence.group_size,
+            presence.own_recovery,
+            transport=presence.transport.name,
+            saves_to=self.checkpoints.saves_to,
+            saved_job=self.checkpoints.saved_job,
         )
         claims = tuple(map(_unpack, group.configure(membership, _pack(own))))
         _check_alike(claims, rank)
+        self._tell_checkpoints(quorum, claims)
         self._quorum, self._rank = quorum, rank
         self._addresses = [
             c.recovery or m.recovery for c, m in zip(claims, quorum.members, strict=True)
@@ -347,6 +417,14 @@ class Recovery:
             group.release_previous()
             if plan.source_of and rank not in plan.source_of:
                 self._lend(plan)
+
+    def _tell_checkpoints(self, quorum: Quorum, claims: Sequence[RankClaim]) -> None:
+        members = zip(quorum.member_ids, claims, strict=True)
+        folders = {member.replica_id: claim.saves_to for member, claim in members}
+        for claim in claims:
+            if claim.claim.lineage is not None:
+                self.checkpoints.meet_groups(claim.claim.lineage.history, claim.saved_job, folders)
+                return
 
     def _await_plan(self, quorum: Quorum) -> RecoveryPlan | None:
         """Once the other ranks of this group have met theirs; None when something else has happened to the quorum."""
@@ -493,6 +571,7 @@ class Recovery:
         started_at = time.monotonic()
         self._state.load(state)
         self._is_torn, self._has_begun = False, self._presence.replica.evictions
+        self._read_step = None
         self._presence.log.info(
             "recovered %s apply_ms=%.1f", said, (time.monotonic() - started_at) * 1e3
         )

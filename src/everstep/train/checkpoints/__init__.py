@@ -1,0 +1,14 @@
+"""What a Checkpointer does in its folder. docs/checkpoints.md describes the files for users.
+
+| file | subject |
+|---|---|
+| storage.py | calls to a disk or an object store, which are tried again when they fail |
+| files.py | the names and contents of the files that stand beside torch's |
+| dcp_format.py | torch.distributed.checkpoint's format |
+| tree.py | a state as a tree and its tensors, and back |
+| ownership.py | which history may write and delete in a folder |
+| saving.py | how the ranks of a group write one checkpoint |
+| background.py, time_limit.py | the threads on which they do, and for how long |
+| reading.py, resuming.py | how one checkpoint is read and checked; which one a job begins with |
+| pruning.py | what is deleted |
+"""

@@ -1,0 +1,129 @@
+"""A save while training goes on: what the log says when it is late, fails, or is given up."""
+
+import logging
+import time
+from collections.abc import Callable
+
+from everstep.errors import EverstepError
+from everstep.train.checkpoints.saving import Saving, Writer
+from everstep.train.checkpoints.storage import GivenUp
+from everstep.train.checkpoints.time_limit import Progress, TimedWork
+from everstep.train.checkpoints.tree import StateCopy
+
+_LOOK_S = 0.5
+
+log = logging.getLogger("everstep")
+
+
+class BackgroundSave:
+    """A save in the background, with its limit in time and its lines in the log."""
+
+    def __init__(
+        self,
+        writer: Writer,
+        job: str,
+        step: int,
+        copy: StateCopy,
+        *,
+        limit_s: float,
+        previous: "BackgroundSave | None",
+        is_last: bool,
+        on_complete: Callable[[float], None],
+    ) -> None:
+        self.was_given_up = False
+        self._step = step
+        self._rank = writer.rank
+        self._copy = copy
+        self._limit_s = limit_s
+        self._previous = previous
+        self._is_last = is_last
+        self._on_complete = on_complete
+        self._started_at = time.monotonic()
+        self._is_complete = False
+        self._has_said_late = False
+        self._progress = Progress()
+        self._saving = Saving(writer, job, step, copy, self._progress)
+        self._work = TimedWork(
+            self._run, self._progress, limit_s, on_late=self._on_late, on_stuck=self._on_stuck
+        )
+
+    def start(self) -> None:
+        self._work.start()
+
+    @property
+    def is_over(self) -> bool:
+        return self._work.is_over.is_set()
+
+    def wait(self, timeout_s: float) -> bool:
+        return self._work.is_over.wait(timeout_s)
+
+    def cancel(self) -> None:
+        self._work.cancel()
+        self._copy.release()
+
+    def say_late(self, why: str) -> None:
+        if self._rank == 0 and not self._has_said_late:
+            self._has_said_late = True
+            took_s = time.monotonic() - self._started_at
+            log.warning("%s is late, after %.0f s: %s", self._what, took_s, why)
+
+    @property
+    def _what(self) -> str:
+        if self._is_complete:
+            return f"the deletion of old checkpoints after step {self._step}"
+        of_rank = f"rank {self._rank}'s part of " if self._rank else ""
+        return f"{of_rank}the checkpoint of step {self._step}"
+
+    # ---- its own threads
+
+    def _run(self) -> None:
+        try:
+            if self._rank == 0:
+                self._lead()
+            else:
+                self._saving.follow()
+                self._wait_for_previous()
+        except GivenUp:
+            pass
+        except Exception as error:
+            # This is a thread's boundary, and training goes on.
+            is_ours = isinstance(error, EverstepError)
+            self._say_failed(str(error) if is_ours else f"{type(error).__name__}: {error}")
+        finally:
+            self._copy.release()
+
+    def _lead(self) -> None:
+        self._saving.lead(self._wait_for_previous)
+        self._copy.release()
+        self._is_complete = True
+        self._on_complete(self._started_at)
+        log.info("saved %s in %.1f s", self._saving.url, time.monotonic() - self._started_at)
+        self._saving.tidy_up()
+
+    def _wait_for_previous(self) -> None:
+        """The last save may begin while the one before is written. That one has its own limit."""
+        previous, self._previous = self._previous, None
+        while previous is not None and not previous.wait(min(_LOOK_S, self._limit_s / 10)):
+            self._progress.note()
+
+    def _on_late(self) -> None:
+        self.say_late(
+            f"it has waited {self._progress.still_s:.0f} s for {self._progress.waits_for}, and is "
+            f"given up at {self._limit_s:.0f} s"
+        )
+
+    def _on_stuck(self) -> None:
+        self.was_given_up = True
+        self._copy.release()
+        self._say_failed(
+            f"it was given up after {self._limit_s:.0f} s of waiting for "
+            f"{self._progress.waits_for}; Checkpointer(timeout_s=...) sets this limit"
+        )
+
+    def _say_failed(self, why: str) -> None:
+        if self._is_complete:
+            log.warning("old checkpoints cannot be deleted now (%s)", why)
+        elif self._is_last:
+            log.error("%s was not written (%s), and the job ends without it", self._what, why)
+        else:
+            log.error("%s was not written (%s); training goes on", self._what, why)

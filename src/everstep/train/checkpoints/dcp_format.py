@@ -1,0 +1,214 @@
+"""The format of torch.distributed.checkpoint, written and read without its collectives.
+
+A data file is a row of parts, each made by `torch.save`. `.metadata` is a pickle that says which
+part holds which value, or which box of which tensor.
+
+torch's own `save` and `load` need a process group, overwrite what they find, and take a look-up
+that fails for a file that is missing. Their planner is used, which cuts shards anew.
+"""
+
+import io
+import math
+import pickle
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, BinaryIO
+
+import torch
+import xxhash
+from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner
+from torch.distributed.checkpoint.metadata import (
+    BytesStorageMetadata,
+    ChunkStorageMetadata,
+    Metadata,
+    MetadataIndex,
+    StorageMeta,
+    TensorProperties,
+    TensorStorageMetadata,
+)
+from torch.distributed.checkpoint.planner import ReadItem
+
+from everstep.collectives.torch_private import checkpoint_place
+from everstep.errors import ConfigError
+from everstep.recovery.layout import is_sharded
+from everstep.recovery.manifest import DTYPES, dtype_name
+from everstep.train.checkpoints.files import Entry, Part, Receipt, Shard
+
+# The keys that lead to a value in the state. Positions in lists are integers.
+KeyPath = tuple[str | int, ...]
+
+_BLOCK_BYTES = 8 << 20
+_SAVE_ID_PREFIX = "written-with-digests-by-"
+
+# ---- writing
+
+
+def leaves(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, object]]:
+    """Take a state apart as torch does: a list of plain values is one value."""
+    if isinstance(value, Mapping):
+        for key, item in value.items():
+            yield from leaves(item, (*path, str(key)))
+    elif isinstance(value, list | tuple) and _is_taken_apart(value):
+        for index, item in enumerate(value):
+            yield from leaves(item, (*path, index))
+    else:
+        yield path, value
+
+
+def _is_taken_apart(items: Sequence[object]) -> bool:
+    has_mapping = isinstance(items, list) and any(isinstance(it, Mapping) for it in items)
+    found = (leaf for item in items for leaf in leaves(item))
+    return has_mapping or any(
+        isinstance(value, torch.Tensor) or (bool(path) and isinstance(items, list))
+        for path, value in found
+    )
+
+
+def shard_of(tensor: torch.Tensor) -> Shard:
+    """Return the box that this rank holds of a tensor."""
+    shape = tuple(tensor.shape)
+    if not is_sharded(tensor):
+        return Shard(dtype_name(tensor.dtype), shape, (0,) * len(shape), shape)
+    (box,) = tensor.__create_chunk_list__()  # type: ignore[attr-defined]
+    return Shard(dtype_name(tensor.dtype), shape, tuple(box.offsets), tuple(box.sizes))
+
+
+def serialized(value: object) -> bytes:
+    buffer = io.BytesIO()
+    torch.save(value, buffer)
+    return buffer.getvalue()
+
+
+class PartWriter:
+    """Appends parts to a data file. `on_progress` is told the size of each block that it wrote."""
+
+    def __init__(self, file: BinaryIO, on_progress: Callable[[int], None]) -> None:
+        self._file = file
+        self._on_progress = on_progress
+        self._size = 0
+        self._digest = xxhash.xxh3_64()
+        self._error: Exception | None = None
+
+    def add(self, value: torch.Tensor | bytes) -> Part:
+        """Write a tensor, or the bytes of a value that is `serialized` already."""
+        offset = self._size
+        self._digest.reset()
+        if isinstance(value, bytes):
+            self.write(value)
+        else:
+            torch.save(value, self)  # type: ignore[arg-type]
+        if self._error is not None:
+            raise self._error
+        return Part(offset, self._size - offset, self._digest.hexdigest())
+
+    def write(self, data: bytes | memoryview) -> int:
+        view = memoryview(data)
+        try:
+            for start in range(0, len(view) if self._error is None else 0, _BLOCK_BYTES):
+                block = view[start : start + _BLOCK_BYTES]
+                self._digest.update(block)
+                self._write_block(block)
+        except Exception as error:
+            # On its way through torch's C++ the error would lose its class, and a full disk its
+            # number. So `add` raises it.
+            self._error = error
+        return len(view)
+
+    def _write_block(self, block: memoryview) -> None:
+        # Not every file object says how much it has taken.
+        written = self._file.write(block) or len(block)
+        if written < len(block):
+            raise OSError(f"only {written} of {len(block)} bytes were taken")
+        self._size += len(block)
+        self._on_progress(len(block))
+
+    def flush(self) -> None:
+        """Do nothing: the file is flushed once, at its end."""
+
+
+def metadata_of(receipts: Sequence[Receipt], paths: Mapping[str, KeyPath], writer: str) -> bytes:
+    """Make the contents of `.metadata`. Raises ConfigError if the ranks' shards do not add up."""
+    values: dict[str, Any] = {}
+    places: dict[MetadataIndex, object] = {}
+    digests: dict[MetadataIndex, str] = {}
+    for receipt in receipts:
+        for entry in receipt.entries:
+            index = MetadataIndex(entry.name, entry.shard.offsets if entry.shard else None)
+            if index not in places:
+                places[index] = checkpoint_place(receipt.file, entry.part.offset, entry.part.length)
+                digests[index] = entry.part.digest
+                _add_entry(values, entry)
+            elif digests[index] != entry.part.digest:
+                raise ConfigError(
+                    f"two ranks hold different values for the same shard of {entry.name}: give "
+                    "the tensors of different pipeline stages different names"
+                )
+    for name, value in values.items():
+        if isinstance(value, TensorStorageMetadata):
+            _check_covered(name, value)
+    metadata = Metadata(
+        state_dict_metadata=values,
+        planner_data={name: paths.get(name, (name,)) for name in values},
+        storage_data=places,
+        storage_meta=StorageMeta(save_id=_SAVE_ID_PREFIX + writer),
+    )
+    return pickle.dumps(metadata)
+
+
+def _add_entry(values: dict[str, Any], entry: Entry) -> None:
+    shard = entry.shard
+    if shard is None:
+        values[entry.name] = BytesStorageMetadata()
+        return
+    if entry.name not in values:
+        properties = TensorProperties(dtype=DTYPES[shard.dtype])
+        values[entry.name] = TensorStorageMetadata(properties, torch.Size(shard.shape), chunks=[])
+    box = ChunkStorageMetadata(torch.Size(shard.offsets), torch.Size(shard.sizes))
+    values[entry.name].chunks.append(box)
+
+
+def _check_covered(name: str, tensor: TensorStorageMetadata) -> None:
+    held = sum(math.prod(box.sizes) for box in tensor.chunks)
+    if held != math.prod(tensor.size):
+        raise ConfigError(
+            f"the ranks of this group hold {held} of the {math.prod(tensor.size)} elements of "
+            f"{name}: shard a model over the ranks of one replica group"
+        )
+
+
+# ---- reading
+
+
+def parse_metadata(data: bytes) -> Metadata:
+    metadata = pickle.loads(data)
+    if not isinstance(metadata, Metadata) or not isinstance(metadata.storage_data, dict):
+        raise TypeError(f"it holds a {type(metadata).__name__}")
+    return metadata
+
+
+def is_of_earlier_release(metadata: bytes) -> bool:
+    """Tell this without unpickling bytes that may be damaged: torch's own writer has no mark."""
+    return _SAVE_ID_PREFIX.encode() not in metadata
+
+
+def parse_part(data: bytes) -> Any:
+    """Return the tensor or the tree that a part holds. Neither needs more than weights do."""
+    return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
+
+
+class Filling:
+    """Says which parts these tensors need, and copies each into its place."""
+
+    def __init__(self, tensors: dict[str, Any], metadata: Metadata) -> None:
+        self._planner = DefaultLoadPlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
+        self._planner.set_up_planner(tensors, metadata, is_coordinator=False)
+        self.needs: dict[MetadataIndex, list[ReadItem]] = {}
+        for item in self._planner.create_local_plan().items:
+            self.needs.setdefault(item.storage_index, []).append(item)
+
+    def fill(self, index: MetadataIndex, data: bytes) -> None:
+        saved = parse_part(data)
+        for item in self.needs[index]:
+            box = saved
+            for dimension, offset in enumerate(item.storage_offsets):
+                box = box.narrow(dimension, offset, item.lengths[dimension])
+            self._planner.resolve_tensor(item).detach().copy_(box)

@@ -1,0 +1,181 @@
+"""The files of a checkpoint: their names, and the contents of those that are Everstep's own.
+
+    step-20/
+        __0_0.distcp                the data of rank 0, in torch's format; a file for each rank
+        .metadata                   torch's index of the data; written last, it makes the whole valid
+        everstep-WRITER.json        the Proof: digests of all of these, and whose they are
+        everstep-WRITER.begun.json  the Intent; there only while the checkpoint is being written
+        everstep-WRITER.rank1.json  a Receipt; the same
+        damaged.txt                 left by a job that could not go on from it
+
+A writer is one start of one replica group, in one history. No writer overwrites another's data:
+where the folder has any, its own files are called `__0_0.WRITER.distcp`.
+"""
+
+import re
+from collections.abc import Iterable
+from typing import TypeVar
+
+import msgspec
+import xxhash
+
+from everstep.errors import ConfigError
+
+# The version of the files below. Each has it under "version", and so must those of any later one.
+VERSION = 1
+
+METADATA = ".metadata"
+DAMAGE_NOTE = "damaged.txt"
+# The job of the checkpoints that have no proof, and of those that descend from one of them.
+EARLIER_RELEASE = "earlier-release"
+
+_STEP = re.compile(r"step-(0|[1-9][0-9]*)")
+_PROOF = re.compile(r"everstep-[0-9a-f]+\.json")
+_INTENT = re.compile(r"everstep-[0-9a-f]+\.begun\.json")
+_OF_A_CHECKPOINT = re.compile(
+    r"(__\d+_\d+(\.[0-9a-f]+)?\.distcp"
+    r"|\.metadata"
+    r"|everstep-[0-9a-f]+(\.json|\.begun\.json|\.rank\d+\.json|\.replaced-metadata)"
+    r")(\.tmp)?"
+)
+
+
+class Damaged(Exception):
+    """The storage has answered, and what it holds is not what was written."""
+
+
+class Part(msgspec.Struct, frozen=True, array_like=True):
+    """A run of bytes in a data file: one tensor, one shard of a tensor, or one other value."""
+
+    offset: int
+    length: int
+    digest: str
+
+
+class Shard(msgspec.Struct, frozen=True, array_like=True):
+    """What a part holds of a tensor of this `shape`: a box of these `sizes` at these `offsets`."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    offsets: tuple[int, ...]
+    sizes: tuple[int, ...]
+
+
+class Entry(msgspec.Struct, frozen=True, array_like=True):
+    """A part under its name. `shard` is None for a value that is no tensor."""
+
+    name: str
+    shard: Shard | None
+    part: Part
+
+
+class Intent(msgspec.Struct, frozen=True):
+    """Rank 0 announces a checkpoint, to other writers and to the other ranks of its group.
+
+    `tensors` has a digest of each of its tensors that is not sharded. A rank that holds the same
+    one does not write it again.
+    """
+
+    version: int
+    job: str
+    tensors: dict[str, str]
+
+
+class Receipt(msgspec.Struct, frozen=True):
+    """A rank tells rank 0 what it has written, or why it could not."""
+
+    version: int
+    file: str = ""
+    entries: tuple[Entry, ...] = ()
+    error: str = ""
+
+
+class Proof(msgspec.Struct, frozen=True):
+    """The digests of a checkpoint.
+
+    `job` is handed down to whoever goes on from it. `metadata` is the digest of `.metadata`, and
+    `files` has the parts of each data file. `saved_at` is for people, in seconds since 1970.
+    """
+
+    version: int
+    job: str
+    history: str
+    saved_at: float
+    metadata: str
+    files: dict[str, tuple[Part, ...]]
+
+
+class _Versioned(msgspec.Struct):
+    version: int
+
+
+_File = TypeVar("_File", Intent, Receipt, Proof)
+
+
+def decode(data: bytes, kind: type[_File], url: str) -> _File:
+    """Read one of the files above. Raises Damaged, and ConfigError for a newer version."""
+    try:
+        version = msgspec.json.decode(data, type=_Versioned).version
+        if version > VERSION:
+            raise newer_version(url, f"its format is {version}, and this one reads {VERSION}")
+        return msgspec.json.decode(data, type=kind)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise Damaged(f"{url.rpartition('/')[2]} cannot be decoded: {error}") from None
+
+
+def newer_version(url: str, detail: str) -> ConfigError:
+    return ConfigError(
+        f"{url} was written by a newer version of Everstep: {detail}. Upgrade Everstep, or use "
+        "another folder for checkpoints"
+    )
+
+
+def digest_of(data: bytes | memoryview) -> str:
+    return xxhash.xxh3_64_hexdigest(data)
+
+
+# ---- names
+
+
+def step_folder(home: str, step: int) -> str:
+    """Name the folder of a step. `home` is the subfolder that a job saves into, or ""."""
+    return f"{home}/step-{step}" if home else f"step-{step}"
+
+
+def steps_among(names: Iterable[str]) -> list[int]:
+    """Return the steps that have a folder, the newest first."""
+    matches = filter(None, map(_STEP.fullmatch, names))
+    return sorted((int(match[1]) for match in matches), reverse=True)
+
+
+def data_name(rank: int, writer: str = "") -> str:
+    return f"__{rank}_0.{writer}.distcp" if writer else f"__{rank}_0.distcp"
+
+
+def proof_name(writer: str) -> str:
+    return f"everstep-{writer}.json"
+
+
+def intent_name(writer: str) -> str:
+    return f"everstep-{writer}.begun.json"
+
+
+def receipt_name(writer: str, rank: int) -> str:
+    return f"everstep-{writer}.rank{rank}.json"
+
+
+def replaced_metadata_name(writer: str) -> str:
+    return f"everstep-{writer}.replaced-metadata"
+
+
+def proofs_among(names: Iterable[str]) -> list[str]:
+    return sorted(filter(_PROOF.fullmatch, names))
+
+
+def intents_among(names: Iterable[str]) -> list[str]:
+    return sorted(filter(_INTENT.fullmatch, names))
+
+
+def is_of_a_checkpoint(name: str) -> bool:
+    """Tell the files that a Checkpointer writes from those that a user has put beside them."""
+    return _OF_A_CHECKPOINT.fullmatch(name) is not None

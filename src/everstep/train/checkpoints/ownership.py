@@ -1,0 +1,132 @@
+"""Which history may write and delete in a folder.
+
+A file cannot show whether its writer lives, and a job that is started again must go on at once. So
+the later start takes the folder over. The earlier one, if it lives, sees that before its next write
+or deletion, and saves into a subfolder `job-HISTORY` from then on.
+
+A history claims the folder by an empty file, `.owner-NUMBER-HISTORY-TIME`. The highest number owns
+it, and the higher id among equal numbers. No claim overwrites another, so two jobs that start in
+the same moment still agree on one owner, and a full disk has room for a claim.
+"""
+
+import dataclasses
+import logging
+import re
+import time
+from collections.abc import Iterable
+
+from everstep.train.checkpoints.storage import Storage
+
+CLAIMS_KEPT = 8
+
+_CLAIM = re.compile(r"\.owner-([0-9]+)-([0-9a-f]+)-([0-9]{1,11})")
+_SUBFOLDER = re.compile(r"job-[0-9a-f]{16}")
+
+log = logging.getLogger("everstep")
+
+
+@dataclasses.dataclass(frozen=True, order=True)
+class _Claim:
+    number: int
+    history: str
+    # Seconds since 1970, for people.
+    made_at: int
+
+    @property
+    def name(self) -> str:
+        return f".owner-{self.number}-{self.history}-{self.made_at}"
+
+
+def _claims_among(names: Iterable[str]) -> list[_Claim]:
+    """Return the claims, the owner's last."""
+    matches = filter(None, map(_CLAIM.fullmatch, names))
+    return sorted(_Claim(int(match[1]), match[2], int(match[3])) for match in matches)
+
+
+def subfolders_among(names: Iterable[str]) -> list[str]:
+    """Return the subfolders of the jobs that the folder was taken from."""
+    return sorted(filter(_SUBFOLDER.fullmatch, names))
+
+
+class Ownership:
+    """One history's standing in a folder. Only rank 0 of a group claims it, and says what it sees."""
+
+    def __init__(self, storage: Storage, history: str, *, is_first_rank: bool) -> None:
+        self.history = history
+        self.subfolder = f"job-{history}"
+        self._storage = storage
+        self._is_first_rank = is_first_rank
+        self._has_owned = False
+        self._is_displaced = False
+        # The subfolders that were there at the start, or have been mentioned since.
+        self._known_subfolders: set[str] = set()
+
+    def take_over(self, last_saved_at: float | None = None) -> None:
+        """Claim the folder. `last_saved_at` is the time of its newest checkpoint, if known."""
+        names = self._storage.list()
+        claims = _claims_among(names)
+        self._known_subfolders.update(subfolders_among(names))
+        if any(claim.history == self.history for claim in claims):
+            return
+        own = _Claim(claims[-1].number + 1 if claims else 1, self.history, int(time.time()))
+        self._storage.write(own.name, lambda _: None)
+        self._has_owned = True
+        if claims:
+            saved = (
+                "" if last_saved_at is None else f"; the checkpoint is of {_date(last_saved_at)}"
+            )
+            log.warning(
+                "another job, or an earlier start of this one, has written to %s (since %s%s). "
+                "This one takes the folder over; if that one still runs, it moves to a subfolder",
+                self._storage.url,
+                _date(claims[-1].made_at),
+                saved,
+            )
+        for old in claims[:-CLAIMS_KEPT]:
+            self._storage.delete(old.name)
+
+    def home(self) -> str:
+        """Look where this history may write and delete now: in the folder (""), or its subfolder."""
+        if self._is_displaced:
+            return self.subfolder
+        names = self._storage.list()
+        claims = _claims_among(names)
+        owner = claims[-1] if claims else None
+        has_claimed = self._has_owned or any(claim.history == self.history for claim in claims)
+        is_taken = has_claimed and owner is not None and owner.history != self.history
+        if is_taken or self.subfolder in names:
+            self._is_displaced = True
+            self._say_displaced(owner)
+            return self.subfolder
+        if self._is_first_rank and (owner is None or not has_claimed):
+            # The claim failed at the start, somebody has emptied the folder, or the group that
+            # began the history sees another one.
+            self.take_over()
+        self._has_owned |= has_claimed
+        self._say_subfolders(subfolders_among(names))
+        return ""
+
+    def _say_displaced(self, owner: _Claim | None) -> None:
+        if self._is_first_rank:
+            url = self._storage.url_of(self.subfolder)
+            log.warning(
+                "another job has taken %s over%s. This job saves into %s from now on: to go on "
+                "with it later, give its Checkpointer that folder",
+                self._storage.url,
+                f" (at {_date(owner.made_at)})" if owner is not None else "",
+                url,
+            )
+
+    def _say_subfolders(self, subfolders: list[str]) -> None:
+        for subfolder in subfolders:
+            if self._is_first_rank and subfolder not in self._known_subfolders:
+                self._known_subfolders.add(subfolder)
+                log.warning(
+                    "another job saves to the same folder, into %s. Give each job a folder of its "
+                    "own: at their next start both would go on from this job's checkpoint",
+                    self._storage.url_of(subfolder),
+                )
+
+
+def _date(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(max(seconds, 0), 1e11)))

@@ -1,0 +1,152 @@
+"""Deletes old checkpoints: beyond `keep`, and when the disk is full.
+
+Only this job's are deleted, which includes those of its earlier starts. Whatever is damaged, of a
+newer version, or of unknown origin stays, and so does a file that a user has put beside ours. Any
+error of the storage ends the pruning at once.
+"""
+
+import contextlib
+import enum
+import logging
+from collections.abc import Callable
+
+from everstep.errors import ConfigError
+from everstep.train.checkpoints import files
+from everstep.train.checkpoints.files import METADATA, Damaged
+from everstep.train.checkpoints.ownership import Ownership
+from everstep.train.checkpoints.reading import Checkpoint
+from everstep.train.checkpoints.storage import Storage, StorageFailed
+
+log = logging.getLogger("everstep")
+
+
+class _Kind(enum.Enum):
+    OWN = enum.auto()
+    OWN_UNFINISHED = enum.auto()
+    # Another job has begun it, or it does not say who has.
+    UNFINISHED = enum.auto()
+    UNTOUCHABLE = enum.auto()
+
+
+class Pruner:
+    """Deletes for one history of a job. `on_progress` is called between calls to the storage."""
+
+    def __init__(self, storage: Storage, ownership: Ownership, keep: int) -> None:
+        self._storage = storage
+        self._ownership = ownership
+        self._keep = keep
+        # Folders that were seen complete and this job's. A large `keep` costs no more look-ups so.
+        self._own: set[str] = set()
+        # Steps beyond this job's that have been looked at.
+        self._later: set[int] = set()
+
+    def prune(self, home: str, newest: int, job: str, on_progress: Callable[[], None]) -> None:
+        """Keep `keep` checkpoints up to step `newest`, which has just been written."""
+        kept = 0
+        for step in self._steps(home, up_to=newest):
+            on_progress()
+            if kept < self._keep and files.step_folder(home, step) in self._own:
+                kept += 1
+                continue
+            checkpoint = Checkpoint.at(self._storage, home, step)
+            kind = _kind_of(checkpoint, job)
+            if kind is _Kind.OWN and kept < self._keep:
+                kept += 1
+                self._own.add(checkpoint.folder)
+                continue
+            is_needless = kind is _Kind.OWN_UNFINISHED or kept == self._keep
+            may_go = is_needless and kind is not _Kind.UNTOUCHABLE
+            if may_go and not self._delete(home, checkpoint, on_progress):
+                return
+
+    def say_strangers(self, home: str, newest: int) -> None:
+        """Name a later checkpoint that another job has written without claiming the folder."""
+        for step in files.steps_among(self._storage.list(home)):
+            if step <= newest or step in self._later:
+                continue
+            checkpoint = Checkpoint.at(self._storage, home, step)
+            if not checkpoint.is_complete or checkpoint.is_noted_as_damaged:
+                continue
+            self._later.add(step)
+            with contextlib.suppress(Damaged, ConfigError):
+                if checkpoint.proof and checkpoint.proof.history == self._ownership.history:
+                    continue
+            log.warning(
+                "another job saves to the same folder: there is %s, and this job is at step %d. "
+                "Give each a folder of its own; either may go on from the other's checkpoint",
+                checkpoint.url,
+                newest,
+            )
+
+    def make_room(self, home: str, step: int, job: str, on_progress: Callable[[], None]) -> bool:
+        """Delete one of this job's that is older than `step`. Return whether there was any."""
+        checkpoints = [
+            Checkpoint.at(self._storage, home, older) for older in self._steps(home, up_to=step - 1)
+        ]
+        kinds = [(checkpoint, _kind_of(checkpoint, job)) for checkpoint in checkpoints]
+        unfinished = [
+            checkpoint
+            for checkpoint, kind in kinds
+            if kind is _Kind.OWN_UNFINISHED and any(map(files.is_of_a_checkpoint, checkpoint.sizes))
+        ]
+        own = [checkpoint for checkpoint, kind in kinds if kind is _Kind.OWN]
+        if unfinished:
+            return self._delete(home, unfinished[-1], on_progress)
+        # The newest that is whole must stay, and only reading it shows which one that is.
+        if not any(_is_whole(checkpoint, on_progress) for checkpoint in own[:-1]):
+            return False
+        log.warning("the storage is full: %s is deleted to make room", own[-1].url)
+        return self._delete(home, own[-1], on_progress)
+
+    def _steps(self, home: str, up_to: int) -> list[int]:
+        return [step for step in files.steps_among(self._storage.list(home)) if step <= up_to]
+
+    def _delete(self, home: str, checkpoint: Checkpoint, on_progress: Callable[[], None]) -> bool:
+        """Return False, and delete nothing, if another job has taken the folder over."""
+        if self._ownership.home() != home:
+            return False
+        self._own.discard(checkpoint.folder)
+        names = [name for name in checkpoint.sizes if files.is_of_a_checkpoint(name)]
+        intents = files.intents_among(names)
+        # What is left after a kill must not pass for a checkpoint, and must still say whose it is.
+        names.sort(key=lambda name: (name != METADATA, name.endswith(".json"), name in intents))
+        for name in names:
+            on_progress()
+            self._storage.delete(f"{checkpoint.folder}/{name}")
+        if len(names) == len(checkpoint.sizes):
+            self._storage.delete_if_empty(checkpoint.folder)
+        return True
+
+
+def _kind_of(checkpoint: Checkpoint, job: str) -> _Kind:
+    if checkpoint.is_noted_as_damaged:
+        return _Kind.UNTOUCHABLE
+    try:
+        jobs = checkpoint.jobs()
+    except StorageFailed:
+        raise
+    except (Damaged, ConfigError):
+        return _Kind.UNTOUCHABLE
+    if jobs == {job}:
+        return _Kind.OWN if checkpoint.is_complete else _Kind.OWN_UNFINISHED
+    if checkpoint.is_complete and job in jobs:
+        # This job has completed what another one had begun, or the other way round.
+        return _Kind.OWN if _was_completed_by(checkpoint, job) else _Kind.UNTOUCHABLE
+    return _Kind.UNTOUCHABLE if checkpoint.was_completed else _Kind.UNFINISHED
+
+
+def _was_completed_by(checkpoint: Checkpoint, job: str) -> bool:
+    try:
+        return checkpoint.proof is not None and checkpoint.proof.job == job
+    except Damaged:
+        return False
+
+
+def _is_whole(checkpoint: Checkpoint, on_progress: Callable[[], None]) -> bool:
+    try:
+        checkpoint.check(on_progress)
+    except Damaged as damage:
+        log.error("%s is damaged: %s. It is left where it is", checkpoint.url, damage)
+        checkpoint.note_damage(str(damage))
+        return False
+    return True

@@ -1,0 +1,226 @@
+"""One checkpoint in the storage: whether it is complete, whose it is, and its checked contents.
+
+Three things can go wrong, and they are never taken for each other. StorageFailed: the storage did
+not answer. ConfigError: this version or this script cannot use it. Damaged: it is not what was written.
+"""
+
+import contextlib
+import functools
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any, TypeVar
+
+from torch.distributed.checkpoint.metadata import BytesStorageMetadata, Metadata, MetadataIndex
+
+from everstep.errors import ConfigError
+from everstep.recovery.manifest import Manifest
+from everstep.train.checkpoints import dcp_format, files, tree
+from everstep.train.checkpoints.files import METADATA, Damaged, Intent, Proof
+from everstep.train.checkpoints.storage import GivenUp, Storage, StorageFailed
+
+# Parts that lie side by side are read in one request, up to this size.
+_REQUEST_BYTES = 32 << 20
+# Bytes may also change on their way. So damage counts when it was seen this many times in a row.
+_LOOKS = 3
+
+_Result = TypeVar("_Result")
+
+
+class Checkpoint:
+    """The folder of one step, as it was when it was listed."""
+
+    def __init__(self, storage: Storage, folder: str, sizes: Mapping[str, int]) -> None:
+        self._storage = storage
+        self.folder = folder
+        self.sizes = sizes
+        self.url = storage.url_of(folder)
+
+    @classmethod
+    def at(cls, storage: Storage, home: str, step: int) -> "Checkpoint":
+        folder = files.step_folder(home, step)
+        return cls(storage, folder, storage.list(folder))
+
+    @property
+    def is_complete(self) -> bool:
+        return METADATA in self.sizes
+
+    @property
+    def was_completed(self) -> bool:
+        """Tell a checkpoint that has lost its `.metadata` from one that never had any."""
+        has_proof = bool(files.proofs_among(self.sizes))
+        return self.is_complete or (has_proof and not files.intents_among(self.sizes))
+
+    @property
+    def is_noted_as_damaged(self) -> bool:
+        return files.DAMAGE_NOTE in self.sizes
+
+    def note_damage(self, damage: str) -> None:
+        """Leave word for people, and for later jobs, which then do not delete it."""
+        text = f"Everstep found this checkpoint damaged: {damage}\nIt will not delete it.\n"
+        with contextlib.suppress(StorageFailed):
+            self._storage.put(f"{self.folder}/{files.DAMAGE_NOTE}", text.encode())
+
+    def forget_damage(self) -> None:
+        """Take the word back if somebody has repaired the files."""
+        if self.is_noted_as_damaged and len(files.proofs_among(self.sizes)) <= 1:
+            with contextlib.suppress(StorageFailed):
+                self._storage.delete(f"{self.folder}/{files.DAMAGE_NOTE}")
+
+    def jobs(self) -> set[str]:
+        """Return the jobs that have written here. A file of each one says so, or no file does."""
+        jobs = {proof.job for proof in self._proofs()}
+        for name in files.intents_among(self.sizes):
+            jobs.add(files.decode(self._read(name), Intent, f"{self.url}/{name}").job)
+        if self.is_complete and not jobs:
+            _patiently(lambda: self._manifest(0))
+            jobs.add(files.EARLIER_RELEASE)
+        return jobs
+
+    @property
+    def proof(self) -> Proof | None:
+        """Return the proof that belongs to `.metadata`. Earlier releases wrote none."""
+        return self._index[1]
+
+    def load(self, rank: int, own: Mapping[str, object]) -> dict[str, object]:
+        """Return the state of this rank. Raises ConfigError if it does not fit `own`."""
+        manifest = _patiently(lambda: self._manifest(rank))
+        tree.check_same_script(manifest, own, self.url)
+        state, tensors = tree.empty_state(manifest, own)
+        metadata = self._index[0]
+        with self._parsing(METADATA):
+            filling = dcp_format.Filling(tensors, metadata)
+        wanted = set(filling.needs)
+        if rank == 0 and self.proof is not None:
+            # Only other tools read these, and they cannot check them.
+            values = metadata.state_dict_metadata.items()
+            wanted |= {MetadataIndex(n) for n, it in values if isinstance(it, BytesStorageMetadata)}
+        for index, data in self._parts(wanted):
+            if index in filling.needs:
+                with self._parsing(index.fqn):
+                    filling.fill(index, data)
+        return state
+
+    def check(self, on_progress: Callable[[], None]) -> None:
+        """Read all of it, to see that it is whole."""
+        for _ in self._parts(self._index[0].storage_data):
+            on_progress()
+
+    # ---- the index
+
+    @functools.cached_property
+    def _index(self) -> tuple[Metadata, Proof | None]:
+        return _patiently(self._read_index)
+
+    def _read_index(self) -> tuple[Metadata, Proof | None]:
+        proofs = self._proofs()
+        data = self._read(METADATA)
+        digest = files.digest_of(data)
+        proof = next((proof for proof in proofs if proof.metadata == digest), None)
+        if proof is not None:
+            with self._parsing(METADATA, is_proven=True):
+                return dcp_format.parse_metadata(data), proof
+        # An earlier release may have written over a checkpoint of ours, and left our proof.
+        if proofs and not dcp_format.is_of_earlier_release(data):
+            raise Damaged(f"{METADATA} does not have the digest that it was saved with")
+        with self._parsing(METADATA, is_proven=False):
+            return dcp_format.parse_metadata(data), None
+
+    def _proofs(self) -> list[Proof]:
+        names = files.proofs_among(self.sizes)
+        return [files.decode(self._read(name), Proof, f"{self.url}/{name}") for name in names]
+
+    def _manifest(self, rank: int) -> Manifest:
+        places = self._index[0].storage_data
+        index = MetadataIndex(tree.tree_name(rank))
+        if index not in places:
+            index = MetadataIndex(tree.tree_name(0))
+        if index not in places:
+            raise ConfigError(
+                f"{self.url} was not saved by a Checkpointer of this or an earlier release: it has "
+                f"no {index.fqn}. Use another folder for checkpoints"
+            )
+        ((_, data),) = self._parts([index])
+        with self._parsing(index.fqn):
+            return tree.decode(dcp_format.parse_part(data), self.url)
+
+    # ---- the data
+
+    def _parts(self, wanted: Collection[MetadataIndex]) -> Iterator[tuple[MetadataIndex, bytes]]:
+        """Yield the bytes of these parts, checked, in the order in which they are stored."""
+        places = self._index[0].storage_data
+        with self._parsing(METADATA):
+            in_order = sorted(wanted, key=lambda it: (places[it].relative_path, places[it].offset))
+        request: list[MetadataIndex] = []
+        for index in in_order:
+            if request and not _may_join(places[request[0]], places[request[-1]], places[index]):
+                yield from _patiently(functools.partial(self._fetch, request))
+                request = []
+            request.append(index)
+        if request:
+            yield from _patiently(functools.partial(self._fetch, request))
+
+    def _fetch(self, request: list[MetadataIndex]) -> list[tuple[MetadataIndex, bytes]]:
+        places = [self._index[0].storage_data[index] for index in request]
+        name, start = places[0].relative_path, places[0].offset
+        end = places[-1].offset + places[-1].length
+        if self.sizes.get(name, 0) < end:
+            self.sizes = self._storage.list(self.folder)
+        if name in self.sizes and self.sizes[name] < end:
+            raise Damaged(
+                f"{name} is cut short: it has {self.sizes[name]} bytes, not {end} or more"
+            )
+        data = self._read(name, start, end)
+        parts = []
+        for index, place in zip(request, places, strict=True):
+            part = data[place.offset - start : place.offset - start + place.length]
+            is_proven = self.proof is not None
+            if is_proven and files.digest_of(part) != self._digests.get((name, place.offset)):
+                raise Damaged(f"{index.fqn} in {name} does not have the digest it was saved with")
+            parts.append((index, part))
+        return parts
+
+    @functools.cached_property
+    def _digests(self) -> dict[tuple[str, int], str]:
+        assert self.proof is not None
+        listed = self.proof.files.items()
+        return {(name, part.offset): part.digest for name, parts in listed for part in parts}
+
+    def _read(self, name: str, start: int | None = None, end: int | None = None) -> bytes:
+        data = self._storage.read(f"{self.folder}/{name}", start, end)
+        if data is None:
+            raise Damaged(f"{name} is missing")
+        return data
+
+    @contextlib.contextmanager
+    def _parsing(self, what: str, is_proven: bool | None = None) -> Iterator[None]:
+        """Say what it means that these bytes cannot be parsed.
+
+        If their digest is right, the fault is on this side: too little memory, or an older torch.
+        """
+        if is_proven is None:
+            is_proven = self.proof is not None
+        try:
+            yield
+        except (ConfigError, GivenUp, MemoryError):
+            raise
+        except Exception as error:
+            # A pickle can raise anything.
+            detail = f"{type(error).__name__}: {str(error)[:300]}"
+            if is_proven:
+                raise ConfigError(
+                    f"{self.url} is whole, but this process cannot read its {what} ({detail}). Was "
+                    "it saved with a newer version of torch?"
+                ) from error
+            raise Damaged(f"{what} cannot be decoded ({detail})") from error
+
+
+def _may_join(first: Any, last: Any, place: Any) -> bool:
+    """Tell whether a part belongs into the request that runs from `first` to `last`."""
+    is_next = (place.relative_path, place.offset) == (last.relative_path, last.offset + last.length)
+    return is_next and place.offset + place.length - first.offset <= _REQUEST_BYTES
+
+
+def _patiently(read: Callable[[], _Result]) -> _Result:
+    for _ in range(_LOOKS - 1):
+        with contextlib.suppress(Damaged):
+            return read()
+    return read()

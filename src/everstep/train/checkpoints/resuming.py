@@ -1,0 +1,100 @@
+"""Finds the checkpoint that a history begins with: the newest that is whole on every rank."""
+
+import dataclasses
+import logging
+from collections.abc import Callable, Iterator, Mapping
+
+from everstep.errors import ConfigError, RecoveryFailed
+from everstep.train.checkpoints import files
+from everstep.train.checkpoints.files import Damaged
+from everstep.train.checkpoints.ownership import subfolders_among
+from everstep.train.checkpoints.reading import Checkpoint
+from everstep.train.checkpoints.storage import Storage
+
+# Every rank of a group gives a value under a name, and gets those of all ranks.
+Exchange = Callable[[str, bytes], list[bytes]]
+
+log = logging.getLogger("everstep")
+
+
+@dataclasses.dataclass(frozen=True)
+class Resumed:
+    step: int
+    checkpoint: Checkpoint
+    state: dict[str, object]
+
+
+def newest_step(storage: Storage, home: str = "") -> int | None:
+    """Return the step of the newest checkpoint that is complete, without reading it."""
+    steps = files.steps_among(storage.list(home))
+    return next((step for step in steps if Checkpoint.at(storage, home, step).is_complete), None)
+
+
+def resume(
+    storage: Storage, rank: int, exchange: Exchange, own: Mapping[str, object], expected: int | None
+) -> Resumed | None:
+    """Read this rank's state, together with the other ranks. None: there is no checkpoint.
+
+    `expected` is the step at which the job is to begin, if it takes a checkpoint to be there.
+    Raises RecoveryFailed if that one is missing, and ConfigError if all are damaged.
+    """
+    candidates = _candidates(storage, expected) if rank == 0 else iter(())
+    damaged: list[str] = []
+    while proposed := exchange(f"step {len(damaged)}", str(next(candidates, "")).encode())[0]:
+        step = int(proposed)
+        checkpoint = Checkpoint.at(storage, "", step)
+        state, damage = _load(checkpoint, rank, own)
+        damage = next(filter(None, exchange(f"damage {len(damaged)}", damage)), b"")
+        if not damage:
+            if rank == 0:
+                checkpoint.forget_damage()
+            return Resumed(step, checkpoint, state)
+        del state
+        damaged.append(f"{checkpoint.url} is damaged: {damage.decode()}")
+        if rank == 0:
+            log.error("%s. It is left where it is, and the one before is tried", damaged[-1])
+            checkpoint.note_damage(damage.decode())
+    if damaged:
+        raise ConfigError(
+            f"{damaged[0]}, and no older checkpoint is whole. Restore one, or use another folder "
+            "to begin at step 0"
+        )
+    return None
+
+
+def _candidates(storage: Storage, expected: int | None) -> Iterator[int]:
+    """Yield the steps of the checkpoints that were completed, the newest first."""
+    listed = files.steps_among(storage.list())
+    steps = (step for step in listed if Checkpoint.at(storage, "", step).was_completed)
+    newest = next(steps, None)
+    if expected is not None and (newest is None or newest < expected):
+        raise RecoveryFailed(
+            f"the job was to begin at step {expected}, but {storage.url} has no checkpoint of that "
+            "step. All replica groups must see the same folder. Start this one again"
+        )
+    if newest is not None:
+        yield newest
+        yield from steps
+
+
+def _load(
+    checkpoint: Checkpoint, rank: int, own: Mapping[str, object]
+) -> tuple[dict[str, object], bytes]:
+    """Return the state, or the damage."""
+    try:
+        return checkpoint.load(rank, own), b""
+    except Damaged as damage:
+        return {}, str(damage).encode(errors="replace")
+
+
+def say_what_is_further(storage: Storage, step: int) -> None:
+    """Name the checkpoints that a job saved after the folder had been taken from it."""
+    for subfolder in subfolders_among(storage.list()):
+        further = newest_step(storage, subfolder)
+        if further is not None and further > step:
+            log.warning(
+                "%s has a checkpoint of step %d, of a job that this folder was taken from. To go "
+                "on with that job, give the Checkpointer that subfolder",
+                storage.url_of(subfolder),
+                further,
+            )

@@ -1,0 +1,266 @@
+"""How the ranks of a replica group write one checkpoint. They speak through the folder alone.
+
+1. Rank 0 looks who owns the folder, and writes its Intent.
+2. Each rank writes its data file. The others wait for the Intent first, and end with a Receipt.
+3. Rank 0 waits for the Receipts, and writes the Proof and then `.metadata`.
+
+So no process group is needed, and a rank may be killed at any moment: without `.metadata` the
+folder is no checkpoint.
+"""
+
+import contextlib
+import dataclasses
+import time
+from collections.abc import Callable
+from typing import BinaryIO, TypeVar
+
+import msgspec
+
+from everstep.errors import EverstepError
+from everstep.train.checkpoints import dcp_format, files
+from everstep.train.checkpoints.files import METADATA, Entry, Intent, Proof, Receipt
+from everstep.train.checkpoints.ownership import Ownership
+from everstep.train.checkpoints.pruning import Pruner
+from everstep.train.checkpoints.storage import Storage, StorageFailed
+from everstep.train.checkpoints.time_limit import Progress
+from everstep.train.checkpoints.tree import StateCopy
+
+# A disk is made to catch up after this many bytes. One long wait at the end would look like a hang.
+_SYNC_BYTES = 256 << 20
+_POLL_FIRST_S = 0.005
+_POLL_LAST_S = 0.5
+
+_Found = TypeVar("_Found")
+
+
+class NotWritten(EverstepError):
+    """Another rank has failed, or files have disappeared."""
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Writer:
+    """One rank of a replica group in one history. `name` is the same on all ranks of the group."""
+
+    storage: Storage
+    ownership: Ownership
+    pruner: Pruner
+    name: str
+    rank: int
+    ranks: int
+
+
+class Saving:
+    """One rank's share in one checkpoint. It runs on a thread of its own."""
+
+    def __init__(
+        self, writer: Writer, job: str, step: int, copy: StateCopy, progress: Progress
+    ) -> None:
+        self._writer = writer
+        self._storage = writer.storage
+        self._job = job
+        self._step = step
+        self._copy = copy
+        self._progress = progress
+        self._home = ""
+        # The files that are deleted again if the checkpoint fails.
+        self._written: list[str] = []
+
+    @property
+    def url(self) -> str:
+        return self._storage.url_of(self._folder)
+
+    # ---- rank 0
+
+    def lead(self, wait_for_previous: Callable[[], None]) -> None:
+        """Write the checkpoint. When this returns it is complete."""
+        writer = self._writer
+        digests = dict(self._digests()) if writer.ranks > 1 else {}
+        self._home = writer.ownership.home()
+        try:
+            self._written.append(files.intent_name(writer.name))
+            self._put(files.intent_name(writer.name), Intent(files.VERSION, self._job, digests))
+            wait_for_previous()
+            receipts = [self._write_data(), *self._await_receipts()]
+            metadata = dcp_format.metadata_of(receipts, self._copy.paths, writer.name)
+            self._follow_ownership()
+            self._prepare_completion(receipts, metadata)
+        except Exception:
+            self._withdraw()
+            raise
+        self._progress.note()
+        self._storage.put(f"{self._folder}/{METADATA}", metadata, self._make_room)
+
+    def tidy_up(self) -> None:
+        """Delete what only served the writing, and the checkpoints that are not kept."""
+        writer = self._writer
+        for rank in range(1, writer.ranks):
+            self._progress.note()
+            self._storage.delete(f"{self._folder}/{files.receipt_name(writer.name, rank)}")
+        self._storage.delete(f"{self._folder}/{files.intent_name(writer.name)}")
+        writer.pruner.prune(self._home, self._step, self._job, self._progress.note)
+        writer.pruner.say_strangers(self._home, self._step)
+
+    def _await_receipts(self) -> list[Receipt]:
+        ranks = range(1, self._writer.ranks)
+        missing = {files.receipt_name(self._writer.name, rank): rank for rank in ranks}
+        receipts: dict[int, Receipt] = {}
+        sizes: dict[str, int] = {}
+
+        def look() -> list[Receipt] | None:
+            nonlocal sizes
+            before, sizes = sizes, self._storage.list(self._folder)
+            if sizes != before:
+                self._progress.note()
+            for name in missing.keys() & sizes.keys():
+                receipt = files.decode(self._read(name), Receipt, f"{self.url}/{name}")
+                rank = missing.pop(name)
+                self._written.append(name)
+                if receipt.error:
+                    raise NotWritten(f"rank {rank}: {receipt.error}")
+                self._written.append(receipt.file)
+                receipts[rank] = receipt
+            self._progress.waits_for = f"ranks {sorted(missing.values())[:8]} of this group"
+            return None if missing else [receipts[rank] for rank in ranks]
+
+        return self._poll(look) if missing else []
+
+    def _follow_ownership(self) -> None:
+        """Move what was written into this job's subfolder, if the folder has been taken over."""
+        old_folder = self._folder
+        self._home = self._writer.ownership.home()
+        if self._folder != old_folder:
+            for name in self._written:
+                self._progress.note()
+                self._storage.move(f"{old_folder}/{name}", f"{self._folder}/{name}")
+            self._storage.delete_if_empty(old_folder)
+
+    def _prepare_completion(self, receipts: list[Receipt], metadata: bytes) -> None:
+        """See that all data is there, keep what `.metadata` will replace, and write the proof."""
+        name = self._writer.name
+        sizes = self._storage.list(self._folder)
+        parts = {it.file: tuple(entry.part for entry in it.entries) for it in receipts}
+        for file, (*_, last) in parts.items():
+            if sizes.get(file) != last.offset + last.length:
+                raise NotWritten(f"{self.url}/{file} does not have the size that was written")
+        if METADATA in sizes:
+            kept = f"{self._folder}/{files.replaced_metadata_name(name)}"
+            self._storage.put(kept, self._read(METADATA), self._make_room)
+        proof = Proof(
+            version=files.VERSION,
+            job=self._job,
+            history=self._writer.ownership.history,
+            saved_at=time.time(),
+            metadata=files.digest_of(metadata),
+            files=parts,
+        )
+        self._written.append(files.proof_name(name))
+        self._put(files.proof_name(name), proof)
+
+    def _withdraw(self) -> None:
+        """Delete what was written in vain. Whatever stays is deleted with a later checkpoint."""
+        with contextlib.suppress(StorageFailed):
+            for name in reversed(self._written):
+                # A rank that is late must still find the Intent, or it would wait for it.
+                if self._writer.ranks == 1 or name != files.intent_name(self._writer.name):
+                    self._storage.delete(f"{self._folder}/{name}")
+            self._storage.delete_if_empty(self._folder)
+
+    # ---- the other ranks
+
+    def follow(self) -> None:
+        """Write this rank's data, and tell rank 0."""
+        writer = self._writer
+        receipt_name = files.receipt_name(writer.name, writer.rank)
+        digests = dict(self._digests())
+        self._progress.waits_for = "rank 0 of this group"
+        try:
+            intent = self._poll(self._find_intent)
+            self._job = intent.job
+            for path, digest in digests.items():
+                if intent.tensors.get(path) == digest:
+                    self._copy.leave_to_first_rank(path)
+                else:
+                    self._copy.keep_as_own(path)
+            self._put(receipt_name, self._write_data())
+        except StorageFailed as error:
+            with contextlib.suppress(StorageFailed):
+                self._put(receipt_name, Receipt(files.VERSION, error=str(error)))
+            raise
+
+    def _find_intent(self) -> Intent | None:
+        name = files.intent_name(self._writer.name)
+        for home in ("", self._writer.ownership.subfolder):
+            if name in self._storage.list(files.step_folder(home, self._step)):
+                self._home = home
+                return files.decode(self._read(name), Intent, f"{self.url}/{name}")
+        return None
+
+    # ---- every rank
+
+    @property
+    def _folder(self) -> str:
+        return files.step_folder(self._home, self._step)
+
+    def _digests(self) -> list[tuple[str, str]]:
+        digests = []
+        for item in self._copy.digests():
+            self._progress.note()
+            digests.append(item)
+        return digests
+
+    def _write_data(self) -> Receipt:
+        name = self._free_data_name()
+        self._written.append(name)
+        entries = self._storage.write(f"{self._folder}/{name}", self._fill, self._make_room)
+        # A copy that was released meanwhile has yielded too little.
+        self._progress.note()
+        return Receipt(files.VERSION, name, entries)
+
+    def _free_data_name(self) -> str:
+        """Take torch's usual name only if no other writer has been here.
+
+        Each writer looks after its Intent is written, so of two at least one sees the other.
+        """
+        writer = self._writer
+        usual = files.data_name(writer.rank)
+        names = self._storage.list(self._folder)
+        others = set(files.intents_among(names)) - {files.intent_name(writer.name)}
+        if others or usual in names or METADATA in names or files.proofs_among(names):
+            return files.data_name(writer.rank, writer.name)
+        return usual
+
+    def _fill(self, file: BinaryIO) -> tuple[Entry, ...]:
+        unsynced = 0
+
+        def on_progress(size: int) -> None:
+            nonlocal unsynced
+            unsynced += size
+            if unsynced >= _SYNC_BYTES:
+                self._storage.sync(file)
+                unsynced = 0
+            self._progress.note()
+
+        parts = dcp_format.PartWriter(file, on_progress)
+        contents = self._copy.contents()
+        return tuple(Entry(name, shard, parts.add(value)) for name, shard, value in contents)
+
+    def _put(self, name: str, file: msgspec.Struct) -> None:
+        self._progress.note()
+        self._storage.put(f"{self._folder}/{name}", msgspec.json.encode(file), self._make_room)
+
+    def _read(self, name: str) -> bytes:
+        data = self._storage.read(f"{self._folder}/{name}")
+        if data is None:
+            raise NotWritten(f"{self.url}/{name} has disappeared")
+        return data
+
+    def _make_room(self) -> bool:
+        return self._writer.pruner.make_room(self._home, self._step, self._job, self._progress.note)
+
+    def _poll(self, look: Callable[[], _Found | None]) -> _Found:
+        pause_s = _POLL_FIRST_S
+        while (found := look()) is None:
+            self._progress.pause(pause_s)
+            pause_s = min(1.5 * pause_s, _POLL_LAST_S)
+        self._progress.waits_for = Progress.waits_for
+        return found

@@ -1,0 +1,292 @@
+"""The folder of a job's checkpoints, on a disk or wherever fsspec reaches.
+
+A call that fails is tried again, and raises StorageFailed in the end. Something is "not there" only
+if a listing of its folder lacks it. fsspec's `exists` and `isdir` are never used: they answer False
+to every error.
+
+Names are relative to the folder, with `/` between their parts.
+"""
+
+import contextlib
+import errno
+import os
+import posixpath
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, BinaryIO, TypeVar
+
+import fsspec  # type: ignore[import-untyped]
+from fsspec.implementations.local import LocalFileSystem  # type: ignore[import-untyped]
+
+from everstep.errors import ConfigError
+
+# A call is made this often before it has failed. Each pause is twice as long as the one before.
+ATTEMPTS = 8
+# S3 lists 1,000 entries a request, and the folder is listed for each checkpoint.
+S3_ENTRIES_MAX = 20_000
+# A file has this behind its name until it is complete.
+UNFINISHED = ".tmp"
+
+# These have no folders, and an object appears in one piece when its upload ends.
+_OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "abfs", "az"})
+_NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
+
+_Result = TypeVar("_Result")
+
+
+class StorageFailed(ConfigError):
+    """The storage has answered with errors, again and again. A later start may well succeed."""
+
+
+class GivenUp(Exception):
+    """Nobody waits for this work any more. It is not tried again."""
+
+
+def is_full(error: BaseException | None) -> bool:
+    """Tell whether the error says that a disk or a quota is full."""
+    return isinstance(error, OSError) and error.errno in _NO_SPACE
+
+
+def _no_room() -> bool:
+    return False
+
+
+class Storage:
+    """Call `open` first. After that any thread may use it."""
+
+    def __init__(self, url: str | Path, retry_s: float) -> None:
+        """`retry_s` is the sum of the pauses between the attempts of one call."""
+        self.retry_s = retry_s
+        self.url = str(url).rstrip("/") or str(url)
+        self._files: Any = None
+        self._root = ""
+        self._protocols: frozenset[str] = frozenset()
+
+    def open(self) -> None:
+        """Find the file system that the URL names. Raises ConfigError."""
+        try:
+            self._files, root = fsspec.core.url_to_fs(self.url)
+        except (OSError, ValueError, ImportError) as error:
+            raise ConfigError(f"checkpoints cannot be written to {self.url}: {error}") from error
+        self._root = root.rstrip("/")
+        protocol = self._files.protocol
+        self._protocols = frozenset([protocol] if isinstance(protocol, str) else protocol)
+        if "://" not in self.url:
+            # The script may change its working directory later.
+            self.url = root
+
+    def url_of(self, name: str) -> str:
+        return posixpath.join(self.url, name) if name else self.url
+
+    # ---- reading
+
+    def list(self, folder: str = "") -> dict[str, int]:
+        """Return the names in a folder, with their sizes. A folder that is not there has none."""
+        return self._again("listed", folder, lambda: self._list(folder))
+
+    def read(self, name: str, start: int | None = None, end: int | None = None) -> bytes | None:
+        """Return a file's bytes, or a range of them. None means that the file is not there."""
+
+        def read() -> bytes | None:
+            try:
+                return bytes(self._files.cat_file(self._path(name), start=start, end=end))
+            except FileNotFoundError:
+                if self._is_listed(name):
+                    raise
+                return None
+
+        return self._again("read", name, read)
+
+    def _list(self, folder: str) -> dict[str, int]:
+        if "s3" in self._protocols:
+            return self._list_on_s3(folder)
+        try:
+            return self._ls(folder)
+        except NotADirectoryError:
+            if not folder or self._files.info(self._path(folder))["type"] == "directory":
+                raise
+            return {}
+        except FileNotFoundError:
+            # The folder above has the last word. Listing it also makes NFS forget what it cached.
+            if folder and not self._is_listed(folder):
+                return {}
+            if not folder and self._is_object_store:
+                return {}
+            if not folder:
+                self._files.makedirs(self._root, exist_ok=True)
+            return self._ls(folder)
+
+    def _ls(self, folder: str) -> dict[str, int]:
+        path = self._path(folder)
+        self._files.invalidate_cache()
+        entries = self._files.ls(path, detail=True)
+        sizes = {entry["name"].rstrip("/"): entry.get("size") or 0 for entry in entries}
+        # The listing of a file has the file itself.
+        return {posixpath.basename(name): size for name, size in sizes.items() if name != path}
+
+    def _list_on_s3(self, folder: str) -> dict[str, int]:
+        """List page by page. s3fs's own listing cannot be stopped, however long it gets."""
+        bucket, _, key = self._path(folder).partition("/")
+        prefix = f"{key}/" if key else ""
+        request = {"Bucket": bucket, "Prefix": prefix, "Delimiter": "/"}
+        sizes: dict[str, int] = {}
+        while True:
+            page = self._files.call_s3("list_objects_v2", **request, **self._files.req_kw)
+            sizes |= {item["Prefix"]: 0 for item in page.get("CommonPrefixes", ())}
+            sizes |= {item["Key"]: item["Size"] for item in page.get("Contents", ())}
+            if len(sizes) > S3_ENTRIES_MAX:
+                raise ConfigError(
+                    f"{self.url_of(folder)} has more than {S3_ENTRIES_MAX:,} entries, which is the "
+                    "limit for a folder of checkpoints on S3. Give the Checkpointer a folder of "
+                    f"its own, such as {self.url_of('checkpoints')}, and a smaller `keep`"
+                )
+            if not page.get("IsTruncated"):
+                break
+            request["ContinuationToken"] = page["NextContinuationToken"]
+        sizes.pop(prefix, None)
+        return {name.removeprefix(prefix).rstrip("/"): size for name, size in sizes.items()}
+
+    def _is_listed(self, name: str) -> bool:
+        folder, last = posixpath.split(name)
+        return last in self._list(folder)
+
+    # ---- writing
+
+    def write(
+        self,
+        name: str,
+        fill: Callable[[BinaryIO], _Result],
+        make_room: Callable[[], bool] = _no_room,
+    ) -> _Result:
+        """Write a file by `fill`, which is called anew for each attempt, and return what it does.
+
+        `make_room` is called when the disk is full, and says whether it has deleted anything.
+        """
+        return self._again("written", name, lambda: self._write(name, fill), make_room)
+
+    def put(self, name: str, data: bytes, make_room: Callable[[], bool] = _no_room) -> None:
+        """Write a file so that a reader sees all of it or nothing."""
+
+        def put() -> None:
+            if self._is_object_store:
+                self._files.pipe_file(self._path(name), data)
+            else:
+                self._write(name + UNFINISHED, lambda file: file.write(data))
+                self._rename(name + UNFINISHED, name)
+
+        self._again("written", name, put, make_room)
+
+    def move(self, name: str, new_name: str) -> None:
+        def move() -> None:
+            try:
+                self._make_folder_of(new_name)
+                self._rename(name, new_name)
+            except FileNotFoundError:
+                # An earlier attempt may have succeeded, and failed to say so.
+                if not self._is_listed(new_name):
+                    raise
+
+        self._again("moved", name, move)
+
+    def sync(self, file: BinaryIO) -> None:
+        """Make what was written to this file so far survive a loss of power."""
+        if isinstance(self._files, LocalFileSystem):
+            file.flush()
+            _fsync(file.fileno())
+
+    def _write(self, name: str, fill: Callable[[BinaryIO], _Result]) -> _Result:
+        self._make_folder_of(name)
+        try:
+            with self._files.open(self._path(name), "wb") as file:
+                result = fill(file)
+                self.sync(file)
+        except Exception:
+            # Half a file would keep a full disk full.
+            with contextlib.suppress(Exception):
+                self._files.rm_file(self._path(name))
+            raise
+        return result
+
+    def _make_folder_of(self, name: str) -> None:
+        # On an object store `makedirs` would create a bucket whose name is mistyped.
+        if not self._is_object_store:
+            self._files.makedirs(posixpath.dirname(self._path(name)), exist_ok=True)
+
+    def _rename(self, name: str, new_name: str) -> None:
+        old, new = self._path(name), self._path(new_name)
+        if type(self._files) is not LocalFileSystem:
+            self._files.mv(old, new)
+            return
+        # fsspec would answer an error by copying the file, which a kill may cut short.
+        os.replace(old, new)
+        folder = os.open(posixpath.dirname(new), os.O_RDONLY)
+        try:
+            _fsync(folder)
+        finally:
+            os.close(folder)
+
+    # ---- deleting
+
+    def delete(self, name: str) -> None:
+        def delete() -> None:
+            try:
+                self._files.rm_file(self._path(name))
+            except FileNotFoundError:
+                if self._is_listed(name):
+                    raise
+
+        self._again("deleted", name, delete)
+
+    def delete_if_empty(self, folder: str) -> None:
+        def delete() -> None:
+            if not self._list(folder) and self._is_listed(folder):
+                self._files.rmdir(self._path(folder))
+
+        if not self._is_object_store:
+            self._again("deleted", folder, delete)
+
+    # ---- every call
+
+    def _again(
+        self,
+        verb: str,
+        name: str,
+        call: Callable[[], _Result],
+        make_room: Callable[[], bool] = _no_room,
+    ) -> _Result:
+        pauses_s = [self.retry_s / 2**number for number in range(ATTEMPTS - 1, 0, -1)]
+        was_full = False
+        while True:
+            try:
+                return call()
+            except (GivenUp, ConfigError):
+                raise
+            except Exception as error:
+                # Each file system has classes of errors of its own.
+                failure = error
+            # One answer is no proof that the disk is full.
+            if was_full and is_full(failure) and make_room():
+                continue
+            was_full = is_full(failure)
+            if not pauses_s:
+                raise StorageFailed(
+                    f"{self.url_of(name)} cannot be {verb}: {type(failure).__name__}: {failure}"
+                ) from failure
+            time.sleep(pauses_s.pop(0))
+
+    @property
+    def _is_object_store(self) -> bool:
+        return not self._protocols.isdisjoint(_OBJECT_STORES)
+
+    def _path(self, name: str) -> str:
+        return f"{self._root}/{name}" if name else self._root
+
+
+def _fsync(descriptor: int) -> None:
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        # Some mounted file systems do not offer it, for folders above all.
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS):
+            raise

@@ -1,0 +1,231 @@
+"""A state as a checkpoint holds it: its tensors by name, and a tree of everything else.
+
+To every tool that reads torch's format, `model.weight` is a tensor of that name. One more entry,
+`everstep.tree`, keeps what that format forgets: keys that are integers, empty dicts, tuples. It is
+a manifest (recovery/manifest.py).
+
+Each rank of a group has a tree of its own, `everstep.tree.1` and so on. A tensor that is not
+sharded stands under its name as rank 0 has it. Where another rank's differs, that one stands under
+`rank1.NAME`. A rank that has no tree, because the group has grown, takes rank 0's.
+"""
+
+import dataclasses
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+import torch
+import xxhash
+
+from everstep.errors import ConfigError, StateMismatch
+from everstep.recovery import manifest as manifests
+from everstep.recovery.arrival import SAME_KEYS_UNDER, check_fit
+from everstep.recovery.layout import Meshes, as_bytes, flatten, is_sharded, local_of
+from everstep.recovery.manifest import DTYPES, Manifest, Sharded, ShardedNode, TensorNode, build
+from everstep.recovery.snapshot import memory_of
+from everstep.train.checkpoints import dcp_format
+from everstep.train.checkpoints.files import Shard, newer_version
+
+# The version of the trees on disk. It moves only with a reader of the old ones, whatever becomes
+# of the manifests that groups send each other.
+VERSION = 2
+
+
+def tree_name(rank: int) -> str:
+    return f"everstep.tree.{rank}" if rank else "everstep.tree"
+
+
+# ---- from a state
+
+
+@dataclasses.dataclass
+class _Held:
+    """This rank's part of a tensor. `values` is None if another rank writes the same."""
+
+    shard: Shard
+    strides: tuple[int, ...]
+    is_sharded: bool
+    values: torch.Tensor | None
+
+
+class StateCopy:
+    """What one rank puts into a checkpoint. It is made on the training thread, and read on another.
+
+    With `is_last` the state changes no more, so its tensors are copied one by one as they are
+    written. Raises ConfigError for a value that cannot be saved.
+    """
+
+    def __init__(self, state: Mapping[str, object], rank: int, *, is_last: bool) -> None:
+        self._rank = rank
+        self._is_copied = not is_last
+        self._tree, tensors = flatten(state)
+        self._held = {path: self._hold(tensor) for path, tensor in tensors.items()}
+        self._names = {path: path for path in tensors}
+        self.size = sum(local_of(tensor).nbytes for tensor in tensors.values())
+        # Only other tools read these two. Everstep finds the same in the tree.
+        self._plain_values: dict[str, bytes] = {}
+        self.paths: dict[str, dcp_format.KeyPath] = {}
+        for path, value in dcp_format.leaves(state if rank == 0 else {}):
+            name = ".".join(map(str, path))
+            is_plain = not isinstance(value, torch.Tensor)
+            if name in self.paths or name == tree_name(0) or (is_plain and name in tensors):
+                continue
+            self.paths[name] = path
+            if is_plain:
+                self._plain_values[name] = dcp_format.serialized(value)
+
+    def _hold(self, tensor: torch.Tensor) -> _Held:
+        local = local_of(tensor)
+        strides = tuple(torch.empty_like(local, device="meta").stride())
+        values = None
+        if _is_written_here(tensor):
+            values = _on_host(local) if self._is_copied else local
+        if local.is_cuda and not self._is_copied:
+            torch.cuda.synchronize(local.device)
+        return _Held(dcp_format.shard_of(tensor), strides, is_sharded(tensor), values)
+
+    def digests(self) -> Iterator[tuple[str, str]]:
+        """Yield a digest of each tensor that is not sharded, with its path."""
+        for path, held in self._held.items():
+            if not held.is_sharded and held.values is not None:
+                digest = xxhash.xxh3_128(repr(held.shard).encode())
+                values = self._contiguous(held.values)
+                if values.numel():
+                    digest.update(memory_of(as_bytes(values)))
+                yield path, digest.hexdigest()
+
+    def leave_to_first_rank(self, path: str) -> None:
+        self._held[path].values = None
+
+    def keep_as_own(self, path: str) -> None:
+        self._names[path] = f"rank{self._rank}.{path}"
+
+    def contents(self) -> Iterator[tuple[str, Shard | None, torch.Tensor | bytes]]:
+        """Yield what this rank writes: each value with its name."""
+        yield tree_name(self._rank), None, dcp_format.serialized(self._manifest())
+        for name, data in self._plain_values.items():
+            yield name, None, data
+        for path, held in self._held.items():
+            if held.values is not None:
+                yield self._names[path], held.shard, self._contiguous(held.values)
+
+    def release(self) -> None:
+        """Give the memory back. Any thread; what is still written after this must not count."""
+        for held in self._held.values():
+            held.values = None
+
+    def _contiguous(self, values: torch.Tensor) -> torch.Tensor:
+        return values if self._is_copied else _on_host(values)
+
+    def _manifest(self) -> bytes:
+        nodes = tuple(
+            TensorNode(self._names[path], number, held.shard.dtype, held.shard.sizes, held.strides)
+            for number, (path, held) in enumerate(self._held.items())
+        )
+        sizes = tuple(math.prod(node.shape) * DTYPES[node.dtype].itemsize for node in nodes)
+        return manifests.encode(
+            Manifest(manifests.FORMAT, VERSION, manifests.CHUNK_BYTES_MAX, sizes, nodes, self._tree)
+        )
+
+
+def _on_host(tensor: torch.Tensor) -> torch.Tensor:
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor)
+
+
+def _is_written_here(tensor: Any) -> bool:
+    """Of the ranks that hold the same shard the first one writes it. An empty shard needs none."""
+    if not is_sharded(tensor):
+        return True
+    position = tensor.device_mesh.get_coordinate()
+    if position is None or (tensor.numel() > 0 and local_of(tensor).numel() == 0):
+        return False
+    placed = zip(tensor.placements, position, strict=True)
+    return not any(placement.is_replicate() and at > 0 for placement, at in placed)
+
+
+# ---- back to a state
+
+
+def decode(data: bytes, url: str) -> Manifest:
+    """Read a tree. Raises ConfigError for another version, and anything for damaged bytes."""
+    fields = msgspec.msgpack.decode(data)
+    version = fields["version"]
+    if version > VERSION:
+        raise newer_version(url, f"its tree has version {version}, and this one reads {VERSION}")
+    if version < VERSION:
+        raise ConfigError(
+            f"{url} has a tree of version {version}, which no release of Everstep has written. Go "
+            "on with the version that saved it, or use another folder for checkpoints"
+        )
+    current = manifests.encode(fields | {"version": manifests.VERSION})
+    return manifests.decode(current, manifests.Limits())
+
+
+def check_same_script(manifest: Manifest, own: Mapping[str, object], url: str) -> None:
+    """Raise ConfigError if the saved state has other names, shapes or dtypes than `own`."""
+    try:
+        check_fit(build(manifest, make_sharded=_whole_node), _whole(own), SAME_KEYS_UNDER)
+    except StateMismatch as error:
+        detail = str(error).rpartition("this member's: ")[2].replace("there", "in the checkpoint")
+        raise ConfigError(
+            f"{url} was saved by another script, or before this one was changed: {detail}. Start "
+            "the script as it was then, or use another folder for checkpoints"
+        ) from None
+
+
+def _whole_node(node: ShardedNode, local: object) -> object:
+    assert isinstance(local, TensorNode)
+    return TensorNode(local.path, local.region, local.dtype, node.shape, node.strides)
+
+
+def _whole(value: object) -> Any:
+    """Return the state as if nothing of it were sharded, for its names, shapes and dtypes."""
+    if isinstance(value, torch.Tensor) and is_sharded(value):
+        return torch.empty(value.shape, dtype=value.dtype, device="meta")
+    if isinstance(value, Mapping):
+        return {key: _whole(item) for key, item in value.items()}
+    return [_whole(item) for item in value] if isinstance(value, list | tuple) else value
+
+
+def empty_state(
+    manifest: Manifest, own: Mapping[str, object]
+) -> tuple[dict[str, object], dict[str, Any]]:
+    """Return the saved state with tensors that are yet to be filled, and these by name."""
+    tensors: dict[str, Any] = {}
+    meshes = Meshes(own)
+    alike = dict(_counterparts(build(manifest), own))
+
+    def make_tensor(node: TensorNode) -> object:
+        tensors[node.path] = torch.empty_strided(
+            node.shape, node.strides, dtype=DTYPES[node.dtype], device="cpu"
+        )
+        return tensors[node.path]
+
+    def make_sharded(node: ShardedNode, local: object) -> object:
+        name = manifest.tensors[node.part].path
+        like = alike.get((node.spread, node.shape))
+        if like is None:
+            tensors[name] = meshes.build(node, local)
+        else:
+            tensors[name] = torch.empty_like(like, dtype=tensors[name].dtype)
+        return tensors[name]
+
+    return build(manifest, make_tensor, make_sharded), tensors
+
+
+def _counterparts(
+    saved: object, own: object
+) -> Iterator[tuple[tuple[str, tuple[int, ...]], torch.Tensor]]:
+    """Yield this process's tensor for each that was sharded, by its old spread and its shape.
+
+    An optimizer's state has no counterpart yet. It is cut like the parameters of the same shape.
+    """
+    if isinstance(saved, Sharded) and isinstance(own, torch.Tensor):
+        yield (saved.node.spread, saved.node.shape), own
+    elif isinstance(saved, Mapping) and isinstance(own, Mapping):
+        for key in own.keys() & saved.keys():
+            yield from _counterparts(saved[key], own[key])
+    elif isinstance(saved, list | tuple) and isinstance(own, list | tuple):
+        for one, other in zip(saved, own, strict=False):
+            yield from _counterparts(one, other)
