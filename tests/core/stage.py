@@ -116,7 +116,7 @@ class Stage:
         if what == "restore":
             what, self._disk = "start", self._copy
         if what == "start":
-            if identity not in ("lh", "doubtful"):
+            if identity != "lh":
                 self._config, self._disk = (
                     dataclasses.replace(self._config, lighthouse=identity),
                     None,

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable
 
 from everstep.core.member.replica import Replica
+from tests.simulator.outages import OutageWorld
 from tests.simulator.rendezvous import RendezvousWorld
 from tests.simulator.rendezvous_scale import scale_rounds
 from tests.simulator.scale import ScaleWorld
@@ -32,12 +33,15 @@ class Size:
     ranks: tuple[int, int]
     steps: int
     agents: bool = False
+    outages: bool = False
 
     def world(self, seed: int, replica_type: type[Replica]) -> World:
         (fewest, most), (few, many) = self.groups, self.ranks
         span = most - fewest + 1
         ranks = few + seed // span % (many - few + 1)
         groups = fewest + seed % span
+        if self.outages:
+            return OutageWorld(seed, groups=groups, replica_type=replica_type, agents=self.agents)
         return World(
             seed,
             groups=groups,
@@ -72,6 +76,9 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
         "--agents", action="store_true", help="an agent watches over each process, and fails, too"
     )
     parser.add_argument(
+        "--outages", action="store_true", help="the lighthouse's machine fails, with its journal"
+    )
+    parser.add_argument(
         "--rendezvous", action="store_true", help="nodes that agree on rounds, in place of members"
     )
     parser.add_argument(
@@ -83,7 +90,7 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
     groups, ranks = _span(args.groups), _span(args.ranks)
     if groups[0] >= SCALE_GROUPS_MIN:
         return _run_at_scale(groups[0])
-    size = Size(groups, ranks, args.steps, args.agents)
+    size = Size(groups, ranks, args.steps, args.agents, args.outages)
     if args.seed is not None:
         return 0 if _run(args.seed, size, args.trace, replica_type).is_ok else 1
     run_chunk = functools.partial(
@@ -125,7 +132,8 @@ def _run(seed: int, size: Size, is_traced: bool, replica_type: type[Replica]) ->
 def _how_to_reproduce(world: World) -> str:
     ranks = f" --ranks {world.ranks}" if world.ranks > 1 else ""
     agents = " --agents" if world.agents.are_there else ""
-    size = f"--groups {world.groups}{ranks} --steps {world.steps}{agents}"
+    outages = " --outages" if isinstance(world, OutageWorld) else ""
+    size = f"--groups {world.groups}{ranks} --steps {world.steps}{agents}{outages}"
     return f"reproduce: python -m tests.simulator --seed {world.seed} {size} --trace"
 
 

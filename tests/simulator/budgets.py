@@ -148,6 +148,13 @@ class Faults:
     agent_link: int = 0  # an agent's link is lost
     agent_stall: int = 0  # it answers and reports late
     kill_agent: int = 0  # and what it runs with it
+    # In outages (outages.py).
+    cut_off: int = 0  # a group reaches no lighthouse for long
+    # The lighthouse's machine loses power. Each group dies, is cut off, is stopped, or is spared.
+    blackout: int = 0
+    new_history: int = 0  # the operator gives the state up
+    # What the lighthouse may find on its disk after a blackout.
+    journals: tuple[str, ...] = ("whole",)
 
     def with_those_of_ranks(self, rng: random.Random) -> "Faults":
         """`rng` is a stream of its own."""

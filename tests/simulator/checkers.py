@@ -57,13 +57,18 @@ class Checkers:
 
     def __init__(self) -> None:
         self.committed: dict[tuple[str, int], bytes] = {}
-        self.weights: dict[tuple[str, int], int] = {}
+        self.weights: dict[Lineage, int] = {}
+        # The lighthouse has lost records, or has gone on from what its members said. It may then
+        # let a history fork, or begin one beside another. losses.py checks that nothing is lost.
+        self.may_fork = False
+        self.last_held: dict[str, Lineage] = {}
+        self._parents: dict[Lineage, Lineage] = {}
         self.batch_at: dict[tuple[str, Batch], int] = {}
-        # by (history, step, attempt)
-        self.given_up: dict[tuple[str, int, int], tuple[Unit, ...]] = {}
+        # by the lineage and the attempt
+        self.given_up: dict[tuple[Lineage, int], tuple[Unit, ...]] = {}
         # The last step of each history, in the order of their first commits; -1 while it is the newest.
         self._ends: dict[str, int] = {}
-        self._members_of: dict[QuorumId, tuple[MemberId, ...]] = {}
+        self._members_of: dict[tuple[str, QuorumId], tuple[MemberId, ...]] = {}
         self._seen: dict[str, Quorum | None] = {}  # what was checked last
         self._quorum_of: dict[str, QuorumId] = {}
         self._lineage_of: dict[str, Lineage] = {}
@@ -76,7 +81,9 @@ class Checkers:
         before = self._lineage_of.pop(process, None)
         if lineage is None:
             return
-        self._lineage_of[process] = lineage
+        self._lineage_of[process] = self.last_held[process] = lineage
+        if before is not None and before.step + 1 == lineage.step:
+            self._parents[lineage] = before
         if (
             before is not None
             and before.history == lineage.history
@@ -84,10 +91,20 @@ class Checkers:
         ):
             raise Violation(f"I3 {process} jumps from step {before.step} to {lineage.step}")
         known = self.committed.setdefault((lineage.history, lineage.step), lineage.digest)
-        if known != lineage.digest:
+        if known != lineage.digest and not self.may_fork:
             raise Violation(
                 f"I1 {process} has another lineage at step {lineage.step} of {lineage.history}"
             )
+
+    def parent_of(self, lineage: Lineage) -> Lineage:
+        """Return the lineage one step earlier; the first of a history is its own parent."""
+        return self._parents.get(lineage, lineage)
+
+    def is_ancestor(self, older: Lineage, newer: Lineage) -> bool:
+        """Return whether steps lead from `older` to `newer`, or they are the same."""
+        while newer.step > older.step and newer in self._parents:
+            newer = self._parents[newer]
+        return newer == older
 
     def _check_quorum(self, process: str, replica: ReplicaState) -> None:
         self._seen[process] = replica.quorum
@@ -99,7 +116,9 @@ class Checkers:
                 f"I5 {process} goes back from quorum {self._quorum_of[process]} to {quorum_id}"
             )
         self._quorum_of[process] = quorum_id
-        members = self._members_of.setdefault(quorum_id, replica.quorum.member_ids)
+        # A lighthouse without a journal counts from the beginning, under another identity.
+        issuer = replica.lighthouse if self.may_fork else ""
+        members = self._members_of.setdefault((issuer, quorum_id), replica.quorum.member_ids)
         if members != replica.quorum.member_ids:
             raise Violation(f"I5 quorum {quorum_id} is {members} and {replica.quorum.member_ids}")
 
@@ -118,13 +137,13 @@ class Checkers:
             for older in list(self._ends)[:-1]:
                 if self._ends[older] < 0:
                     self._ends[older] = max(
-                        step for history, step in self.weights if history == older
+                        known.step for known in self.weights if known.history == older
                     )
-        elif 0 <= self._ends[lineage.history] < lineage.step - 1:
+        elif 0 <= self._ends[lineage.history] < lineage.step - 1 and not self.may_fork:
             raise Violation(
                 f"I1 {process} commits to {lineage.history}, but {list(self._ends)[-1]} has begun"
             )
-        known = self.weights.setdefault((lineage.history, lineage.step), weights.value)
+        known = self.weights.setdefault(lineage, weights.value)
         if known != weights.value:
             raise Violation(f"I2 {process} has other weights at step {lineage.step}")
         for batch in units[0].batches:
@@ -136,21 +155,9 @@ class Checkers:
         self, process: str, lineage: Lineage, attempt: int, units: tuple[Unit, ...]
     ) -> None:
         """Whoever leaves an attempt by an abort was given the same before (F3): a GradScaler may have looked at it."""
-        known = self.given_up.setdefault((lineage.history, lineage.step, attempt), units)
-        if known != units:
+        known = self.given_up.setdefault((lineage, attempt), units)
+        if known != units and not self.may_fork:
             raise Violation(f"F3 {process} was given {units} before the abort, another {known}")
-
-    def forget_after(self, history: str, step: int, attempt: int) -> None:
-        """Nobody lives who has come further than to this attempt at the step after `step`."""
-        for known in (self.committed, self.weights):
-            for key in [key for key in known if key[0] == history and key[1] > step]:
-                del known[key]
-        for batch in [b for b, at in self.batch_at.items() if b[0] == history and at > step]:
-            del self.batch_at[batch]
-        for left in [
-            left for left in self.given_up if left[0] == history and left[1:] >= (step, attempt)
-        ]:
-            del self.given_up[left]
 
     def ledger(self, process: str, replica: ReplicaState, wall_s: float, now: float) -> None:
         """Every instant of the process is on one account."""
@@ -159,7 +166,7 @@ class Checkers:
             raise Violation(f"the ledger of {process} adds up to {spent_s:.3f} s of {wall_s:.3f} s")
 
     def recovered(self, process: str, lineage: Lineage, weights: Weights) -> None:
-        known = self.weights.setdefault((lineage.history, lineage.step), weights.value)
+        known = self.weights.setdefault(lineage, weights.value)
         if known != weights.value:
             raise Violation(f"I2 {process} recovered other weights at step {lineage.step}")
 
@@ -167,7 +174,7 @@ class Checkers:
 
     def lent(self, process: str, lineage: Lineage, weights: Weights) -> None:
         """A donor lends the state of the step that it committed to."""
-        known = self.weights.setdefault((lineage.history, lineage.step), weights.value)
+        known = self.weights.setdefault(lineage, weights.value)
         if known != weights.value or weights.step != lineage.step:
             raise Violation(f"R1 {process} lends {weights} for step {lineage.step}")
 

@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from tests.simulator.world import World
 
 CRASH_LOOP_S = 3.0
+# Shorter and longer than the time for which a lighthouse waits for its members to come back.
+AWAY_S = (0.5, 3.0, 8.0, 15.0, 25.0)
 
 
 class Injector:
@@ -50,7 +52,7 @@ class Injector:
         )
         self._vetoes, self._differences = self._faults.veto, self._faults.differ
         for kind in (f.name for f in dataclasses.fields(self._faults)):
-            if kind in ("veto", "differ", "at_points", "lighthouse_sending"):
+            if kind in ("veto", "differ", "at_points", "lighthouse_sending", "journals"):
                 continue
             for _ in range(getattr(self._faults, kind)):
                 when = world.now + self._rng.uniform(0, window)
@@ -130,6 +132,11 @@ class Injector:
         elif kind == "old_journal":
             self._lighthouse(seconds, arrives=False)
             self._world.lighthouse.put_back(self._rng)
+        elif kind == "blackout":
+            self._blackout()
+        elif kind == "new_history":
+            self.done.append(kind)
+            self._world.operator.start_new_history()
         elif kind == "lighthouse_deposed":
             if self._world.lighthouse.is_up:
                 self.done.append("lighthouse_deposed")
@@ -169,6 +176,27 @@ class Injector:
             self.done.append("lighthouse_sending" if arrives else "lighthouse")
             self._world.lighthouse.crash(arrives=arrives)
             self._world.after(self._or(seconds, (0.01, 0.5, 3.0)), self._world.lighthouse.start)
+
+    def _blackout(self) -> None:
+        world = self._world
+        if not world.lighthouse.is_up:
+            return
+        self._lighthouse(None, arrives=False)
+        journal = self._rng.choice(self._faults.journals)
+        self.done[-1] = f"lighthouse with {journal} journal"
+        if journal == "old":
+            world.lighthouse.put_back(self._rng)
+        elif journal != "whole":
+            world.lighthouse.lose_journal(is_damaged=journal == "damaged")
+        for process in self._living():
+            fate = self._rng.choice(("kill", "kill", "cut_off", "stop", "spared"))
+            if fate == "kill":
+                self._strike(fate, process, self._rng.choice((0.1, 0.1, 2.0, 12.0, 40.0)))
+            elif fate != "spared":
+                self._strike(fate, process, self._rng.choice(AWAY_S))
+
+    def _cut_off(self, victim: "Party", seconds: float | None) -> None:
+        victim.cut_off(self._or(seconds, AWAY_S))
 
     def _kill(self, victim: "Party", seconds: float | None, is_noticed: bool = True) -> None:
         if len(self._world.living()) < 2:

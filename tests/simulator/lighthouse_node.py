@@ -10,6 +10,7 @@ from everstep.core.messages import (
     Cause,
     Close,
     Effect,
+    Hello,
     JournalRecord,
     LinkClosed,
     Log,
@@ -21,6 +22,7 @@ from everstep.core.messages import (
 )
 from everstep.core.status.events import EventLog
 from tests.simulator.checkers import Violation
+from tests.simulator.losses import LossWatch
 
 if TYPE_CHECKING:
     from tests.simulator.agents import Agent
@@ -38,7 +40,8 @@ class LighthouseNode:
         self.config = config
         self.disk: JournalRecord | None = None
         self._records: list[JournalRecord] = []  # all that were ever on it
-        self._is_copy = False  # what is on it now
+        self._is_damaged = False
+        self._losses = LossWatch(world, None)
         self.machine: LighthouseMachine | None = None
         self._stopped_until = 0.0
         # led before this one, and does not know that it does no longer
@@ -66,21 +69,22 @@ class LighthouseNode:
         config = dataclasses.replace(
             self.config, ids_above=self._lives + int(self._world.now * 1000)
         )
-        self.machine = self._world.lighthouse_type(config, self.disk, is_doubtful=self._is_copy)
+        self.machine = self._world.lighthouse_type(config, self.disk, is_doubtful=self._is_damaged)
+        self._losses = LossWatch(self._world, self.disk)
         self._perform(self.machine.start(self._world.now))
 
     def put_back(self, rng: random.Random) -> None:
-        """While it is down: an older record than the last. The shell knows it for a copy."""
+        """While it is down: an older record than the last. Nothing shows that it is a copy."""
         if len(self._records) > 1:
-            self.disk, self._is_copy = rng.choice(self._records[:-1]), True
+            self.disk, self._is_damaged = rng.choice(self._records[:-1]), False
+            self._world.checkers.may_fork = True
 
-    def give_up_the_missing(self) -> None:
-        """The operator names the groups that are gone for good, where the lighthouse asks for them."""
-        if self.machine is not None:
-            for name in self.machine.members():
-                process = self._world.processes.get(name)
-                if process is None or not process.is_alive:
-                    self._feed(DrainGroup(name))
+    def lose_journal(self, *, is_damaged: bool) -> None:
+        """While it is down: the file is gone, or cannot be read. The next life draws new names."""
+        self.disk, self._is_damaged = None, is_damaged
+        name = f"{self._world.seed}/{self._lives}"
+        self.config = dataclasses.replace(self.config, lighthouse=f"lh{name}", history=f"h{name}")
+        self._world.checkers.may_fork = True
 
     def crash(self, *, arrives: bool = False) -> None:
         """`arrives`: what it sent before its death still does, as bytes do that the kernel has taken."""
@@ -103,7 +107,8 @@ class LighthouseNode:
     def depose(self, seconds: float) -> "LighthouseNode":
         """Another one leads from now on. This one keeps its links until it wants to write, or `seconds` are over."""
         leader = type(self)(self._world, self.config)
-        leader.disk, leader._is_copy, leader._records = self.disk, self._is_copy, self._records
+        leader.disk, leader._records = self.disk, self._records
+        leader._is_damaged = self._is_damaged
         leader.logs, leader.events = self.logs, self.events
         leader._lives, leader._former = self._lives, self
         self._is_deposed = True
@@ -115,7 +120,7 @@ class LighthouseNode:
         self._stopped_until = max(self._stopped_until, self._world.now + seconds)
 
     def opened(self, link: int, process: "Party") -> None:
-        self._links[link] = process
+        self._links[link] = self._losses.linked[link] = process
 
     def closed(self, link: int, detail: str) -> None:
         if self._links.pop(link, None) is not None:
@@ -136,8 +141,15 @@ class LighthouseNode:
             self._former.agent(event)
 
     def drain(self, replica_id: str) -> None:
-        """The operator's request."""
+        """The operator's request. A group that the job misses is given up by it."""
+        if self.machine is not None and self.machine.is_missed(replica_id, self._world.now):
+            self._world.operator.gave_up[self._world.processes[replica_id].name] = None
+            self._world.checkers.may_fork = True
         self._feed(DrainGroup(replica_id))
+
+    def ask(self, request: Event) -> None:
+        """Any request of the operator's."""
+        self._feed(request)
 
     def message(self, link: int, message: ToLighthouse) -> None:
         if link in self._links:
@@ -156,9 +168,15 @@ class LighthouseNode:
                 self._stopped_until, lambda: self._feed(event) if life == self._lives else None
             )
             return
+        match event:
+            case LinkClosed(link):
+                self._losses.linked.pop(link, None)
+            case LinkMessage(link, Hello() as hello):
+                self._losses.heard(link, hello)
         self._perform(self.machine.receive(event, self._world.now))
 
     def _perform(self, effects: list[Effect]) -> None:
+        self._losses.decided(effects)
         self._queue += effects
         self._drain_queue()
         self._arm()
@@ -197,7 +215,7 @@ class LighthouseNode:
                     self._log(event.line)
                 case Log():
                     if effect.event == "job taken over":
-                        self._world.forget_what_only_the_dead_knew(str(effect.fields["history"]))
+                        self._world.checkers.may_fork = True
                     self._log(effect)
 
     def _log(self, line: Log) -> None:
@@ -214,7 +232,7 @@ class LighthouseNode:
             if self._is_deposed and not self.keeps_its_disk:
                 self.crash()  # the write is refused
                 return
-            self.disk, self._is_copy = record, False
+            self.disk, self._is_damaged = record, False
             self._records.append(record)
             self._world.faults.reached("lighthouse:Persisted", None)
             if life == self._lives and self.machine is not None:

@@ -12,6 +12,10 @@ from collections.abc import Callable, Sequence
 
 from everstep.core.types import MemberId, QuorumId
 
+# Where the members of a quorum meet: its id and its store. Lighthouses that know nothing of each
+# other may issue the same id.
+Meeting = tuple[QuorumId, str]
+
 
 class Clock:
     """Virtual time: runs callbacks in order of their instants; ties run in the order they were asked for."""
@@ -102,7 +106,7 @@ Outcome = Sequence[object] | NoAnswer | None  # None: it failed, and names nobod
 class Operation:
     """The n-th collective of a quorum: who put what in, and whom to tell."""
 
-    quorum_id: QuorumId
+    meeting: Meeting
     position: int
     kind: str
     values: dict[MemberId, object]
@@ -122,9 +126,9 @@ class Collectives:
         self._clock = clock
         self._rng = rng
         self._delays = delays
-        self._operations: dict[QuorumId, dict[int, Operation]] = {}
-        self._position: dict[tuple[QuorumId, MemberId], int] = {}
-        self._gone: dict[QuorumId, dict[MemberId, None]] = {}
+        self._operations: dict[Meeting, dict[int, Operation]] = {}
+        self._position: dict[tuple[Meeting, MemberId], int] = {}
+        self._gone: dict[Meeting, dict[MemberId, None]] = {}
         self.mixed: str | None = None
         # pairs of groups without a path, and until when
         self._broken: dict[tuple[str, str], float] = {}
@@ -142,22 +146,22 @@ class Collectives:
 
     def issue(
         self,
-        quorum: tuple[QuorumId, tuple[MemberId, ...]],
+        quorum: tuple[Meeting, tuple[MemberId, ...]],
         member: MemberId,
         kind: str,
         value: object,
         done: Callable[[Outcome], None],
     ) -> None:
-        quorum_id, members = quorum
-        position = self._position.get((quorum_id, member), 0) + 1
-        self._position[quorum_id, member] = position
-        operations = self._operations.setdefault(quorum_id, {})
-        operation = operations.setdefault(position, Operation(quorum_id, position, kind, {}, {}))
+        meeting, members = quorum
+        position = self._position.get((meeting, member), 0) + 1
+        self._position[meeting, member] = position
+        operations = self._operations.setdefault(meeting, {})
+        operation = operations.setdefault(position, Operation(meeting, position, kind, {}, {}))
         if operation.kind != kind:
-            self.mixed = f"{member} issues {kind} as operation {position} of {quorum_id}, others {operation.kind}"
+            self.mixed = f"{member} issues {kind} as operation {position} of {meeting}, others {operation.kind}"
         operation.values[member] = value
         operation.waiting[member] = done
-        gone = self._gone.get(quorum_id, {})
+        gone = self._gone.get(meeting, {})
         if len(operation.values) == len(members):
             if not self._is_cut(operation, members):
                 self._complete(operation, members)
@@ -194,7 +198,7 @@ class Collectives:
         if member not in operation.lost and operation.waiting.pop(member, None) is not None:
             operation.told.pop(member, None)  # the error comes too late
             if not operation.waiting:
-                self._operations.get(operation.quorum_id, {}).pop(operation.position, None)
+                self._operations.get(operation.meeting, {}).pop(operation.position, None)
             done(operation.result)
 
     def _fail(self, operation: Operation, members: Sequence[MemberId]) -> None:
@@ -215,7 +219,7 @@ class Collectives:
 
         As that one leaves, perhaps before it has said a word, the next one is its neighbour.
         """
-        gone = self._gone.get(operation.quorum_id, {})
+        gone = self._gone.get(operation.meeting, {})
         if any(m not in gone for m in operation.told):
             return
         hanging = operation.waiting if operation.result is None else operation.lost
@@ -229,10 +233,10 @@ class Collectives:
         if done is not None:
             done(error)
 
-    def leave(self, quorum_id: QuorumId, member: MemberId) -> None:
+    def leave(self, meeting: Meeting, member: MemberId) -> None:
         """`member` died, or severed this quorum: what it has not completed ends; the others may or may not notice."""
-        self._gone.setdefault(quorum_id, {})[member] = None
-        for operation in list(self._operations.get(quorum_id, {}).values()):
+        self._gone.setdefault(meeting, {})[member] = None
+        for operation in list(self._operations.get(meeting, {}).values()):
             # A result that is there already may still reach the thread that waits for it, after the freeze (L7).
             if operation.result is None or self._rng.random() < 0.5:
                 operation.waiting.pop(member, None)

@@ -42,6 +42,7 @@ class Party(abc.ABC):
         self._busy: tuple[str, ...] | None = None  # what the training thread waits for
         self.frozen_until = 0.0  # stopped: neither thread runs
         self.held_until = 0.0  # and for so long that is because a C call holds the GIL
+        self._cut_off_until = 0.0
         self._applied_step = -1
         self._history = ""  # that the weights belong to
         self._unread: deque[tuple[int, ToMember]] = deque()  # came while it was stopped
@@ -64,6 +65,9 @@ class Party(abc.ABC):
     def connect(self) -> None:
         lighthouse = self._world.lighthouse
         if not self.is_alive or self._link is not None:
+            return
+        if self._world.now < self._cut_off_until:
+            self._world.at(self._cut_off_until, self.connect)
             return
         if not lighthouse.is_up or self._world.now < self.frozen_until:
             self._world.after(0.02, self.connect)
@@ -96,6 +100,11 @@ class Party(abc.ABC):
                 else self._world.rng.uniform(0.005, 0.1)
             )
             self._world.after(delay, self.connect)
+
+    def cut_off(self, seconds: float) -> None:
+        """It reaches no lighthouse for so long. It still reaches the other groups."""
+        self._cut_off_until = max(self._cut_off_until, self._world.now + seconds)
+        self.link_lost("cut off")
 
     def link_ends(self, link: int, detail: str) -> None:
         """The other side is gone; what it had sent arrives first."""

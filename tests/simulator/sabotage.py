@@ -13,6 +13,7 @@ from everstep.core.lighthouse.founding import Founding
 from everstep.core.lighthouse.lighthouse import Event, LighthouseMachine, LinkMessage
 from everstep.core.lighthouse.lighthouse_state import JobConfig, Peer
 from everstep.core.lighthouse.reconfiguration import Reconfigurer
+from everstep.core.lighthouse.strangers import Strangers
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import (
     Ballot,
@@ -217,6 +218,7 @@ class SabotagedLighthouse(LighthouseMachine):
     changes_type: type[Reconfigurer] = Reconfigurer
     admission_type: type[Admission] = Admission
     founding_type: type[Founding] = Founding
+    strangers_type: type[Strangers] = Strangers
     paths_type: type[BrokenPaths] = BrokenPaths
 
     def __init__(
@@ -226,17 +228,11 @@ class SabotagedLighthouse(LighthouseMachine):
         self._state.paths = self.paths_type(config.path_pause_s)
         self._changes = self.changes_type(self._state)
         self._founding = self.founding_type(self._state)
-        self._admission = self.admission_type(self._state, self._changes, self._workers)
+        self._strangers = self.strangers_type(self._state, self._changes)
+        self._admission = self.admission_type(
+            self._state, self._changes, self._workers, self._strangers
+        )
         self._agents = Agents(self._state, self._changes, self._workers, self._judge_progress)
-
-
-class BelievesAnyCopy(LighthouseMachine):
-    """A copy of the journal that is put back counts for the newest."""
-
-    def __init__(
-        self, config: JobConfig, record: JournalRecord | None = None, *, is_doubtful: bool = False
-    ) -> None:
-        super().__init__(config, record)
 
 
 class KeepsNoJournal(LighthouseMachine):

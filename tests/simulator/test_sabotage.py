@@ -176,11 +176,6 @@ CASES = {
         **(_UNITS | {"faults": Faults(veto=30)}),
     ),
     "there is no journal": Sabotage(lighthouse=sabotage.KeepsNoJournal, expect="I5"),
-    "an old copy of the journal is believed": Sabotage(
-        lighthouse=sabotage.BelievesAnyCopy,
-        faults=Faults(old_journal=2, link=3, stall=3, kill=2),
-        seeds=400,
-    ),
     "what may be committed is aborted": Sabotage(
         lighthouse=sabotage.AbortsInsteadOfCommitting,
         expect="lost the computed step",
@@ -346,7 +341,7 @@ CASES = {
     "a joiner's rank believes what it read before the look at the loan": Sabotage(
         transfer=sabotaged_loans.BelievesWithoutALook,
         expect="R3",
-        seed=6,
+        seed=1,
         **(_LOAN_OF_RANKS | {"triggers": UNHEARD_ROUND}),
     ),
     "a rank begins its leader's step in the quorum of later on": Sabotage(

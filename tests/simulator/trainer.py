@@ -115,9 +115,10 @@ class Trainer(Party):
 
         if not self.replica.config.aborts_on_notice:
             self._world.after(COLLECTIVE_TIMEOUT_S, lambda: done(None))
-        self._world.joined(self, quorum.id)
+        self._world.joined(self, quorum)
         collectives = self._world.collectives_of(self.rank)
-        collectives.issue((quorum.id, quorum.member_ids), self.replica.member, kind, value, ended)
+        meeting = (quorum.id, quorum.store)
+        collectives.issue((meeting, quorum.member_ids), self.replica.member, kind, value, ended)
         if collectives.mixed:
             raise Violation(collectives.mixed)
 

@@ -11,7 +11,7 @@ from everstep.core.member.group import Follower, Leader
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import ReplicaConfig
 from everstep.core.messages import Cause, Log
-from everstep.core.types import MemberId, QuorumId
+from everstep.core.types import MemberId, Quorum, QuorumId
 from tests.simulator.agents import Agents
 from tests.simulator.budgets import CLIMATES, GROUPS_MANY, SLOW_TRANSFERS, Climate, Faults, Trigger
 from tests.simulator.checkers import Checkers, Violation, Weights
@@ -19,7 +19,8 @@ from tests.simulator.faults import Injector
 from tests.simulator.group_ends import FollowerParty, LeaderParty
 from tests.simulator.lighthouse_node import LighthouseNode
 from tests.simulator.loans import Transfer
-from tests.simulator.network import Channel, Clock, Collectives, Delays
+from tests.simulator.network import Channel, Clock, Collectives, Delays, Meeting
+from tests.simulator.operator import Operator
 from tests.simulator.party import Party
 from tests.simulator.process import Process
 from tests.simulator.teams import Script, Teams
@@ -33,7 +34,6 @@ WITHOUT_NOTICES_S = 2 * COLLECTIVE_TIMEOUT_S
 LEISURE_S = 0.5  # of a computation by who is far enough already, while the others come back
 
 PATH_PAUSE_S = 1.0
-MISSED_AFTER_S = 15.0  # until the operator looks after groups that do not come back
 # triggers that were asked for and whose points nobody reached by then strike no more
 TRIGGERS_LIMIT_S = 10.0
 
@@ -131,12 +131,14 @@ class World:
         self.agents = Agents(self, are_there=agents)
         # the newest process of each replica_id; a group's leader
         self.processes: dict[str, Party] = {}
+        self._started: list[Party] = []
         self.teams = Teams(self)
+        self.operator = Operator(self)
         self.messages = 0
         self.trace: Callable[[str], None] | None = None
         self._links = 0
         self._starts = 0
-        self._quorums: dict[str, dict[QuorumId, MemberId]] = {}
+        self._quorums: dict[str, dict[Meeting, MemberId]] = {}
         self._by_member: dict[tuple[MemberId, int], Trainer] = {}
         self._goal: int | None = None  # to be reached by all, once no fault comes any more
 
@@ -196,31 +198,19 @@ class World:
             fields = " ".join(f"{k}={v}" for k, v in log.fields.items())
             self.trace(f"{self.now:9.4f} {who:10s} {log.event}: {fields}")
 
-    def forget_what_only_the_dead_knew(self, history: str) -> None:
-        """Steps that a lost journal's quorum had committed, and nobody lives who was in it: no rule can save them."""
-        everyone = self.teams.everyone() if self.ranks > 1 else self.living()
-        replicas = [
-            p.replica
-            for p in everyone
-            if p.replica.lineage and p.replica.lineage.history == history
-        ]
-        self.checkers.forget_after(
-            history, *max(((r.step, r.attempt) for r in replicas), default=(-1, 0))
-        )
-
     def collectives_of(self, rank: int) -> Collectives:
         return self._collectives[rank]
 
-    def joined(self, party: Trainer, quorum_id: QuorumId) -> None:
+    def joined(self, party: Trainer, quorum: Quorum) -> None:
         member = party.replica.member
-        self._quorums.setdefault(party.name, {})[quorum_id] = member
+        self._quorums.setdefault(party.name, {})[quorum.id, quorum.store] = member
         self._by_member[member, party.rank] = party
 
     def leave_quorums(self, party: Party, up_to: QuorumId | None) -> None:
         """The process severs its collectives of every quorum up to this one, or died (None)."""
         joined = self._quorums.get(party.name, {})
-        for quorum_id in [q for q in joined if up_to is None or q <= up_to]:
-            self._collectives[party.rank].leave(quorum_id, joined.pop(quorum_id))
+        for meeting in [m for m in joined if up_to is None or m[0] <= up_to]:
+            self._collectives[party.rank].leave(meeting, joined.pop(meeting))
 
     def process_of(self, member: MemberId, rank: int) -> Trainer | None:
         return self._by_member.get((member, rank))
@@ -263,9 +253,11 @@ class World:
         initial = Weights(value=self._starts)
         if self.ranks > 1:
             self.processes[replica_id] = self.teams.start(name, config, initial)
+            self._started.append(self.processes[replica_id])
             return
         process = self.process_type(self, name, config, initial)
         self.processes[replica_id] = process
+        self._started.append(process)
         process.start()
 
     def restart(self, replica_id: str) -> None:
@@ -325,6 +317,11 @@ class World:
     def living(self) -> list[Party]:
         return [p for p in self.processes.values() if p.is_alive]
 
+    @property
+    def leavers(self) -> list[Party]:
+        """The processes that have left the job on purpose, whether or not they still live."""
+        return [process for process in self._started if process.replica.has_left]
+
     def _highest(self) -> int:
         return max((step for _, step in self.checkers.committed), default=0)
 
@@ -340,7 +337,7 @@ class World:
         self._goal = self._highest() + math.ceil(self.steps / 2)
         for process in self.teams.everyone() if self.ranks > 1 else self.living():
             process.wake_up()
-        self.after(MISSED_AFTER_S, self.lighthouse.give_up_the_missing)
+        self.operator.look_later()
 
     def _check_progress(self) -> str:
         """I7: within the bound, everybody alive is in one settled quorum and a good way further."""
@@ -350,6 +347,7 @@ class World:
         if not self.aborts_on_notice:
             until += WITHOUT_NOTICES_S
         if self._run_until(self._all_arrived, until):
+            self._check_what_was_kept()
             return "ok"
         living = self.living()
         if all(p.replica.lineage is None for p in living):
@@ -370,6 +368,13 @@ class World:
             for p in living
         ]
         return "STUCK " + "; ".join(rows)
+
+    def _check_what_was_kept(self) -> None:
+        """All train on from the state that the operator has chosen."""
+        kept = self.operator.kept
+        for process in self.living() if kept is not None else ():
+            if not self.checkers.is_ancestor(kept, process.replica.lineage):
+                raise Violation(f"I8 the operator kept {kept}, which {process.name} does not have")
 
     def _check_flapping(self) -> None:
         """A broken path costs rounds in proportion to the logarithm of how long it lasts."""
@@ -394,4 +399,4 @@ class World:
         living = self.living()
         if not living or not self.teams.have_arrived(goal):
             return False
-        return len({p.replica.quorum.id for p in living if p.replica.quorum}) == 1
+        return len({p.replica.quorum for p in living if p.replica.quorum}) == 1

@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from everstep.core.branches import Branch, Gap
 from everstep.core.recovery import RecoveryReport
 from everstep.core.rendezvous.node_messages import ToNode
 from everstep.core.status.ledger import JobTime, Spent
 from everstep.core.types import (
+    NO_ROUND,
     Action,
     FailureRound,
     Interval,
@@ -103,6 +105,10 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     # of its quorum: named by a failed collective, or victims of an undecided round
     gone: tuple[MemberId, ...] = ()
     script: str = ""  # the file name of what it runs; "": not known
+    gaps: tuple[Gap, ...] = ()  # as the last Welcome told them
+    # the first groups of its quorum, or of the newest that it has heard of: they may hold state
+    peers: tuple[str, ...] = ()
+    round: FailureRound = NO_ROUND  # the newest that it has answered; it ignores older ones
 
 
 class Ready(msgspec.Struct, frozen=True, tag="ready"):
@@ -180,12 +186,14 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     lighthouse: str
     heartbeat_interval_s: Interval
     min_replicas: int = 1
+    gaps: tuple[Gap, ...] = ()  # the quorum ids that the job's record knows nothing of
 
 
 class Waiting(msgspec.Struct, frozen=True, tag="waiting"):
     """There is nothing to do yet; `reason` is for the log."""
 
     reason: str
+    is_warning: bool = False  # the member need not wait, but somebody has to act
 
 
 class Proposal(msgspec.Struct, frozen=True, tag="proposal"):
@@ -321,12 +329,18 @@ class JournalRecord(msgspec.Struct, frozen=True):
     leaving: tuple[MemberId, ...] = ()
     # the operator gave the members' state up, and the new history is not founded yet
     gives_up: bool = False
-    # groups of a quorum that is not believed to be the newest any more
+    # Groups that may hold state outside of `current`. Empty: somebody may, and nobody knows who.
     forgotten: tuple[str, ...] | None = None
     # the highest id ever issued: a member that knows a higher one proves this old
     newest: QuorumId = QuorumId(0, 0)
     # members' processes, by the names that agents know
     workers: tuple[tuple[MemberId, tuple[str, ...]], ...] = ()
+    # The ids below `newest` that this record knows nothing of.
+    gaps: tuple[Gap, ...] = ()
+    # State that counts no more: the job has finished with it, or the operator has given it up.
+    closed: tuple[Branch, ...] = ()
+    # The step of the checkpoint that `history` began with.
+    start_step: int = 0
 
 
 class Tell(msgspec.Struct, frozen=True):

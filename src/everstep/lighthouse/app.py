@@ -5,6 +5,7 @@
     /api/v1/events    a job's event log, as server-sent events (the same)
     /api/v1/drain     POST ?job=&group=: let a group leave at a step boundary (the same)
     /api/v1/new-history   POST ?job=: give up the state that the job's members hold (the same)
+    /api/v1/keep      POST ?job=&group=: of rival states, keep that group's (the same)
     /api/v1/stop      POST ?job=: let every group leave at one step boundary (the same)
     /api/v1/watch     summaries for the web page, as server-sent events (the same)
     /api/v1/log       ?job=&group=: the last words of a group that failed (the same); with &now=1 the end of what its
@@ -20,6 +21,8 @@ import asyncio
 import concurrent.futures
 import contextlib
 import errno
+import functools
+import ipaddress
 import logging
 import resource
 import signal
@@ -38,6 +41,7 @@ from everstep.config import LighthouseSettings
 from everstep.core.messages import PROTOCOL_VERSION
 from everstep.errors import ConfigError
 from everstep.lighthouse.etcd import EtcdState
+from everstep.lighthouse.job import make_machine
 from everstep.lighthouse.jobs import Jobs, NotDurable
 from everstep.lighthouse.journal import StateDir
 from everstep.lighthouse.listener import listen, look_after, refuse_foreign_pages, trust
@@ -54,7 +58,7 @@ log = logging.getLogger("everstep.lighthouse")
 class Lighthouse:
     """`async with Lighthouse(settings) as lighthouse:` serves until the block ends, at `address`.
 
-    Raises ConfigError if the port is taken, the state directory is in use or damaged, or the certificate unusable.
+    Raises ConfigError if the port is taken, the state directory is in use, or the certificate unusable.
     """
 
     def __init__(self, settings: LighthouseSettings) -> None:
@@ -138,7 +142,8 @@ class Lighthouse:
         closing.callback(
             fork_guard.guard(lambda: [listener.fileno()] if listener.fileno() >= 0 else [])
         )
-        jobs = self._jobs = Jobs(self._settings, state)
+        new_machine = functools.partial(make_machine, address=self._address_for_people(listener))
+        jobs = self._jobs = Jobs(self._settings, state, new_machine)
         app = web.Application(
             middlewares=[look_after, refuse_foreign_pages(has_token=token is not None)]
         )
@@ -165,6 +170,13 @@ class Lighthouse:
         except OSError as error:
             raise _cannot_listen(error, self._settings) from error
 
+    def _address_for_people(self, listener: socket.socket) -> str:
+        """Return the value of --lighthouse in the commands that people are told."""
+        host, port = listener.getsockname()[:2]
+        is_everywhere = ipaddress.ip_address(host).is_unspecified
+        address = f"{socket.gethostname()}:{port}" if is_everywhere else self.address
+        return f"https://{address}" if self._settings.tls_cert else address
+
     async def deposed(self) -> str:
         """Wait until another lighthouse may lead; this one sends nothing more. Returns the reason."""
         return await (
@@ -189,7 +201,9 @@ class _Pages:
         app.router.add_get("/api/v1/watch", self._watch)
         app.router.add_get("/api/v1/log", self._log)
         app.router.add_get("/api/v1/report", self._report)
-        app.router.add_post("/api/v1/{request:drain|stop|admit-node|new-history}", self._operate)
+        app.router.add_post(
+            "/api/v1/{request:drain|stop|keep|admit-node|new-history}", self._operate
+        )
         app.router.add_get("/metrics", self._metrics)
         app.router.add_get("/healthz", self._healthz)
 

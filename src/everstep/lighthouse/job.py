@@ -37,7 +37,9 @@ from everstep.link.server import LinkServer
 WRITE_RETRY_S = 0.5
 GONE_RETURN_OF_SEVERAL_S = 0.5  # links to several lighthouses are tried more often
 _REMEDIES = dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free the disk")
-FIRST_DAY = 1_767_225_600  # 2026 began; ids that count minutes from then on stay short
+FIRST_DAY = 1_767_225_600  # 2026 began; epochs count the seconds since then
+# A clock that is wrong by decades must leave room for later epochs.
+CLOCK_EPOCH_MAX = 1 << 30
 LOG_REPEAT_S = 60.0  # an unchanged line of the same event is said again after this time
 
 log = logging.getLogger("everstep.lighthouse")
@@ -51,12 +53,18 @@ MachineT = TypeVar("MachineT", bound=JobMachine)
 
 
 def make_machine(
-    job_id: str, settings: LighthouseSettings, record: JournalRecord | None, is_doubtful: bool
+    job_id: str,
+    settings: LighthouseSettings,
+    record: JournalRecord | None,
+    is_doubtful: bool,
+    address: str = "",
 ) -> LighthouseMachine:
     config = JobConfig(
         job_id=job_id,
         lighthouse=secrets.token_hex(8),
         history=secrets.token_hex(8),
+        address=address,
+        unix_time_at_zero=time.time() - time.monotonic(),
         min_replicas=settings.min_replicas,
         join_timeout_s=settings.join_timeout_s,
         heartbeat_interval_s=settings.heartbeat_interval_s,
@@ -68,7 +76,7 @@ def make_machine(
         gone_return_timeout_s=GONE_RETURN_OF_SEVERAL_S
         if settings.state
         else JobConfig.gone_return_timeout_s,
-        ids_above=int(time.time() - FIRST_DAY) // 60,
+        ids_above=min(max(0, int(time.time() - FIRST_DAY)), CLOCK_EPOCH_MAX),
     )
     return LighthouseMachine(config, record, is_doubtful=is_doubtful)
 

@@ -10,6 +10,7 @@ from typing import Any
 from everstep.config import LighthouseSettings
 from everstep.core.lighthouse.lighthouse import (
     DrainGroup,
+    KeepState,
     LighthouseMachine,
     LinkMessage,
     StartNewHistory,
@@ -123,13 +124,28 @@ class Jobs:
                 raise LookupError(
                     f"no group {name!r} in the quorum of job {job_id!r}; its groups: {known}"
                 )
+            case "drain" if job.machine.is_missed(name, time.monotonic()):
+                job.receive(DrainGroup(name))
+                said = f"group {name} is given up: the job does not wait for it any more"
+            case "keep" if not job.machine.can_keep(name, time.monotonic()):
+                choice = job.machine.status(time.monotonic())["choice"]
+                raise LookupError(
+                    f"group {name!r} holds none of the states to choose from: {choice}"
+                    if choice
+                    else f"job {job_id!r} has no rival states, so there is nothing to choose"
+                )
+            case "keep":
+                job.receive(KeepState(name))
+                said = f"the state of group {name} is kept; the other groups take it over"
             case "drain":
                 job.receive(DrainGroup(name))
                 said = f"group {name} leaves at a step boundary; when nobody stays or waits to join, the job ends"
             case "stop":
                 for group in members:
-                    job.receive(DrainGroup(group))
+                    job.receive(DrainGroup(group, is_stop=True))
                 said = "every group leaves at a step boundary, and the job ends"
+                if waits := job.machine.status(time.monotonic())["waits"]:
+                    said += f"; but just now the job waits: {waits}"
             case "admit-node":
                 self.rendezvous.admit_node(job_id, name)
                 return f"node {name} may join again"

@@ -222,7 +222,12 @@ class Agents:
                 fields | {"member": str(peer.member) if peer is not None else "none"},
             )
         ]
-        if peer is None or peer.leaving:
+        for name, stranger in list(self._state.strangers.items()):
+            if report.worker in stranger.hello.workers:
+                self._state.note_gone(name)
+        if peer is None:
+            return out + self._unheard_member_ended(report.worker, now)
+        if peer.leaving:
             return out
         if not report.is_clean or peer.link is None:
             return out + self.end(peer, self._book.why_ended(peer.hello.workers), now)
@@ -232,6 +237,17 @@ class Agents:
                 peer.member, "it ended without a Goodbye", now + self._state.config.leave_grace_s
             )
         return out
+
+    def _unheard_member_ended(self, worker: str, now: float) -> list[Effect]:
+        """The record may name the worker, though its member never said Hello to this lighthouse."""
+        state = self._state
+        for member in state.may_return_until:
+            if member in state.known_members and worker in state.workers_of(member):
+                self._detector.forget(member)
+                why = self._book.why_ended([worker])
+                out = self._changes.suspect(member, Cause.PROCESS_EXITED, why, now)
+                return out + self._changes.try_grant(now)
+        return []
 
     def end(self, peer: Peer, why: str, now: float) -> list[Effect]:
         """A process of this member has ended, or its script has failed: the whole member has failed."""

@@ -2,14 +2,13 @@
 
 from collections.abc import Sequence
 
-from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.lighthouse.reconfiguration import KNOWN_DEAD
+from everstep.core.lighthouse import way_out
+from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState
 from everstep.core.messages import Cause, Effect, Log, Publish, Refused, Send, Switch, Waiting
 from everstep.core.status.events import EventKind, JobEvent, of_quorum
 from everstep.core.types import MemberId, RefusalCode, genesis
 
 SAY_ALL_INTERVAL_S = 1.0
-STRANGERS_NAMED_MAX = 8
 JOB_FINISHED = Refused(
     RefusalCode.JOB_FINISHED,
     "the other groups have finished this job: there is nothing left to do here. To train anew, start it again",
@@ -49,14 +48,9 @@ class Founding:
         if state.current is not None or (state.history and not state.ended):
             self._deadline = None
             return []
-        if self._joiners and self._may_be_alive():
+        if self._joiners and self._may_be_held():
             self._deadline = None
-            names = [*state.strangers, *(state.forgotten or ())][:STRANGERS_NAMED_MAX]
-            why = (
-                "this lighthouse's journal does not know the job's state, which others may hold "
-                f"({', '.join(names) or 'nobody knows who'}). Nothing begins beside them. {state.how_to_give_up}"
-            )
-            return self._say(why, now)
+            return self._say(self.why_nothing_begins(now), now)
         if not self._joiners:
             self._deadline, self._expected, self._minimum = None, 0, state.config.min_replicas
             return []
@@ -84,14 +78,23 @@ class Founding:
             then = f"training begins without the others {begins}"
         return self._say(f"{here} of {wanted} replica groups are here; {then}", now)
 
-    def _may_be_alive(self) -> bool:
-        """Groups of an unknown history may still be training. That ends when each of them has started anew."""
+    def _may_be_held(self) -> bool:
+        """Return whether a group may hold state of this job that is not known to be outdated."""
+        return bool(self._state.missed) or self._state.is_clueless
+
+    def why_nothing_begins(self, now: float) -> str:
+        """Return who may hold state while there is no quorum, and what to do; "" if nobody may."""
         state = self._state
+        if state.current is not None or not self._may_be_held():
+            return ""
+        if missed := way_out.waiting(state, now):
+            return f"{missed}. Nothing begins beside them"
         if state.strangers:
-            return True
-        if state.forgotten and all(map(self._roster.groups.get, state.forgotten)):
-            state.forgotten = None
-        return state.forgotten is not None
+            return "the lighthouse learns of the job from the groups that hold its state"
+        return (
+            "the lighthouse's journal could not be read, so nobody knows who holds the job's "
+            f"state. Nothing begins beside them. {way_out.how_to_begin_anew(state.config)}"
+        )
 
     def abandon_lost_history(self) -> list[Effect]:
         """Give up a history when all members with its state are known to be dead and somebody waits (decisions/002).
@@ -121,8 +124,11 @@ class Founding:
             fresh = fresh or {joiner.replica_id: None for joiner in self._joiners}
             if member.replica_id not in fresh:
                 return []
-        if not self._joiners and not stateless:
+        if not self._joiners and not stateless and not state.strangers:
             return []
+        for member in state.known_members:
+            if member.replica_id not in state.strangers:
+                state.note_gone(member.replica_id)
         why = "every member that held the state is dead"
         lost = JobEvent(kind=EventKind.HISTORY_LOST, quorum_id=str(state.current.id), evidence=why)
         return [Publish(lost), *self.forget_history(keep=stateless)]
@@ -141,8 +147,6 @@ class Founding:
         out: list[Effect] = [Publish(gives_up)]
         given_up = [m for m in known if m not in stateless]
         state.gives_up = True
-        state.strangers.clear()
-        state.forgotten = None
         out += self.forget_history(keep=stateless)
         for member in given_up:
             out += self._roster.send(Refused(RefusalCode.JOB_ENDED, GIVEN_UP, member), [member])
@@ -170,7 +174,9 @@ class Founding:
         founder = next(member for member in first.member_ids if steps[member] == start_step)
         init_sync = any(peer.hello.init_sync for peer in peers)
         state.history = f"{state.config.history}-{first.id}"
-        state.current, state.is_founding, state.ended, state.gives_up = first, True, False, False
+        state.enter(first)
+        state.is_founding, state.ended, state.gives_up = True, False, False
+        state.start_step = start_step
         self._joiners.clear()
         self._deadline, self._said = None, ""
         # the job may begin anew with fewer groups

@@ -1,4 +1,4 @@
-"""The lighthouse's state machine for one job (rules G1 to G9 of docs/protocol.md).
+"""The lighthouse's state machine for one job (rules G1 to G12 of docs/protocol.md).
 
 It takes no part in training steps. It learns of failures, opens numbered rounds, decides them from the members'
 answers, and proposes larger or smaller quorums. It returns Persist for what must survive its own death, before the
@@ -7,6 +7,7 @@ messages that depend on it.
 
 import msgspec
 
+from everstep.core.lighthouse import way_out
 from everstep.core.lighthouse.admission import Admission
 from everstep.core.lighthouse.agents import Agents, WorkerBook
 from everstep.core.lighthouse.failure_detector import Doubt, Suspicion
@@ -15,6 +16,7 @@ from everstep.core.lighthouse.lighthouse_state import JobConfig, JobState, Peer
 from everstep.core.lighthouse.pace import Pace, Stragglers
 from everstep.core.lighthouse.progress import ProgressJudge, is_of_the_script
 from everstep.core.lighthouse.reconfiguration import Reconfigurer
+from everstep.core.lighthouse.strangers import Strangers
 from everstep.core.messages import (
     Activity,
     Adopted,
@@ -29,6 +31,7 @@ from everstep.core.messages import (
     Hello,
     JournalRecord,
     LinkClosed,
+    Log,
     Probe,
     Publish,
     Ready,
@@ -53,12 +56,20 @@ class StartNewHistory(msgspec.Struct, frozen=True):
 
 
 class DrainGroup(msgspec.Struct, frozen=True):
-    """The operator wants this group to leave at a step boundary. Ignored if the group is not in the quorum."""
+    """The operator wants this group to leave at a step boundary, or gives it up if it is missed."""
+
+    replica_id: str
+    # The whole job is to stop. That gives up nobody: the others would then begin anew.
+    is_stop: bool = False
+
+
+class KeepState(msgspec.Struct, frozen=True):
+    """The operator chooses this group's state among rival ones. Ignored if it holds none of them."""
 
     replica_id: str
 
 
-Event = LinkClosed | LinkMessage | StartNewHistory | DrainGroup
+Event = LinkClosed | LinkMessage | StartNewHistory | DrainGroup | KeepState
 
 ENDED_MEANWHILE = Refused(RefusalCode.JOB_ENDED, "the job ended while this group was joining it")
 
@@ -69,7 +80,7 @@ class LighthouseMachine:
     def __init__(
         self, config: JobConfig, record: JournalRecord | None = None, *, is_doubtful: bool = False
     ) -> None:
-        """`is_doubtful`: the journal may have lost records that were newer than this one."""
+        """`is_doubtful`: there is no record because the journal could not be read."""
         self._config = config
         self._state = JobState(config, record, is_doubtful=is_doubtful)
         self._roster, self._joiners, self._detector = (
@@ -92,16 +103,13 @@ class LighthouseMachine:
         # named by a failed collective since the last quorum
         self._witnessed: dict[MemberId, None] = {}
         self._workers = WorkerBook()
-        self._admission = Admission(self._state, self._changes, self._workers)
+        self._strangers = Strangers(self._state, self._changes)
+        self._admission = Admission(self._state, self._changes, self._workers, self._strangers)
         self._agents = Agents(self._state, self._changes, self._workers, self._judge_progress)
 
     def start(self, now: float) -> list[Effect]:
         """Take the next epoch. Members of the journal's quorum have `return_timeout_s` to connect."""
-        for member in self._state.known_members:
-            self._state.may_return_until[member] = now + self._config.return_timeout_s
-            self._detector.watch(
-                member, now + self._config.return_timeout_s - self._config.heartbeat_timeout_s
-            )
+        self._state.begin(now)
         started = JobEvent(kind=EventKind.LIGHTHOUSE_STARTED, evidence=f"epoch {self._state.epoch}")
         return [self._state.persist(), Publish(started)]
 
@@ -120,15 +128,15 @@ class LighthouseMachine:
                 out += self._link_closed(link, detail, now)
             case StartNewHistory():
                 known = list(self._state.known_members)
+                self._strangers.give_all_up()
                 out += self._founding.start_new_history()
                 for member in known:
                     if member not in self._joiners:
                         self._detector.forget(member)
-            case DrainGroup(replica_id):
-                if self._state.strangers:
-                    self._state.given_up[replica_id] = None
-                for member in self._state.known_as(replica_id):
-                    out += self._drain(member, now)
+            case DrainGroup():
+                out += self._drain_group(event, now)
+            case KeepState(replica_id):
+                out += self._strangers.keep(replica_id, now)
         return out + self.tick(now)
 
     def tick(self, now: float) -> list[Effect]:
@@ -147,6 +155,7 @@ class LighthouseMachine:
         ):
             out += self._changes.propose(now)
         out += self._end_if_all_left(now)
+        self._strangers.tidy()
         out += self._founding.abandon_lost_history()
         out += self._founding.try_found(now)
         if self._state.round is None:
@@ -187,6 +196,7 @@ class LighthouseMachine:
                     message
                 )
                 peer.heartbeat = message
+                peer.holds_state |= message.step > 0
                 if has_come_to_join and peer.member in self._joiners:
                     out += self._changes.propose(now)
                 # else its step says nothing
@@ -202,6 +212,7 @@ class LighthouseMachine:
                 if self._state.round is not None and message.round == self._state.round.id:
                     if message.report.member != peer.member:
                         return [Close(link, f"Ready of {message.report.member} from {peer.member}")]
+                    peer.holds_state = message.report.has_state
                     out += self._changes.ready(message.report, now)
             case Adopted(quorum_id):
                 out += self._adopted(quorum_id, now)
@@ -297,6 +308,23 @@ class LighthouseMachine:
             return [told]
         return [told, *self._changes.open_round((member,), Cause.DIVERGED, message.detail, now)]
 
+    def _drain_group(self, request: DrainGroup, now: float) -> list[Effect]:
+        state, name = self._state, request.replica_id
+        out: list[Effect] = []
+        is_given_up = not request.is_stop and self.is_missed(name, now)
+        if is_given_up and not state.known_as(name):
+            state.note_gone(name)
+            return [state.persist(), Log("group given up", {"group": name})]
+        for member in list(state.known_as(name)):
+            if is_given_up:
+                self._detector.forget(member)
+                why = "the operator says that it is gone"
+                out += self._changes.suspect(member, Cause.PROCESS_EXITED, why, now)
+                out += self._changes.try_grant(now)
+            else:
+                out += self._drain(member, now)
+        return out
+
     def _drain(self, member: MemberId, now: float) -> list[Effect]:
         state = self._state
         if not state.is_current(member) or member in state.leaving:
@@ -322,6 +350,7 @@ class LighthouseMachine:
             out.append(left)
         if peer.member not in state.known_members:
             return out + self._changes.propose(now)
+        state.note_gone(peer.member.replica_id)
         state.departed[peer.member] = message.had_state
         # The others may be about to leave as well: end of training. If not, their next collective tells at once.
         self._detector.ends(
@@ -391,6 +420,7 @@ class LighthouseMachine:
         for member in waiting:
             self._joiners.pop(member, None)
         ended = state.history
+        state.close(state.issued)
         out += self._founding.forget_history(keep=tuple(self._joiners))
         state.history, state.ended = ended, True
         return [
@@ -423,29 +453,50 @@ class LighthouseMachine:
         return out if is_known else out + self._changes.propose(now)
 
     def members(self) -> list[str]:
-        """Names of the groups in the quorum, in rank order.
+        """Return the names of the groups that may hold state: first the quorum's, in rank order."""
+        state = self._state
+        names = [member.replica_id for member in state.known_members if state.is_current(member)]
+        unheard = [m.replica_id for m in state.known_members if m in state.may_return_until]
+        return list(dict.fromkeys([*names, *unheard, *state.missed]))
 
-        If the journal does not know it: in the quorums that members report.
-        """
-        quorums = [
-            self._state.current,
-            *(stranger.hello.quorum for stranger in self._state.strangers.values()),
-        ]
-        names = (
-            member.replica_id
-            for quorum in quorums
-            if quorum is not None
-            for member in quorum.member_ids
-        )
-        return list(dict.fromkeys(names))
+    def is_missed(self, group: str, now: float) -> bool:
+        """Return whether the job waits for this group, or knows it only as another state's."""
+        state = self._state
+        is_outside = group in state.missed and not state.known_as(group)
+        return is_outside or group in way_out.missed_groups(state, now)
+
+    def can_keep(self, group: str, now: float) -> bool:
+        """Return whether KeepState of this group would do anything."""
+        return self._strangers.can_keep(group, now)
 
     def status(self, now: float) -> dict[str, object]:
-        """Plain JSON values: the quorum, the round, and a row a peer."""
+        """Plain JSON values: the quorum, the round, a row a peer, and what the job waits for."""
+        state, config = self._state, self._config
+        rivals = self._strangers.rivals(now)
         return {
-            **overview(self._state, self._roster, self._joiners, self._recoveries, now),
+            **overview(state, self._roster, self._joiners, self._recoveries, now),
             "pace": self._pace.status(now),
             "slow": self._stragglers.status(),
-            "waits": self._state.round.reported_why
-            if self._state.round is not None
-            else self._founding.waits,
+            "waits": self._waits(now),
+            "missed": [
+                {
+                    "group": group,
+                    "for_s": round(max(0.0, now - since), 3),
+                    "next": way_out.how_to_give_up(config, group),
+                }
+                for group, since in way_out.missed_groups(state, now).items()
+            ],
+            "strangers": [
+                {"group": group, "step": stranger.hello.report.step}
+                for group, stranger in state.strangers.items()
+                if stranger.is_here(now)
+            ],
+            "rivals": [msgspec.structs.asdict(rival) for rival in rivals],
+            "choice": way_out.choice(config, rivals) if rivals else "",
         }
+
+    def _waits(self, now: float) -> str:
+        state = self._state
+        if state.round is not None:
+            return way_out.waiting(state, now) or state.round.reported_why
+        return self._founding.why_nothing_begins(now) or self._founding.waits

@@ -1,10 +1,11 @@
 """The state of one job at the lighthouse: its settings, its connected processes, and what the journal stores."""
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from everstep.core.branches import Branch, Gap, with_gap
 from everstep.core.lighthouse.broken_paths import BrokenPaths
 from everstep.core.lighthouse.failure_detector import FailureDetector
 from everstep.core.messages import (
@@ -35,6 +36,11 @@ LISTS_KNOWN_MAX = 8
 STUCK_KEPT_MAX = 1000
 # reserved in the journal at a time, so that a start costs no write of its own
 INCARNATIONS_RESERVED = 1000
+CLOSED_KEPT_MAX = 16
+GONE_KEPT_MAX = 100_000
+HEARD_S = 6.0  # a stranger asks again within two seconds
+# Its agent says so, or it has said so itself: no process of this member trains.
+KNOWN_DEAD = (Cause.PROCESS_EXITED, Cause.LEFT)
 
 
 class Peer(msgspec.Struct):
@@ -48,6 +54,8 @@ class Peer(msgspec.Struct):
     heartbeat: Heartbeat = Heartbeat()
     heard_at: float = 0.0
     leaving: bool = False  # said Goodbye
+    # By its last Hello or Ready, or by a heartbeat that has counted a step since.
+    holds_state: bool = False
     unvouched: dict[str, None] = {}  # workers whose agents were asked
 
     @property
@@ -164,6 +172,10 @@ class JobConfig:
     job_id: str
     lighthouse: str
     history: str
+    # How people reach this lighthouse, for the commands that they are told.
+    address: str = ""
+    # The Unix time when the machine's clock was at zero, for the times that people are told.
+    unix_time_at_zero: float = 0.0
     min_replicas: int = 1
     join_timeout_s: float = 10.0
     heartbeat_interval_s: float = 0.5
@@ -197,10 +209,22 @@ class OpenRound(msgspec.Struct):
 
 
 class Stranger(msgspec.Struct, frozen=True):
-    """A member that holds state which the journal does not know."""
+    """A process that holds state which is neither served nor known to be outdated."""
 
     hello: Hello
+    branch: Branch
     heard_at: float
+    came_at: float
+
+    def is_here(self, now: float) -> bool:
+        return now < self.heard_at + HEARD_S
+
+
+class Missed(msgspec.Struct, frozen=True):
+    """A group that may hold state outside of the current quorum, on `branch` if that is known."""
+
+    since: float
+    branch: Branch | None
 
 
 class JobState:
@@ -209,7 +233,7 @@ class JobState:
     def __init__(
         self, config: JobConfig, record: JournalRecord | None, *, is_doubtful: bool = False
     ) -> None:
-        """`is_doubtful`: newer records than this one may have been lost."""
+        """`is_doubtful`: there is no record because the journal could not be read."""
         self.config = config
         self.roster = Roster()
         self.detector: FailureDetector[MemberId] = FailureDetector(
@@ -218,14 +242,24 @@ class JobState:
             ask_before_s=config.heartbeat_timeout_s / 2,
         )
         self.joiners: dict[MemberId, None] = {}
-        # one that looks like the newest: a disk's snapshot
+        # Any record may be a copy that was put back.
         may_be_old = record is not None or is_doubtful
         record = record or JournalRecord(
             config.job_id, config.lighthouse, epoch=0, incarnation_limit=0
         )
-        record = _forgetting(record) if is_doubtful else record
-        # Groups of a quorum that is no longer believed to be the newest; None while the journal is believed.
-        self.forgotten = dict.fromkeys(record.forgotten) if record.forgotten is not None else None
+        self._record = record
+        # When this life of the lighthouse began.
+        self.began_at = 0.0
+        # No history is founded while a group is missed, or while nobody knows who may hold state.
+        self.missed: dict[str, Missed] = {}
+        self.is_clueless = is_doubtful or record.forgotten == ()
+        self.strangers: dict[str, Stranger] = {}
+        # Groups that hold no state for certain: they started anew, died, or were given up.
+        self.gone: dict[str, None] = Newest(GONE_KEPT_MAX)
+        # The newest id of the record as it was loaded, or that a Hello has told of since.
+        self.counter = record.newest
+        self.closed = record.closed
+        self.start_step = record.start_step
         self.lighthouse = record.lighthouse
         self.epoch = record.epoch + 1
         self.seq = 0
@@ -239,10 +273,6 @@ class JobState:
         self.is_founding = record.is_founding
         self.ended = record.ended
         self.gives_up = record.gives_up
-        # Groups that hold state which this lighthouse knows nothing of: no history is founded beside theirs.
-        self.strangers: dict[str, Stranger] = {}
-        # groups of theirs that are gone for good, as the operator says
-        self.given_up: dict[str, None] = {}
         # who has not connected since this lighthouse began
         self.may_return_until: dict[MemberId, float] = {}
         self._journaled_workers = dict(record.workers)
@@ -252,6 +282,12 @@ class JobState:
             self.incarnation_limit = max(
                 self.incarnation_limit, config.ids_above * INCARNATIONS_RESERVED
             )
+        self.gaps: tuple[Gap, ...] = record.gaps
+        if may_be_old:
+            self.gaps = with_gap(record.gaps, record.newest, self.epoch)
+        if self.ended:
+            # Earlier releases did not write what is closed.
+            self.close(self.issued)
         self._incarnation = self.incarnation_limit
         self.round: OpenRound | None = None
         self.paths = BrokenPaths(config.path_pause_s)
@@ -269,6 +305,70 @@ class JobState:
         self._known_of: tuple[QuorumId | None, ...] = (None,)
         self._known: dict[MemberId, Member] = {}
         self._known_as: dict[str, list[MemberId]] = {}
+
+    def begin(self, now: float) -> None:
+        """Start to wait for everybody whom the record names."""
+        self.began_at = now
+        for member in self.known_members:
+            self.expect_back(member, now + self.config.return_timeout_s)
+        for name in self._record.forgotten or ():
+            self.miss(name, now, None)
+
+    def expect_back(self, member: MemberId, until: float) -> None:
+        """The member has not said Hello to this lighthouse, and is suspected if it stays away."""
+        self.may_return_until[member] = until
+        self.detector.watch(member, until - self.config.heartbeat_timeout_s)
+
+    # ---- who holds which state
+
+    @property
+    def issued(self) -> Branch:
+        """The branch of every quorum that this record has issued, proposals included."""
+        return Branch(self.lighthouse, self.history, self.newest, self.gaps)
+
+    @property
+    def served(self) -> Branch | None:
+        """The branch that ends with the current quorum."""
+        return self.issued.up_to(self.current.id) if self.current is not None else None
+
+    def has_issued(self, lighthouse: str, quorum_id: QuorumId) -> bool:
+        """Return whether the record knows this id, of whichever history it is."""
+        return lighthouse == self.lighthouse and self.issued.has_passed(quorum_id)
+
+    def holders(self) -> Iterator[Peer]:
+        """Yield the members of the current quorum that are here and hold its state."""
+        for member in self.current.member_ids if self.current is not None else ():
+            peer = self.roster.of(member)
+            if peer is None or peer.link is None or member in self.suspects:
+                continue
+            if peer.holds_state and not peer.leaving:
+                yield peer
+
+    def has_holder(self) -> bool:
+        return next(self.holders(), None) is not None
+
+    def miss(self, group: str, now: float, branch: Branch | None) -> bool:
+        """Note that this group may hold state. Returns whether that is news."""
+        if group in self.gone or group in self.missed:
+            return False
+        self.missed[group] = Missed(now, branch)
+        return True
+
+    def stop_missing(self, group: str) -> None:
+        self.missed.pop(group, None)
+        self.strangers.pop(group, None)
+
+    def note_gone(self, group: str) -> None:
+        """No process of this group holds state, until one enters a quorum or says otherwise."""
+        self.gone[group] = None
+        self.stop_missing(group)
+
+    def close(self, branch: Branch) -> None:
+        """State on this branch counts no more."""
+        if branch.history and not any(closed.continues(branch) for closed in self.closed):
+            self.closed = (*self.closed, branch)[-CLOSED_KEPT_MAX:]
+
+    # ---- quorums
 
     @property
     def known_members(self) -> dict[MemberId, Member]:
@@ -302,22 +402,41 @@ class JobState:
         self.newest = QuorumId(self.epoch, self.seq)
         return Quorum(self.newest, ordered, store or ordered[0].store)
 
-    def take_over(
-        self, quorum: Quorum, lighthouse: str, history: str, newest: QuorumId, incarnation: int
-    ) -> None:
-        """Continue from the members' own quorum. New ids are above all ids that the members know."""
+    def enter(self, quorum: Quorum) -> None:
+        """Make this quorum the current one. Its members hold the state, or are about to."""
+        self.current = quorum
+        for member in quorum.member_ids:
+            self.gone.pop(member.replica_id, None)
+
+    def begin_epoch(self, epoch: int) -> None:
+        """Issue ids of this later epoch from now on."""
+        self.gaps = with_gap(self.gaps, self.newest, epoch)
+        self.epoch, self.seq = epoch, 0
+
+    def take_over(self, quorum: Quorum, branch: Branch) -> None:
+        """Continue from the members' own quorum, the last of `branch`."""
         self.forget_quorums()
-        self.lighthouse, self.history, self.current = lighthouse, history, quorum
-        self.epoch, self.seq, self.newest = (
-            max(self.epoch, newest.epoch + 1),
-            0,
-            max(self.newest, newest),
-        )
-        self._incarnation = max(self._incarnation, incarnation)
-        self.incarnation_limit = max(self.incarnation_limit, incarnation)
-        self.ended, self.gives_up, self.forgotten = False, False, None
-        self.strangers.clear()
-        self.given_up.clear()
+        self.lighthouse, self.history, self.current = branch.lighthouse, branch.history, quorum
+        self.newest, self.gaps = branch.newest, branch.gaps
+        self.begin_epoch(max(self.epoch, self.config.ids_above, quorum.id.epoch) + 1)
+        self.newest = self.counter = QuorumId(self.epoch, 0)
+        self.ended, self.gives_up, self.start_step = False, False, 0
+        self.evicted.clear()
+        self.stuck.clear()
+        self._journaled_workers = {
+            s.hello.report.member: s.hello.workers for s in self.strangers.values()
+        }
+        for name, missed in list(self.missed.items()):
+            stranger = self.strangers.get(name)
+            where = stranger.branch if stranger is not None else missed.branch
+            if where is None or branch.continues(where):
+                self.stop_missing(name)
+
+    def raise_incarnations(self, taken: int) -> None:
+        """Give no number up to this one, and none that a lost record may have given."""
+        floor = max(taken, self.config.ids_above * INCARNATIONS_RESERVED)
+        self._incarnation = max(self._incarnation, floor)
+        self.incarnation_limit = max(self.incarnation_limit, floor)
 
     def new_incarnation(self, out: list[Effect]) -> int:
         """A number that no lighthouse of this job has used before."""
@@ -340,11 +459,14 @@ class JobState:
             ended=self.ended,
             leaving=tuple(self.leaving),
             gives_up=self.gives_up,
-            forgotten=tuple(self.forgotten) if self.forgotten is not None else None,
+            forgotten=tuple(self.missed) if self.missed or self.is_clueless else None,
             newest=self.newest,
             workers=tuple(
                 (m, workers) for m in self.known_members if any(workers := self.workers_of(m))
             ),
+            gaps=self.gaps,
+            closed=self.closed,
+            start_step=self.start_step,
         )
         return Persist(record)
 
@@ -353,18 +475,12 @@ class JobState:
         peer = self.roster.of(member)
         return peer.hello.workers if peer is not None else self._journaled_workers.get(member, ())
 
-    @property
-    def how_to_give_up(self) -> str:
-        """What an operator can do when the state that members hold is lost to this lighthouse."""
-        return (
-            f"Start them again. If they are gone for good, `everstep new-history --job {self.config.job_id}` gives up "
-            "what they had in memory, and the job goes on from its newest checkpoint"
-        )
-
     def forget_quorums(self) -> None:
         """Drop every quorum, and with it all membership."""
         self.current, self.round, self.wanted = None, None, None
         self.is_founding = False
+        # The quorum of another lighthouse may have the same id.
+        self._known_of, self._known, self._known_as = (None,), {}, {}
         self.proposals.clear()
         self.suspects.clear()
         self.departed.clear()
@@ -377,18 +493,3 @@ class JobState:
 
     def is_evicted(self, member: MemberId) -> bool:
         return member.incarnation <= self.evicted.get(member.replica_id, 0)
-
-
-def _forgetting(record: JournalRecord) -> JournalRecord:
-    """What remains of a record that may not be the latest."""
-    members = record.current.member_ids if record.current is not None else ()
-    names = dict.fromkeys([*(record.forgotten or ()), *(member.replica_id for member in members)])
-    return msgspec.structs.replace(
-        record,
-        history="",
-        current=None,
-        proposals=(),
-        leaving=(),
-        is_founding=False,
-        forgotten=tuple(names),
-    )

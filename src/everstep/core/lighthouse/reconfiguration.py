@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from everstep.core.lighthouse import way_out
 from everstep.core.lighthouse.decision import (
     Lost,
     Pending,
@@ -11,7 +12,7 @@ from everstep.core.lighthouse.decision import (
     count_round,
     resolve,
 )
-from everstep.core.lighthouse.lighthouse_state import JobState, OpenRound
+from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState, OpenRound
 from everstep.core.lighthouse.progress import is_of_the_script
 from everstep.core.messages import (
     Cause,
@@ -39,8 +40,7 @@ from everstep.core.types import (
 )
 
 PROPOSAL_PAUSE_MIN_S = 0.01  # a shorter one saves nothing
-# Its agent says so, or it has said so itself: no process of this member trains.
-KNOWN_DEAD = (Cause.PROCESS_EXITED, Cause.LEFT)
+NOBODY_HOLDS = "every group that held the state is dead; the next one that comes begins anew"
 
 
 class Reconfigurer:
@@ -60,6 +60,8 @@ class Reconfigurer:
         """There is evidence that `member` failed. It may still be cleared until a Grant leaves it out."""
         state = self._state
         self._joiners.pop(member, None)
+        if cause in KNOWN_DEAD and member in state.known_members:
+            state.note_gone(member.replica_id)
         if member in state.suspects:
             if cause is Cause.PROCESS_EXITED or state.suspects[member] in (
                 Cause.SILENT,
@@ -252,24 +254,13 @@ class Reconfigurer:
             case Lost(is_unused) if is_unused:
                 return self._abandon_founding()
             case Lost():
-                return self._say_waiting(self._why_lost())
+                return self._say_waiting(way_out.waiting(state, now) or NOBODY_HOLDS)
             case Won(survivors):
                 out = self._judge_paths(survivors, now)
                 return out + self._grant(
                     tuple(m for m in survivors if m not in state.suspects), now
                 )
         raise AssertionError("unreachable")
-
-    def _why_lost(self) -> str:
-        suspects, is_replaced = self._state.suspects, self._roster.is_replaced
-        living = [
-            m for m, cause in suspects.items() if cause not in KNOWN_DEAD and not is_replaced(m)
-        ]
-        if not living:
-            return "every group that held the state is dead; the next one that comes begins anew"
-        names = ", ".join(dict.fromkeys(member.replica_id for member in living[:NAMES_MAX]))
-        text = f"the state is held by groups that do not answer, and may train on: {names}"
-        return f"{text}. {self._state.how_to_give_up}"
 
     def _judge_paths(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
         """Make members suspects that must make way because another member cannot reach them."""
@@ -307,6 +298,7 @@ class Reconfigurer:
         for member in state.current.member_ids:
             if member in state.round.reports and self._roster.is_connected(member):
                 self._joiners[member] = None
+                state.note_gone(member.replica_id)
             else:
                 out += self._refuse(member, "its quorum was founded anew without it")
         state.forget_quorums()
@@ -375,6 +367,7 @@ class Reconfigurer:
             answered_none = report is not None and not report.has_state and member not in suspects
             if answered_none and self._roster.is_connected(member):
                 self._joiners[member] = None
+                self._state.note_gone(member.replica_id)
             elif not old.is_member(member) and member in self._joiners and member not in suspects:
                 continue  # proposed, never switched: it waits for the next proposal
             else:
@@ -427,27 +420,30 @@ class Reconfigurer:
             or quorum_id not in state.proposals
         ):
             return False
-        old, state.current = state.current, state.proposals[quorum_id]
+        old, new = state.current, state.proposals[quorum_id]
+        state.enter(new)
         state.is_founding = False
         state.wanted = None  # proposed again under a new id: who has just come in was never sent it
         for other in [q for q in state.proposals if q <= quorum_id]:
             del state.proposals[other]
-        left = [m for m in old.member_ids if not state.current.is_member(m)]
-        for member in state.current.member_ids:
+        for member in new.member_ids:
             self._joiners.pop(member, None)
-        out.append(of_quorum(EventKind.QUORUM_CHANGED, state.current, old))
-        for member in left:
+        told: list[Effect] = [of_quorum(EventKind.QUORUM_CHANGED, new, old)]
+        for member in [m for m in old.member_ids if not new.is_member(m)]:
             if member not in state.departed:
                 why = "at a step boundary, as asked"
-                out.append(of_member(EventKind.MEMBER_LEFT, member, quorum=old, evidence=why))
+                told.append(of_member(EventKind.MEMBER_LEFT, member, quorum=old, evidence=why))
             state.leaving.pop(member, None)
             state.suspects.pop(member, None)
             state.departed.pop(member, None)
             state.evict(member)
+            state.note_gone(member.replica_id)
             refusal = Refused(
                 RefusalCode.DRAINED, "the others went on without it, as was asked", member
             )
-            out += self._roster.send(refusal, [member])
+            told += self._roster.send(refusal, [member])
+        # Joiners get the state only after the record has them as members, and so as its holders.
+        out += [state.persist(), *told]
         return True
 
     def switch_joiners(self) -> list[Effect]:

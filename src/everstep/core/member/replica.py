@@ -173,6 +173,8 @@ class Replica(ReplicaState):
         match message:
             case Welcome():
                 return self._welcome(message, now)
+            case Waiting(reason, is_warning=True):
+                return self._warn(reason)
             case Waiting(reason):
                 self.waiting_for = reason
                 return [Log("waiting", {"why": reason})]
@@ -205,7 +207,11 @@ class Replica(ReplicaState):
         ):
             # it answers a Hello from before an eviction; the one sent since is answered next
             return []
-        self.lighthouse, self._is_stranger = message.lighthouse, False
+        if message.lighthouse != self.lighthouse:
+            # The quorums of another lighthouse mean nothing to this one.
+            self._lists.clear()
+        self.lighthouse, self._gaps = message.lighthouse, message.gaps
+        self._stranger_because = ""
         self.member = message.member
         if self.waiting_for == THE_LIGHTHOUSE:
             self.waiting_for = "the other groups to come to the end of a step"
@@ -322,10 +328,10 @@ class Replica(ReplicaState):
         if message.code is RefusalCode.JOB_FINISHED:
             self.has_left = True
             return [Log("nothing left to do", {"detail": message.detail})]
-        self._is_stranger |= message.code is RefusalCode.STRANGER
+        if message.code is RefusalCode.STRANGER:
+            return self._refused_as_stranger(message)
         if message.code is not RefusalCode.EVICTED:
-            if message.code is not RefusalCode.STRANGER or self.lineage is None:
-                self.refusal = message
+            self.refusal = message
             return [Log("refused", {"code": message.code.value, "detail": message.detail})]
         if message.member != self.member:
             return []
@@ -339,6 +345,20 @@ class Replica(ReplicaState):
         self.has_dropped = False
         self.waiting_for = "an invitation to rejoin after " + message.detail
         return out + self._send(self.hello())
+
+    def _refused_as_stranger(self, message: Refused) -> list[Effect]:
+        """It goes on as it can, and asks again. A first refusal only asks for its member list."""
+        out: list[Effect] = [Log("refused", {"code": message.code.value, "detail": message.detail})]
+        if self._stranger_because == message.detail:
+            out += self._warn(message.detail)
+        self._stranger_because = message.detail or message.code.value
+        return out
+
+    def _warn(self, text: str) -> list[Effect]:
+        if text == self._warned_of:
+            return []
+        self._warned_of = text
+        return [Log("operator needed", {"why": text})]
 
     def _drop_state(self) -> None:
         """The state no longer counts. The member will fetch that of the others."""

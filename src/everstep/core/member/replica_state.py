@@ -7,6 +7,7 @@ Ready can report it, and until the Grant only the transitions of L2 and L5 happe
 
 import enum
 
+from everstep.core.branches import Gap
 from everstep.core.member.replica_events import (
     Batch,
     Beginning,
@@ -62,6 +63,7 @@ PAUSE_S = 1.0  # a heartbeat so late says that nothing of this process ran meanw
 BEATS_MISSED = 4  # until the lighthouse takes a member for silent
 THE_LIGHTHOUSE = "the lighthouse"
 LISTS_KEPT_MAX = 16  # member lists kept so that the lighthouse may send differences
+PEERS_NAMED_MAX = 16  # in each Hello; a stranger's second one has its whole quorum
 
 
 class Turn(enum.Enum):
@@ -134,7 +136,10 @@ class ReplicaState:
         # the newest that it severed while it had no state
         self._left_quorum: QuorumId | None = None
         self._is_up = False
-        self._is_stranger = False  # to the lighthouse that it asked last
+        # Why the lighthouse that it asked last has refused it as a stranger; "" if it has not.
+        self._stranger_because = ""
+        self._warned_of = ""
+        self._gaps: tuple[Gap, ...] = ()
         self._is_ready = False  # to join: no Hello before
         self.wants_to_leave = False
         self._leave_at: float | None = None
@@ -407,6 +412,8 @@ class ReplicaState:
 
     def hello(self) -> Hello:
         config = self.config
+        last = self.quorum or max(self._lists.values(), key=lambda known: known.id, default=None)
+        peers = last.member_ids[:PEERS_NAMED_MAX] if last is not None else ()
         return Hello(
             report=self.report(),
             nonce=config.nonce,
@@ -418,9 +425,12 @@ class ReplicaState:
             init_sync=config.init_sync,
             start_step=config.start_step,
             workers=config.workers,
-            quorum=self.quorum if self._is_stranger else None,
+            quorum=self.quorum if self._stranger_because else None,
             gone=tuple(self._gone)[:NAMES_MAX] if self.quorum is not None else (),
             script=config.script,
+            gaps=self._gaps,
+            peers=tuple(member.replica_id for member in peers),
+            round=self.round,
         )
 
     # ---- entering and leaving quorums

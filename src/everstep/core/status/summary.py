@@ -26,13 +26,19 @@ def summary(
     """Plain JSON values. `at`: the time now, in the chronicle's terms. Shows at most
     `rows_max` groups, those in trouble rather than others."""
     present = {row["replica_id"]: row for row in job["members"] if row["connected"]}
-    states = {name: _state_of(row) for name, row in present.items()}
+    missed = {row["group"]: row for row in job["missed"]}
+    states: dict[str, GroupState | None] = dict.fromkeys(missed, GroupState.SILENT)
+    states |= {row["group"]: GroupState.WAITING for row in job["strangers"]}
+    states |= {name: _state_of(row) for name, row in present.items() if name not in missed}
     chronicle.agree({name: state for name, state in states.items() if state is not None}, at)
     records = sorted(
         chronicle.groups.values(), key=lambda r: (r.state in WELL, natural_key(r.name))
     )
     shown = sorted(records[:rows_max], key=lambda r: natural_key(r.name))
     rows = [_row(record, present.get(record.name), job_id, job) for record in shown]
+    for row, record in zip(rows, shown, strict=True):
+        if record.name in missed:
+            row |= _of_a_missed_group(missed[record.name], record, at)
     # RUNNING: no replica group
     uncounted = (GroupState.RUNNING, GroupState.LEFT, GroupState.FINISHED)
     wanted = [record for record in records if record.state not in uncounted]
@@ -71,6 +77,16 @@ def summary(
     }
 
 
+def _of_a_missed_group(missed: Job, record: GroupRecord, at: float) -> dict[str, object]:
+    """Return what a group's row says while the job waits for that group."""
+    why = "it may hold the job's state, so the job waits for it"
+    return {
+        "since": round(at - missed["for_s"], 3),
+        "why": f"{why} ({record.failure})" if record.failure else why,
+        "next": missed["next"],
+    }
+
+
 def _state_of(row: Job) -> GroupState | None:
     """By the machine's word; None where the events know better."""
     match row["state"]:
@@ -90,6 +106,8 @@ def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[str
         return "finished", ""
     if job["waits"]:
         return "waiting", job["waits"]
+    if job["choice"]:
+        return "training", job["choice"]
     if training:
         pace = job["pace"]
         silence_s, usual = pace["step_s_ago"], pace["usual_steps_per_s"]
@@ -168,7 +186,7 @@ def _why(record: GroupRecord, job: Job) -> str:
         case GroupState.FAILED | GroupState.RESTARTING | GroupState.SILENT:
             return record.failure or record.why
         case GroupState.WAITING:
-            return job["waits"] or "it is ready"
+            return job["choice"] or job["waits"] or "it is ready"
         case GroupState.STARTING:
             failed = f"it failed ({record.failure}), and " if record.failure else ""
             return f"{failed}its processes load; its first step has not begun"
@@ -197,7 +215,7 @@ def _next(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> str
             return "if it does not answer, the others go on without it"
         case GroupState.STARTING:
             return "it joins the others when its script begins the first step"
-        case GroupState.WAITING if not job["waits"]:
+        case GroupState.WAITING if not job["waits"] and not job["choice"]:
             return "it enters at the next step boundary"
         case GroupState.RECOVERING if member is not None and member["recovery"]:
             return progress(member["recovery"])

@@ -1,0 +1,60 @@
+"""Tells from quorum ids whether one state of a job came of another.
+
+Quorum ids grow for ever, but a higher id alone proves nothing. A lighthouse that starts on an old
+record takes a new epoch, and so issues ids above all that its lost records had. So each start
+leaves a gap: the ids between the record's newest and the new epoch. A member whose quorum has an id
+in a gap knows something that the record never knew, however often the lighthouse has started since.
+
+Members hear of the gaps in Welcome and repeat them in Hello, so the gaps outlive a journal, too.
+"""
+
+import msgspec
+
+from everstep.core.types import QuorumId
+
+# Older gaps are dropped. That takes so many starts with a change of the quorum after each.
+GAPS_MAX = 64
+_LAST_ID = QuorumId(1 << 62, 0)
+
+
+class Gap(msgspec.Struct, frozen=True, array_like=True):
+    """The ids after `after` whose epoch is below `epoch`. This record has issued none of them."""
+
+    after: QuorumId
+    epoch: int
+
+
+class Branch(msgspec.Struct, frozen=True, array_like=True):
+    """The quorums that a history has gone through up to `newest`: all but those in the gaps."""
+
+    lighthouse: str
+    history: str
+    newest: QuorumId
+    gaps: tuple[Gap, ...] = ()
+
+    def has_passed(self, quorum_id: QuorumId) -> bool:
+        """Return whether this id, if it is of the same lighthouse, lies on the way to `newest`."""
+        if quorum_id > self.newest:
+            return False
+        return not any(gap.after < quorum_id and quorum_id.epoch < gap.epoch for gap in self.gaps)
+
+    def continues(self, other: "Branch") -> bool:
+        """Return whether this branch is `other`, or came of it."""
+        is_one_history = (self.lighthouse, self.history) == (other.lighthouse, other.history)
+        return is_one_history and self.has_passed(other.newest)
+
+    def up_to(self, quorum_id: QuorumId) -> "Branch":
+        """Return the part of this branch that ends with that quorum."""
+        gaps = tuple(gap for gap in self.gaps if gap.epoch <= quorum_id.epoch)
+        return Branch(self.lighthouse, self.history, quorum_id, gaps)
+
+    def whole_history(self) -> "Branch":
+        """Return a branch that continues every branch of this history."""
+        return Branch(self.lighthouse, self.history, _LAST_ID)
+
+
+def with_gap(gaps: tuple[Gap, ...], after: QuorumId, epoch: int) -> tuple[Gap, ...]:
+    """Add the gap from `after` to `epoch`. If no id was issued since the last one, that grows."""
+    if gaps and after <= QuorumId(gaps[-1].epoch, 0):
+        return (*gaps[:-1], Gap(gaps[-1].after, epoch))
+    return (*gaps, Gap(after, epoch))[-GAPS_MAX:]

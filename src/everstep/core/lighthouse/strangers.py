@@ -1,0 +1,406 @@
+"""Decides what becomes of state that a process brings along (rules G10 to G12 of docs/protocol.md).
+
+A record never beats a living group that knows more. A process with state gives way only if a
+member that lives carries its history on, the job has finished with it, or the operator has given it
+up. Any other that is not in the quorum is a stranger: it keeps its state, trains on if it can, and
+asks again. Nothing is founded meanwhile.
+
+If the lighthouse serves nobody with state, it takes over the newest quorum of the strangers, once
+every member of that is here or gone for certain. A majority is not enough: a missing member may
+have gone on alone. If it does serve somebody, two states are rivals, and the operator chooses.
+"""
+
+import msgspec
+
+from everstep.core.branches import Branch
+from everstep.core.lighthouse import way_out
+from everstep.core.lighthouse.founding import GIVEN_UP
+from everstep.core.lighthouse.lighthouse_state import JobState, Missed, Stranger
+from everstep.core.lighthouse.reconfiguration import Reconfigurer
+from everstep.core.lighthouse.way_out import Rival
+from everstep.core.messages import Close, Effect, Hello, Log, Refused, Waiting
+from everstep.core.status.events import EventKind, of_member
+from everstep.core.types import Quorum, QuorumId, RefusalCode
+
+Verdict = tuple[Refused | None, list[Effect]]
+
+
+class Strangers:
+    """Judges every Hello before admission.py places its sender. Changes the shared JobState."""
+
+    def __init__(self, state: JobState, changes: Reconfigurer) -> None:
+        self._state = state
+        self._roster = state.roster
+        self._changes = changes
+        # The operator gave up state of which the lighthouse knew only that somebody may hold it.
+        self._is_unheard_state_given_up = False
+        self._has_operator_spoken = False
+        self._tidied_in: QuorumId | None = None
+        # What was said of the rivals, and who they were. Their steps go on; the text stays.
+        self._choice: tuple[object, str] = (None, "")
+        self._is_choice_told = False
+
+    # ---- a Hello
+
+    def judge(self, hello: Hello, now: float) -> Verdict:
+        """Return the refusal, or None if the process may be placed, and what else is to be done."""
+        state = self._state
+        branch = _branch_of(hello)
+        if branch is None:
+            out = self._doubt_the_record(hello, None, now) + self._hear_of_peers(hello, now)
+            self._note_ids(hello)
+            return None, out
+        state.gone.pop(hello.report.member.replica_id, None)
+        verdict = self._judge_state(hello, branch, now)
+        self._note_ids(hello)
+        return verdict
+
+    def _judge_state(self, hello: Hello, branch: Branch, now: float) -> Verdict:
+        state, name = self._state, hello.report.member.replica_id
+        is_member = self._is_member(hello, branch)
+        if not is_member and self._is_over(hello, branch):
+            state.stop_missing(name)
+            return self._give_way(hello)
+        out = self._doubt_the_record(hello, branch, now)
+        if state.current is not None and (is_member or self._is_carried_on(branch)):
+            state.stop_missing(name)
+            return None, out
+        out += self._note_stranger(hello, branch, now)
+        newest, why = self._branch_to_take_over(now)
+        if newest is not None:
+            # Now it is a member, was left out of that quorum, or is its rival.
+            out += self._take_over(newest, now)
+            refusal, more = self._judge_state(hello, branch, now)
+            return refusal, out + more
+        detail = f"{why}. Group {name} keeps its state meanwhile"
+        return Refused(RefusalCode.STRANGER, detail), out + self._tell_the_choice(now)
+
+    def _is_member(self, hello: Hello, branch: Branch) -> bool:
+        """Return whether the process is in the current quorum, or has entered a proposed one."""
+        state, member = self._state, hello.report.member
+        served = state.served
+        if served is None or not state.issued.continues(branch):
+            return False
+        if branch.newest in state.proposals:
+            return state.proposals[branch.newest].is_member(member)
+        return served.continues(branch) and state.is_current(member)
+
+    def _is_carried_on(self, branch: Branch) -> bool:
+        """Return whether a member is here that holds what became of this state."""
+        served = self._state.served
+        return served is not None and served.continues(branch) and self._state.has_holder()
+
+    def _is_over(self, hello: Hello, branch: Branch) -> bool:
+        """Return whether the job has finished with this state, or it was given up or saved."""
+        state = self._state
+        if any(closed.continues(branch) for closed in state.closed):
+            return True
+        is_known = state.has_issued(hello.lighthouse, branch.newest)
+        if state.gives_up and (is_known or self._has_operator_spoken):
+            return True
+        if not is_known:
+            return self._is_unheard_state_given_up
+        return self._is_in_checkpoint(hello, branch)
+
+    def _is_in_checkpoint(self, hello: Hello, branch: Branch) -> bool:
+        """Return whether the next history starts from a checkpoint that has all of these steps."""
+        state, report = self._state, hello.report
+        if state.current is not None:
+            start_step = state.start_step if branch.history != state.history else -1
+        else:
+            joiners = filter(None, map(self._roster.of, state.joiners))
+            start_step = max((peer.hello.start_step for peer in joiners), default=-1)
+        # One that is settled may have made another step since it said this.
+        return report.step < start_step or (report.step == start_step and report.is_unsettled)
+
+    def _give_way(self, hello: Hello) -> Verdict:
+        state, member = self._state, hello.report.member
+        if state.gives_up:
+            return Refused(RefusalCode.JOB_ENDED, GIVEN_UP), []
+        if state.current is None and (state.ended or not state.joiners):
+            # If it went on under a new incarnation, it would found a history with stale weights.
+            return Refused(RefusalCode.JOB_ENDED, "the job ended while this group was away"), []
+        detail = f"the job has gone on without the state of {member}; it recovers and joins again"
+        out: list[Effect] = [of_member(EventKind.MEMBER_EVICTED, member, evidence=detail)]
+        return Refused(RefusalCode.EVICTED, detail, member, state.new_incarnation(out)), out
+
+    # ---- the record
+
+    def _doubt_the_record(self, hello: Hello, branch: Branch | None, now: float) -> list[Effect]:
+        """Forget the record's quorums if this process proves that the job has moved past them.
+
+        If the lighthouse has decided anything on that record, it is too late: then they are rivals.
+        """
+        state, newest = self._state, hello.report.newest
+        served = state.served
+        if served is None or hello.lighthouse != state.lighthouse:
+            return []
+        is_further = (
+            branch is not None
+            and branch.continues(served)
+            and not state.has_issued(hello.lighthouse, branch.newest)
+        )
+        knows_more = (
+            newest is not None
+            and self._is_news(hello)
+            and Branch(hello.lighthouse, "", newest, hello.gaps).has_passed(served.newest)
+        )
+        if not is_further and not knows_more:
+            return []
+        why = f"{hello.report.member} knows quorum {newest}, which the journal never had"
+        for member in state.known_members:
+            state.miss(member.replica_id, now, served)
+        closing = self._close_links("the lighthouse's journal is out of date: say Hello again")
+        state.forget_quorums()
+        state.history = ""
+        return [state.persist(), Log("journal is out of date", {"why": why}), *closing]
+
+    def _is_news(self, hello: Hello) -> bool:
+        """Return whether the process has heard of a quorum that neither record nor life knows."""
+        state, newest = self._state, hello.report.newest
+        if newest is None or state.has_issued(hello.lighthouse, newest):
+            return False
+        return hello.lighthouse != state.lighthouse or newest > state.counter
+
+    def _hear_of_peers(self, hello: Hello, now: float) -> list[Effect]:
+        """A process without state was in a quorum that the record lacks: its peers may hold some."""
+        state = self._state
+        if not self._is_news(hello) or state.gives_up or state.has_holder():
+            return []
+        others = (name for name in hello.peers if name != hello.report.member.replica_id)
+        are_new = [state.miss(name, now, None) for name in others]
+        return [state.persist()] if any(are_new) else []
+
+    def _note_ids(self, hello: Hello) -> None:
+        """Make sure that the process takes this lighthouse's next quorum and round for new ones."""
+        state = self._state
+        newest = hello.report.newest or QuorumId(0, 0)
+        is_ours = hello.lighthouse == state.lighthouse
+        if is_ours:
+            state.counter = max(state.counter, newest)
+        is_ahead = newest > QuorumId(state.epoch, state.seq if is_ours else 0)
+        rounds = state.rounds if is_ours else 0
+        if is_ahead or (hello.round.epoch, hello.round.n) > (state.epoch, rounds):
+            state.begin_epoch(max(newest.epoch, hello.round.epoch) + 1)
+
+    def _close_links(self, why: str) -> list[Effect]:
+        """Forget every process. Those that live say Hello again, and are judged anew."""
+        state = self._state
+        out: list[Effect] = []
+        for peer in list(self._roster.peers()):
+            if peer.link is not None:
+                out.append(Close(peer.link, why))
+            state.detector.forget(peer.member)
+            self._roster.forget(peer.member)
+        for member in state.known_members:
+            state.detector.forget(member)
+        state.joiners.clear()
+        state.may_return_until.clear()
+        return out
+
+    # ---- strangers
+
+    def _note_stranger(self, hello: Hello, branch: Branch, now: float) -> list[Effect]:
+        state, report = self._state, hello.report
+        name = report.member.replica_id
+        out: list[Effect] = []
+        before = state.strangers.get(name)
+        if before is None:
+            fields = {"group": name, "step": report.step, "quorum": str(report.quorum_id)}
+            out.append(Log("stranger refused", {**fields, "its_lighthouse": hello.lighthouse}))
+        state.strangers[name] = Stranger(hello, branch, now, before.came_at if before else now)
+        if state.ended:
+            state.ended, state.history = False, ""
+        state.is_clueless = False
+        peers = [m.replica_id for m in hello.quorum.member_ids] if hello.quorum else hello.peers
+        are_new = [state.miss(group, now, branch) for group in (name, *peers)]
+        state.missed[name] = Missed(now, branch)
+        return [state.persist(), *out] if any(are_new) else out
+
+    def tidy(self) -> None:
+        """Stop waiting for state that the job has moved past. Cheap unless the quorum has changed."""
+        state = self._state
+        quorum_id = state.current.id if state.current is not None else None
+        if quorum_id == self._tidied_in:
+            return
+        self._tidied_in = quorum_id
+        past = list(state.closed)
+        if state.served is not None and state.missed and state.has_holder():
+            past.append(state.served)
+        for name, missed in list(state.missed.items()):
+            if missed.branch is not None and any(b.continues(missed.branch) for b in past):
+                state.stop_missing(name)
+
+    def _newest_branches(self, strangers: list[Stranger]) -> list[Branch]:
+        """Return the branches that no other continues, the one with the most steps first."""
+        by_step = sorted(strangers, key=lambda stranger: -stranger.hello.report.step)
+        branches = list(dict.fromkeys(stranger.branch for stranger in by_step))
+        return [
+            branch
+            for branch in branches
+            if not any(
+                other.newest > branch.newest and other.continues(branch) for other in branches
+            )
+        ]
+
+    def _quorum_of(self, branch: Branch) -> Quorum | None:
+        """Return the member list of the branch's last quorum, which comes with a second Hello."""
+        lists = (s.hello.quorum for s in self._state.strangers.values() if s.branch == branch)
+        return next((q for q in lists if q is not None and q.id == branch.newest), None)
+
+    def _branch_to_take_over(self, now: float) -> tuple[Branch | None, str]:
+        """Return the branch whose last quorum can be taken over now, or None and the reason."""
+        state = self._state
+        strangers = list(state.strangers.values())
+        if state.served is not None:
+            if choice := self.choice(now):
+                return None, choice
+            strangers = [s for s in strangers if not state.served.continues(s.branch)]
+            if not strangers or not self._is_nobody_back(now):
+                reason = "the lighthouse waits for the groups of the newest quorum that it knows"
+                return None, way_out.waiting(state, now) or reason
+        branch = self._newest_branches(strangers)[0]
+        quorum = self._quorum_of(branch)
+        if quorum is None or not self._is_complete(quorum, branch, now):
+            reason = f"the lighthouse goes on from quorum {branch.newest} when all of it is heard"
+            return None, way_out.waiting(state, now) or reason
+        came_at = min(stranger.came_at for stranger in strangers)
+        was_left_out = state.has_issued(branch.lighthouse, branch.newest)
+        if was_left_out and not state.joiners and now < came_at + state.config.join_timeout_s:
+            return None, "a group that starts again may bring a checkpoint with more steps"
+        return branch, ""
+
+    def _is_nobody_back(self, now: float) -> bool:
+        """Return whether no member of the record has said Hello, and their time for it is over."""
+        state = self._state
+        deadlines = [state.may_return_until.get(member) for member in state.known_members]
+        return all(deadline is not None and now >= deadline for deadline in deadlines)
+
+    def _is_complete(self, quorum: Quorum, branch: Branch, now: float) -> bool:
+        state = self._state
+        for member in quorum.member_ids:
+            stranger = state.strangers.get(member.replica_id)
+            is_here = stranger is not None and stranger.is_here(now)
+            if not is_here and member.replica_id not in state.gone:
+                state.miss(member.replica_id, now, branch)
+                return False
+        return True
+
+    def _take_over(self, branch: Branch, now: float) -> list[Effect]:
+        """Go on from the last quorum of this branch. Whoever was served before is judged anew."""
+        state, config = self._state, self._state.config
+        quorum = self._quorum_of(branch)
+        assert quorum is not None
+        hellos = [s.hello for s in state.strangers.values() if branch.continues(s.branch)]
+        members = [*quorum.member_ids, *(hello.report.member for hello in hellos)]
+        state.raise_incarnations(max(member.incarnation for member in members))
+        out: list[Effect] = []
+        # A joiner's incarnation may have been another's in what the record lacks.
+        for joiner in state.joiners:
+            out += self._changes.tell_evicted(joiner, "the lighthouse takes over a running job")
+        out += self._close_links("the lighthouse takes over a running job: say Hello again")
+        for hello in hellos:
+            self._note_ids(hello)
+        state.take_over(quorum, branch)
+        for member in quorum.member_ids:
+            is_gone = member.replica_id in state.gone
+            state.expect_back(
+                member, now + (config.gone_return_timeout_s if is_gone else config.return_timeout_s)
+            )
+        fields = {"quorum": str(quorum.id), "members": len(quorum.members), "epoch": state.epoch}
+        return [state.persist(), *out, Log("job taken over", {**fields, "history": state.history})]
+
+    # ---- rivals
+
+    def rivals(self, now: float) -> list[Rival]:
+        """Return the states between which the operator has to choose, the served one first."""
+        state = self._state
+        served = state.served
+        if served is None or not state.strangers or not state.has_holder():
+            return []
+        here = [
+            stranger
+            for stranger in state.strangers.values()
+            if stranger.is_here(now) and not served.continues(stranger.branch)
+        ]
+        if not here:
+            return []
+        holders = list(state.holders())
+        step = max(max(peer.heartbeat.step, peer.hello.report.step) for peer in holders)
+        names = [peer.member.replica_id for peer in holders]
+        # Where two processes have one name, `keep` means the stranger.
+        found = [Rival([name for name in names if name not in state.strangers], step)]
+        for branch in self._newest_branches(here):
+            reports = [s.hello.report for s in here if s.branch == branch]
+            names = [report.member.replica_id for report in reports]
+            found.append(Rival(names, max(report.step for report in reports)))
+        return found
+
+    def choice(self, now: float) -> str:
+        """Return what members are told while there are rivals; "" if there are none."""
+        rivals = self.rivals(now)
+        if not rivals:
+            return ""
+        groups = [rival.groups for rival in rivals]
+        if groups != self._choice[0]:
+            self._choice = groups, way_out.choice(self._state.config, rivals)
+            self._is_choice_told = False
+        return self._choice[1]
+
+    def _tell_the_choice(self, now: float) -> list[Effect]:
+        """The served members train and wait for nothing, so they are warned."""
+        choice = self.choice(now)
+        if not choice or self._is_choice_told:
+            return []
+        self._is_choice_told = True
+        sends = self._roster.send(Waiting(choice, is_warning=True), self._state.known_members)
+        return [*sends, Log("two states", {"why": choice})]
+
+    def can_keep(self, group: str, now: float) -> bool:
+        """Return whether this group holds one of the rival states."""
+        if not any(group in rival.groups for rival in self.rivals(now)):
+            return False
+        stranger = self._state.strangers.get(group)
+        return stranger is None or self._quorum_of(stranger.branch) is not None
+
+    def keep(self, group: str, now: float) -> list[Effect]:
+        """The operator chooses the state of this group. Its rivals give way when they ask next."""
+        state = self._state
+        if not self.can_keep(group, now):
+            return []
+        chosen = state.strangers.get(group)
+        kept = chosen.branch if chosen is not None else state.served
+        assert kept is not None
+        for stranger in state.strangers.values():
+            if not kept.continues(stranger.branch) and not stranger.branch.continues(kept):
+                # It may enter a quorum that was proposed to it before it asks again.
+                newest = stranger.hello.report.newest or stranger.branch.newest
+                state.close(msgspec.structs.replace(stranger.branch, newest=newest))
+        out: list[Effect] = [Log("state chosen", {"group": group, "history": kept.history})]
+        state.strangers = {n: s for n, s in state.strangers.items() if kept.continues(s.branch)}
+        state.missed.clear()
+        if chosen is None:
+            return [state.persist(), *out]
+        state.close(state.issued)
+        return out + self._take_over(kept, now)
+
+    def give_all_up(self) -> None:
+        """The operator starts a new history: no state that exists now counts any more."""
+        state = self._state
+        self._has_operator_spoken = True
+        self._is_unheard_state_given_up |= state.is_clueless or bool(state.missed)
+        branches = [state.issued, *(missed.branch for missed in state.missed.values())]
+        branches += [stranger.branch for stranger in state.strangers.values()]
+        for branch in dict.fromkeys(filter(None, branches)):
+            state.close(branch.whole_history())
+        state.strangers.clear()
+        state.missed.clear()
+        state.is_clueless = False
+
+
+def _branch_of(hello: Hello) -> Branch | None:
+    """Return where the state of this process stands; None if it has none."""
+    lineage, quorum_id = hello.report.lineage, hello.report.quorum_id
+    if lineage is None or quorum_id is None:
+        return None
+    return Branch(hello.lighthouse, lineage.history, quorum_id, hello.gaps).up_to(quorum_id)

@@ -1,0 +1,110 @@
+"""Tells people whom a job waits for, since when, and which command ends the wait.
+
+The groups' logs, `everstep status`, `everstep why` and the web page all show these sentences.
+"""
+
+from collections.abc import Sequence
+
+import msgspec
+
+from everstep.core.commands import everstep_command
+from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobConfig, JobState
+
+NAMED_MAX = 8
+DAY_S = 86_400
+
+
+class Rival(msgspec.Struct, frozen=True):
+    """One of several states of a job that exist at once: who holds it, and its last known step."""
+
+    groups: list[str]
+    step: int
+
+
+def missed_groups(state: JobState, now: float) -> dict[str, float]:
+    """Return the groups that the job waits for since they may hold its state, and since when."""
+    if state.current is None:
+        missed = {name: missed.since for name, missed in state.missed.items()}
+        for name, stranger in state.strangers.items():
+            missed[name] = stranger.heard_at
+            if stranger.is_here(now):
+                del missed[name]
+        return missed
+    if state.round is None:
+        return {}
+    reports = state.round.reports
+    is_held = any(report.has_state for report in reports.values())
+    missed = {}
+    for member in state.known_members:
+        cause = state.suspects.get(member)
+        if member in reports or member in state.joiners or cause in KNOWN_DEAD:
+            continue
+        if state.roster.is_replaced(member) or (is_held and member not in state.round.missing):
+            continue
+        if member in state.may_return_until or (cause is not None and not state.round.missing):
+            peer = state.roster.of(member)
+            heard_at = peer.heard_at if peer is not None else state.began_at
+            # The link of a member that is stuck goes on talking.
+            missed[member.replica_id] = min(heard_at, state.round.opened_at)
+    return missed
+
+
+def waiting(state: JobState, now: float) -> str:
+    """Return which groups are missed and what to do about it; "" if nobody is."""
+    config, missed = state.config, missed_groups(state, now)
+    if not missed:
+        return ""
+    names, since = list(missed), _time_of_day(config, max(missed.values()))
+    if len(names) == 1:
+        return (
+            f"group {names[0]} may hold the job's state, and has been missed since {since}. "
+            f"{how_to_give_up(config, names[0])}"
+        )
+    return (
+        f"groups {_listed(names)} may hold the job's state, and have been missed since {since}. "
+        f"Bring them back, or start them again. For each that is gone for good: "
+        f"`{_command(config, 'drain', names[0])}`. {how_to_begin_anew(config)}"
+    )
+
+
+def how_to_give_up(config: JobConfig, group: str) -> str:
+    return (
+        f"Bring it back, or start it again. If it is gone for good, "
+        f"`{_command(config, 'drain', group)}` gives it up. {how_to_begin_anew(config)}"
+    )
+
+
+def how_to_begin_anew(config: JobConfig) -> str:
+    return (
+        f"`{_command(config, 'new-history')}` gives up all that the groups have in memory, and the "
+        "job goes on from its newest checkpoint"
+    )
+
+
+def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
+    """Return the sentences that name each state, and the command that keeps it."""
+    states = [
+        f"that of group{'s' * (len(rival.groups) > 1)} {_listed(rival.groups)} has reached step "
+        f"{rival.step:,} (`{_command(config, 'keep', rival.groups[0])}`)"
+        if rival.groups
+        else f"that of other processes with the same names has reached step {rival.step:,}"
+        for rival in rivals
+    ]
+    return (
+        f"the job has {len(rivals)} states, and none is overwritten until you choose the one to "
+        f"keep: {'; '.join(states)}. The other groups then take it over. {how_to_begin_anew(config)}"
+    )
+
+
+def _command(config: JobConfig, name: str, *arguments: str) -> str:
+    return everstep_command(name, *arguments, job=config.job_id, lighthouse=config.address)
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+    return ", ".join(names[:NAMED_MAX]) + more
+
+
+def _time_of_day(config: JobConfig, instant: float) -> str:
+    minutes, seconds = divmod(int(config.unix_time_at_zero + instant) % DAY_S, 60)
+    return f"{minutes // 60:02}:{minutes % 60:02}:{seconds:02} UTC"

@@ -1,0 +1,97 @@
+"""Watches what a lighthouse decides about state that living processes hold.
+
+I8: a process is told to give its state up only if another one holds what became of that state, or
+has finished with it, or the operator has said so.
+
+I9: no history is founded while a living process holds trained state, if the lighthouse's record or
+a Hello has named that process.
+
+Both are judged at the instant of the decision, from the processes themselves and the messages. They
+read nothing of the lighthouse's state machine.
+"""
+
+from typing import TYPE_CHECKING
+
+from everstep.core.messages import Effect, Grant, Hello, JournalRecord, Publish, Refused, Send
+from everstep.core.status.events import EventKind
+from everstep.core.types import Lineage, MemberId, RefusalCode
+from tests.simulator.checkers import Violation
+
+if TYPE_CHECKING:
+    from tests.simulator.party import Party
+    from tests.simulator.world import World
+
+TAKE_THE_STATE = (RefusalCode.EVICTED, RefusalCode.JOB_ENDED)
+# The lighthouse has settled whose state counts, so earlier names mean nothing any more.
+SETTLING = (EventKind.JOB_FOUNDED, EventKind.JOB_ENDED)
+
+
+class LossWatch:
+    """Watches one life of a lighthouse. Raises Violation."""
+
+    def __init__(self, world: "World", record: JournalRecord | None) -> None:
+        self._world = world
+        # A process is in here until the lighthouse learns that its link has closed.
+        self.linked: dict[int, Party] = {}
+        # By the lighthouse that gave the ids.
+        self._named: dict[tuple[str, MemberId], None] = {}
+        if record is not None:
+            for quorum in filter(None, (record.current, *record.proposals)):
+                self._name(record.lighthouse, quorum.member_ids)
+
+    def heard(self, link: int, hello: Hello) -> None:
+        sender = self.linked.get(link)
+        if sender is None or not hello.report.has_state:
+            return
+        quorum = sender.replica.quorum
+        if quorum is not None and quorum.id == hello.report.quorum_id:
+            self._name(hello.lighthouse, quorum.member_ids)
+
+    def decided(self, effects: list[Effect]) -> None:
+        for effect in effects:
+            match effect:
+                case Send(Refused(code, _, member), links) if code in TAKE_THE_STATE:
+                    for process in filter(None, map(self.linked.get, links)):
+                        if member in (None, process.replica.member):
+                            self._check_giving_way(process)
+                case Send(Grant()):
+                    self._named.clear()
+                case Publish(event) if event.kind in SETTLING:
+                    if event.kind is EventKind.JOB_FOUNDED:
+                        self._check_founding()
+                    self._named.clear()
+
+    def _name(self, lighthouse: str, members: tuple[MemberId, ...]) -> None:
+        self._named |= {(lighthouse, member): None for member in members}
+
+    def _check_giving_way(self, process: "Party") -> None:
+        if not self._has_something_to_lose(process):
+            return
+        lineage = process.replica.lineage
+        others = [q for q in (*self._world.living(), *self.linked.values()) if q is not process]
+        if not any(self._carries_on(other, lineage) for other in others):
+            raise Violation(f"I8 {process.name} must give up {lineage}, which nobody carries on")
+
+    def _check_founding(self) -> None:
+        for process in self._world.living():
+            replica = process.replica
+            is_named = (replica.lighthouse, replica.member) in self._named
+            if is_named and self._has_something_to_lose(process):
+                raise Violation(f"I9 a history begins while {process.name} holds {replica.lineage}")
+
+    def _has_something_to_lose(self, process: "Party") -> bool:
+        replica = process.replica
+        if not process.is_alive or replica.step <= 0 or replica.has_left:
+            return False
+        if process.name in self._world.operator.gave_up:
+            return False
+        return not any(self._carries_on(other, replica.lineage) for other in self._world.leavers)
+
+    def _carries_on(self, other: "Party", lineage: Lineage) -> bool:
+        """The last step does not count: the others may have voted for it, and commit it next."""
+        checkers = self._world.checkers
+        held = other.replica.lineage
+        if other.replica.has_dropped:
+            # Its word that its weights differ may still be on its way.
+            held = checkers.last_held.get(other.name)
+        return held is not None and checkers.is_ancestor(checkers.parent_of(lineage), held)

@@ -1,0 +1,60 @@
+"""The operator of the virtual world, who does what the job's status says when it waits."""
+
+import random
+from typing import TYPE_CHECKING, Any
+
+from everstep.core.lighthouse.lighthouse import DrainGroup, KeepState, StartNewHistory
+from everstep.core.types import Lineage
+
+if TYPE_CHECKING:
+    from tests.simulator.world import World
+
+LOOKS_EVERY_S = 15.0
+
+
+class Operator:
+    """Looks at the job now and then, once no fault comes any more."""
+
+    def __init__(self, world: "World") -> None:
+        self._world = world
+        self._rng = random.Random(f"operator {world.seed}")
+        # The processes whose state the operator has given up.
+        self.gave_up: dict[str, None] = {}
+        self.kept: Lineage | None = None
+        self.did: list[str] = []
+
+    def look_later(self) -> None:
+        self._world.after(LOOKS_EVERY_S, self._look)
+
+    def start_new_history(self) -> None:
+        self.did.append("new-history")
+        self.gave_up |= {process.name: None for process in self._world.living()}
+        self._world.checkers.may_fork = True
+        self._world.lighthouse.ask(StartNewHistory())
+
+    def _look(self) -> None:
+        self.look_later()
+        machine = self._world.lighthouse.machine
+        if machine is None:
+            return
+        status: Any = machine.status(self._world.now)
+        for missed in status["missed"]:
+            process = self._world.processes.get(missed["group"])
+            if process is None or not process.is_alive:
+                self.did.append("drain")
+                self._world.lighthouse.ask(DrainGroup(missed["group"]))
+        if status["rivals"]:
+            self._keep(self._rng.choice(status["rivals"])["groups"][0])
+
+    def _keep(self, group: str) -> None:
+        lineage = self._world.processes[group].replica.lineage
+        if lineage is None:
+            return
+        self.did.append("keep")
+        self.kept = lineage
+        checkers = self._world.checkers
+        for process in self._world.living():
+            held = process.replica.lineage
+            if held is not None and not checkers.is_ancestor(checkers.parent_of(lineage), held):
+                self.gave_up[process.name] = None
+        self._world.lighthouse.ask(KeepState(group))
