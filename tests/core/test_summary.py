@@ -37,6 +37,9 @@ def job(*members: dict[str, Any], **fields: object) -> dict[str, Any]:
         "excluded_nodes": {},
         "rendezvous": {},
         "slow": {},
+        "missed": [],
+        "strangers": [],
+        "choice": "",
         "pace": pace,
         "waits": "",
     }

@@ -305,6 +305,8 @@ class Presence:
             self.log.debug("%s %s member=%s", event, text, self.replica.member, extra=extra)
         if event == "nothing left to do":
             self.log.warning("%s", fields["detail"])
+        if event == "operator needed":
+            self.log.warning("%s", fields["why"])
         if event == "joined within an iteration":
             text = (
                 "a group has waited %d steps for the beginning of an iteration, and joins now. If your loop has "

@@ -15,6 +15,7 @@ INCIDENTS_MAX = 30
 TURNS_MAX = 30
 STALLED_S = 10.0  # without a step, and STALLED_FACTOR of its usual ones
 STALLED_FACTOR = 10.0
+DEAD = (GroupState.FAILED, GroupState.RESTARTING)
 COUNTS = (("retries", "retries"), ("digest_errors", "digest errors"))
 
 Job = Mapping[str, Any]  # as in /api/v1/status, under `jobs`
@@ -27,7 +28,12 @@ def summary(
     `rows_max` groups, those in trouble rather than others."""
     present = {row["replica_id"]: row for row in job["members"] if row["connected"]}
     missed = {row["group"]: row for row in job["missed"]}
-    states: dict[str, GroupState | None] = dict.fromkeys(missed, GroupState.SILENT)
+    states: dict[str, GroupState | None] = {
+        name: GroupState.SILENT
+        for name in missed
+        # The events may know better how it has failed.
+        if name not in chronicle.groups or chronicle.groups[name].state not in DEAD
+    }
     states |= {row["group"]: GroupState.WAITING for row in job["strangers"]}
     states |= {name: _state_of(row) for name, row in present.items() if name not in missed}
     chronicle.agree({name: state for name, state in states.items() if state is not None}, at)
@@ -80,11 +86,13 @@ def summary(
 def _of_a_missed_group(missed: Job, record: GroupRecord, at: float) -> dict[str, object]:
     """Return what a group's row says while the job waits for that group."""
     why = "it may hold the job's state, so the job waits for it"
-    return {
+    row: dict[str, object] = {
         "since": round(at - missed["for_s"], 3),
         "why": f"{why} ({record.failure})" if record.failure else why,
-        "next": missed["next"],
     }
+    if record.state is not GroupState.RESTARTING:
+        row["next"] = missed["next"]
+    return row
 
 
 def _state_of(row: Job) -> GroupState | None:
