@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep import addresses, spelling
+from everstep.compat.releases import NO_CRASH_LOOPS, say_outdated
 from everstep.core.commands import shell_command
 from everstep.core.types import JOB_ID_CHARS_MAX, REPLICA_ID_CHARS_MAX
 from everstep.errors import ConfigError
@@ -29,6 +30,7 @@ TOKEN_FILE_BYTES_MAX = 8 * TOKEN_BYTES_MAX
 REPLICA_GROUPS_MAX = 100_000
 GROUP_RANKS_MAX = 10_000
 WORKER_CHARS_MAX = 128
+CRASH_LOOP_LIMIT = 8
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -36,12 +38,13 @@ class GroupSettings:
     """This process among the ranks of its replica group. Rank 0 is the leader.
 
     The leader publishes its address under a key of `namespace`, in torchrun's store (`store`) or in that of the
-    script's own process group.
+    script's own process group. With `hosts_store` the leader opens `store` itself.
     """
 
     rank: int = 0
     size: int = 1
     store: tuple[str, int] | None = None
+    hosts_store: bool = False
     namespace: str = ""
 
     def __post_init__(self) -> None:
@@ -97,6 +100,16 @@ class ManagerSettings:
                 f"min_replicas={self.min_replicas} is above the number of replica groups, {self.replica_groups}: no "
                 "step would ever commit; lower min_replicas or raise NUM_REPLICA_GROUPS"
             )
+        leader = self.group.store if self.group.hosts_store else None
+        if leader is not None and self.token is None and not is_loopback(leader[0]):
+            raise ConfigError(
+                f"EVERSTEP_GROUP_LEADER opens the group to the network at {leader[0]}, and there "
+                "is no job token: set EVERSTEP_TOKEN_FILE, or use 127.0.0.1"
+            )
+
+    @property
+    def rank_name(self) -> str:
+        return f"{self.replica_group_id}/{self.group.rank}"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -123,8 +136,12 @@ class LighthouseSettings:
     jobs: tuple[str, ...] = ()  # the only jobs that are served; (): any
     jobs_max: int = 1000
     events_kept_max: int = 4096  # of each job, for readers that come late or fall behind
+    # It has no effect. Programs of release 0.1.0 may give it.
+    crash_loop_limit: int = CRASH_LOOP_LIMIT
 
     def __post_init__(self) -> None:
+        if self.crash_loop_limit != CRASH_LOOP_LIMIT:
+            say_outdated("crash_loop_limit", NO_CRASH_LOOPS)
         self._read_as_written()
         check_count("port", self.port, 0, 65535)
         check_count("min_replicas", self.min_replicas, 1, REPLICA_GROUPS_MAX)
@@ -256,10 +273,16 @@ def own_group(
         and env.get("MASTER_PORT")
     ):
         store = addresses.HOST.of(env["MASTER_ADDR"], "MASTER_ADDR"), count_in(env, "MASTER_PORT")
+    if leader := spelling.variable(env, "EVERSTEP_GROUP_LEADER"):
+        host, port = addresses.ADDRESS.of(leader, "EVERSTEP_GROUP_LEADER")
+        if not port:
+            raise ConfigError(f"EVERSTEP_GROUP_LEADER={leader} has no port: give HOST:PORT")
+        store = host, port
     return GroupSettings(
         rank=rank,
         size=size,
         store=store,
+        hosts_store=bool(leader),
         # Not the restart count: the agents of several nodes count differently, as each counts only failures of its own.
         namespace=env.get("TORCHELASTIC_RUN_ID", ""),
     )

@@ -2,7 +2,7 @@
 
 A program of an earlier release must keep working (docs/upgrade.md). It gets one line in its log
 that says what to write now. Every layer may import this file, so it loads none of them, and no
-torch. release_options.py does the same for the options of `everstep run`.
+torch. launcher/former_options.py does the same for the options of `everstep run`.
 """
 
 import dataclasses
@@ -11,11 +11,13 @@ import enum
 import functools
 import hmac
 import logging
+import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from everstep import peer_auth
 from everstep.core.types import host_and_port
+from everstep.errors import ConfigError
 
 if TYPE_CHECKING:
     from torch.distributed import Store  # type: ignore[attr-defined]
@@ -65,6 +67,29 @@ def run_before_step(manager: Any, before_step: Callable[[], object]) -> None:
     if manager.has_open_step:
         manager.complete_reductions()
     before_step()
+
+
+def leaders_store(host: str, port: int, timeout: datetime.timedelta) -> "Store":
+    """Open the store at EVERSTEP_GROUP_LEADER, in which ranks that no launcher started meet."""
+    from torch.distributed import TCPStore  # type: ignore[attr-defined]
+
+    # By itself a TCPStore would listen on every address of this machine.
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        listener = socket.create_server((host, port), family=family)
+    except OSError as error:
+        raise ConfigError(
+            f"rank 0 cannot listen at EVERSTEP_GROUP_LEADER={host}:{port}: {error.strerror}; give "
+            "an address of its machine, with a free port"
+        ) from error
+    return TCPStore(
+        host,
+        port,
+        is_master=True,
+        timeout=timeout,
+        wait_for_workers=False,
+        master_listen_fd=listener.detach(),
+    )
 
 
 # ---- recovery transports

@@ -20,6 +20,7 @@ from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
 
 from everstep.collectives.store import HostedStore
 from everstep.collectives.torch_private import default_store
+from everstep.compat.releases import leaders_store
 from everstep.config import ManagerSettings
 from everstep.core.lighthouse.agents import DETAIL_CHARS_MAX
 from everstep.core.member.group import Follower, Leader
@@ -84,9 +85,12 @@ class RankPresence(Presence):
 
     @functools.cached_property
     def _store_of_ranks(self) -> Store:
-        if self._settings.group.store is not None:
+        group = self._settings.group
+        if group.store is not None:
             timeout = datetime.timedelta(seconds=ASK_S)
-            return TCPStore(*self._settings.group.store, timeout=timeout, wait_for_workers=False)
+            if group.hosts_store and group.rank == 0:
+                return leaders_store(*group.store, timeout)
+            return TCPStore(*group.store, timeout=timeout, wait_for_workers=False)
         if torch.distributed.is_initialized():
             return default_store()
         raise ConfigError(

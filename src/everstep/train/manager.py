@@ -19,12 +19,14 @@ from torch.utils.data import DataLoader, IterableDataset
 from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.step_journal import Reduction, TensorReduction
 from everstep.collectives.torch_private import backward_pass_id
+from everstep.compat.releases import takes_before_step
 from everstep.config import ManagerSettings, check_count, check_flag, manager_settings
 from everstep.core.member.replica_events import ReplicaConfig
 from everstep.core.types import MemberId, genesis
 from everstep.errors import ConfigError
 from everstep.inprocess.interrupt import at_early_end
 from everstep.recovery import RecoveryTransport
+from everstep.train import formats
 from everstep.train.comparison import WITHIN_STEPS, Comparison
 from everstep.train.copies import Copies
 from everstep.train.evaluation import Evaluation
@@ -84,7 +86,7 @@ class Manager:
     LighthouseUnreachable and LighthouseRefused when it starts, or at the next step when it happens later.
     """
 
-    rank_name = ""  # this group's and rank's, the same in all their lives; once started
+    _rank_name = ""  # once started
     accumulated = 0  # batches of this step so far, where steps() hands them out
     accumulates = False  # and more follow
     reducers_made = 0  # that many modules were wrapped
@@ -189,7 +191,7 @@ class Manager:
             aborts_on_notice=settings.proactive_recovery,
             collective_timeout_s=settings.collective_timeout_s,
         )
-        self.rank_name = f"{settings.replica_group_id}/{settings.group.rank}"
+        self._rank_name = settings.rank_name
         presence = make_presence(settings, config, self._host)
         presence.__enter__()
         self._presence = presence
@@ -310,7 +312,7 @@ class Manager:
         """For a checkpoint on disk, beside the model's and the optimizer's. The lighthouse's page shows its age."""
         self.live_state.checkpoints.saved_at = time.monotonic()
         counts = {"step": self._known_step(), "batches_committed": self._batches_committed}
-        return counts | {"time": self._times.state_dict()}
+        return formats.MANAGER.write(counts | {"time": self._times.state_dict()})
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Continue from a checkpoint: before the manager starts."""
@@ -318,14 +320,24 @@ class Manager:
             raise ConfigError(
                 "load the manager's state before it starts: it tells the lighthouse its step then"
             )
+        state_dict = formats.MANAGER.read(state_dict)
         check_count("step", state_dict["step"], 0, 1 << 48)
         self._last_step = state_dict["step"]
         self._batches_committed = state_dict["batches_committed"]
-        if "time" in state_dict:
+        if state_dict["time"] is not None:
             self._times.load_state_dict(state_dict["time"])
         self.live_state.checkpoints.saved_at = time.monotonic()
 
     # ---- questions
+
+    @property
+    def rank_name(self) -> str:
+        """Return `GROUP/RANK`, which is the same in all lives of this rank, also before the start."""
+        try:
+            return self._rank_name or manager_settings(**self._arguments).rank_name
+        except ConfigError:
+            # The start says what is wrong, or has the launcher start this process with a name.
+            return ""
 
     @property
     def is_running(self) -> bool:
@@ -414,6 +426,12 @@ class Manager:
 
     def is_participating(self) -> bool:
         return self.participating_rank() is not None
+
+    def has_been_drained(self) -> bool:
+        """Say whether this group has left the quorum, as it was asked to."""
+        presence = self._here()
+        with presence.changed:
+            return presence.replica.has_left
 
     def metrics(self, *, loss: float | torch.Tensor | None = None) -> dict[str, float]:
         """How the job does, for `wandb.log(manager.metrics(loss=loss))`, TensorBoard or a log line. Any thread.
@@ -566,6 +584,7 @@ class Manager:
         """Vote on the step without an Optimizer wrapper: step your optimizer only if it returns True."""
         return self.decide().committed
 
+    @takes_before_step
     def decide(self, objection: str = "", turn: str = BY_SCRIPT) -> StepResult:
         """End the step: vote, survive what happens, and return what every member returns.
 
