@@ -1,0 +1,21 @@
+"""The demo's model as a job to play with: it trains until Ctrl-C, and any worker may be killed.
+
+everstep run --replica-groups 3 --max-restarts 1 -m everstep.demo.worker
+"""
+
+import torch
+
+import everstep as es
+from everstep.demo import STEPS_A_LINE, Training, say
+
+
+def main() -> None:
+    torch.set_num_threads(1)
+    with es.Manager() as manager:
+        for result, loss in Training(manager).steps():
+            if result and result.step % STEPS_A_LINE == 1 and manager.participating_rank() == 0:
+                say(f"step {result.step}: loss {loss:.2f}, {result.participants} groups")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,24 @@
+"""`python -m everstep.sim` runs the simulator under the name that it had in release 0.1.0.
+
+The simulator is a part of the tests. The wheel has a copy of it in the folder `simulator_copy`.
+"""
+
+import runpy
+import sys
+from pathlib import Path
+
+from everstep.compat.releases import say_outdated
+
+PACKAGE = Path(__file__).parent
+
+
+def main() -> None:
+    copy = PACKAGE / "simulator_copy"
+    root = copy if copy.is_dir() else PACKAGE.parents[1]
+    say_outdated("python -m everstep.sim", "run `python -m tests.simulator` in a checkout")
+    sys.path.insert(0, str(root))
+    runpy.run_module("tests.simulator", run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    main()
