@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from everstep import __version__, addresses, spelling
+from everstep.compat.releases import NO_CRASH_LOOPS, say_outdated
 from everstep.core.commands import everstep_command
 from everstep.errors import ConfigError, EverstepError
 
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     from everstep.link.dial import LinkTarget
 
 TROUBLES_SHOWN_MAX = 5
+# Scripts of earlier releases may run these. `everstep --help` does not list them.
+FORMER_COMMANDS = ("admit",)
 
 Said = argparse.Namespace
 Command = Callable[[Said], int | None]  # returns the exit code; None: 0
@@ -33,6 +36,9 @@ def main() -> None:
         # their options are torchrun's
         if arguments[:1] == ["run"] or arguments[:2] == ["config", "show"]:
             sys.exit(_run(arguments))
+        # Its one argument may look like an option.
+        if arguments[:2] == ["config", "explain"]:
+            sys.exit(_explain(arguments[2:]))
         if arguments and arguments[0].endswith(".py"):
             meant = everstep_command("run", *arguments)
             raise ConfigError(f"{arguments[0]} is no command: to run a script, say `{meant}`")
@@ -64,6 +70,15 @@ def _run(arguments: list[str]) -> int:
     return agent.run(settings)
 
 
+def _explain(arguments: list[str]) -> int:
+    from everstep.launcher.command_line import explanation
+
+    if len(arguments) != 1 or arguments[0] in ("-h", "--help"):
+        raise ConfigError("say which option: everstep config explain max-restarts")
+    _say(explanation(arguments[0]))
+    return 0
+
+
 def _parser() -> argparse.ArgumentParser:
     about = "Keeps PyTorch training jobs stepping while machines under them fail."
     parser = argparse.ArgumentParser(prog="everstep", description=about)
@@ -77,11 +92,14 @@ def _parser() -> argparse.ArgumentParser:
         "config", help="`config show`: print every option of `run`, and where its value is from."
     )
     config.set_defaults(command=lambda _: config.print_help())
-    config.add_subparsers(metavar="COMMAND").add_parser(
+    of_config = config.add_subparsers(metavar="COMMAND")
+    of_config.add_parser(
         "show", help="Take the arguments of `everstep run`; print each option and its source."
     )
+    of_config.add_parser("explain", help="Say what one option of `everstep run` does.")
     for name, (command, options) in COMMANDS.items():
-        one = commands.add_parser(name, help=command.__doc__, description=command.__doc__)
+        listed: dict[str, Any] = {} if name in FORMER_COMMANDS else {"help": command.__doc__}
+        one = commands.add_parser(name, description=command.__doc__, **listed)
         one.set_defaults(command=command)
         for flags, how in options:
             one.add_argument(*flags, **how)
@@ -191,6 +209,7 @@ GROUP = option(
         default="text",
         help="Of the log, on stderr.",
     ),
+    option("--crash-loop-limit", dest="former_limit", kind=spelling.COUNT, help=argparse.SUPPRESS),
 )
 def lighthouse(said: Said) -> None:
     """Serve the links of training jobs; SIGTERM or SIGINT ends it."""
@@ -208,6 +227,8 @@ def lighthouse(said: Said) -> None:
     }
     settings = LighthouseSettings(token=job_token(token_file=said.token_file), **known)
     configure_logging(said.log_format)
+    if said.former_limit is not None:
+        say_outdated("--crash-loop-limit", NO_CRASH_LOOPS)
     serve(settings, lambda ready: _say(f"everstep lighthouse listening on {ready.address}"))
 
 
@@ -249,6 +270,12 @@ def _ask(said: Said, request: str, **whom: str) -> None:
 def drain(said: Said) -> None:
     """Let a group leave its job at a step boundary; no step fails anywhere."""
     _ask(said, "drain", group=said.group)
+
+
+@command(GROUP, *OF_A_JOB)
+def admit(_: Said) -> None:
+    """Do nothing: a group that is started again may always join."""
+    say_outdated("everstep admit", NO_CRASH_LOOPS)
 
 
 @command(*OF_A_JOB)
@@ -434,8 +461,11 @@ def doctor(said: Said) -> int:
     return int(is_fatal)
 
 
-@command()
-def demo(_: Said) -> None:
+@command(
+    option("--json", action="store_true", help="Print the result as one line of JSON."),
+    option("--seed", kind=spelling.COUNT, help="Of the instant of the kill; random by default."),
+)
+def demo(said: Said) -> None:
     """Train a small GPT in 3 replica groups here, kill one, and see it come back."""
     import tempfile
 
@@ -463,6 +493,8 @@ def demo(_: Said) -> None:
         "everstep.demo",
         killed_at,
     ]
+    command += ["--json"] if said.json else []
+    command += [] if said.seed is None else ["--seed", str(said.seed)]
     os.execve(sys.executable, [sys.executable, "-m", "everstep.cli", *command], environ)
 
 

@@ -91,7 +91,7 @@ def scheduled(environ: Mapping[str, str]) -> NodeNumber:
     variable = next(
         (
             name
-            for name in ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "GROUP_RANK")
+            for name in ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "GROUP_RANK", "SLURM_NODEID")
             if spelling.variable(environ, name)
         ),
         "",

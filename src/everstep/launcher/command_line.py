@@ -7,9 +7,13 @@ import textwrap
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
+from everstep import spelling
+from everstep.launcher.former_options import FORMER_OPTIONS
 from everstep.launcher.option_table import BY_NAME, OPTIONS, SCRIPT, SCRIPT_ARGS, Option
+from everstep.rendezvous_conf import check_key
 
 HELP_ALL = "--help-all"
+SHOW = "everstep config show"
 HELP_COLUMN = 26
 HELP_WIDTH_MIN = 60
 HELP_WIDTH_MAX = 110
@@ -37,7 +41,10 @@ def make_parser(prog: str = "everstep run", *, shows_all: bool = False) -> argpa
     """Make a parser like torchrun's. Values stay text, and the script may be left to a file."""
     parser = _Parser(prog, shows_all)
     parser.add_argument("-h", "--help", HELP_ALL, action="help")
-    for option in OPTIONS:
+    if prog == SHOW:
+        parser.add_argument("--json", action="store_const", const="1")
+        parser.add_argument("--origin", action="store_const", const="1")
+    for option in (*OPTIONS, *FORMER_OPTIONS):
         if option.is_switch:
             parser.add_argument(*option.flags, dest=option.name, action="store_const", const="1")
         else:
@@ -59,6 +66,10 @@ class _Parser(argparse.ArgumentParser):
 
     def format_help(self) -> str:
         parts = [self.format_usage().strip(), EXAMPLES]
+        if self.prog == SHOW:
+            parts[1] = (
+                "--json prints one JSON object; with --origin it says where each value is from."
+            )
         parts.append(_section("Everstep's options", "everstep", self._shows_all))
         if self._shows_all:
             parts.append(_section("torchrun's options", "torchrun", True))
@@ -94,6 +105,22 @@ class _Parser(argparse.ArgumentParser):
             if nearest:
                 message += f"; did you mean {', '.join(nearest)}?"
         super().error(message.replace(SCRIPT, "SCRIPT"))
+
+
+def explanation(key: str) -> str:
+    """Return the help for one option, or one key of `fault_tolerance`. Raises ConfigError."""
+    known = {option.name: option for option in (*OPTIONS, *FORMER_OPTIONS)}
+    name = spelling.key(key.removeprefix("--"))
+    if name not in known and f"ft_{name}" in known:
+        name = f"ft_{name}"
+    check_key("", name, known)
+    option = known[name]
+    lines = [_entry(option, in_full=True)]
+    if not option.has_effect:
+        lines.append(f"{'':{HELP_COLUMN}}It is accepted without effect.")
+    if option.variable:
+        lines.append(f"{'':{HELP_COLUMN}}Variable: {option.variable}.")
+    return "\n".join(lines)
 
 
 def _section(title: str, of: str, in_full: bool) -> str:

@@ -8,6 +8,7 @@ from typing import Any
 from everstep import spelling
 from everstep.errors import ConfigError
 from everstep.launcher import option_kinds
+from everstep.launcher.former_options import FORMER_OPTIONS, toml_table
 from everstep.launcher.option_table import BY_NAME, SCRIPT, SCRIPT_ARGS
 from everstep.rendezvous_conf import check_key
 from everstep.spelling import OFF, Written
@@ -28,11 +29,16 @@ class Unquoted(str):
 def config_file(path: str) -> dict[str, Written]:
     """Return what the file of `--config` says, by the options' names. Raises ConfigError."""
     where = f"--config {path}"
-    table = _yaml(_text(path, where), where)
+    parse = toml_table if path.lower().endswith(".toml") else _yaml
+    table = parse(_text(path, where), where)
     if not isinstance(table, dict):
         found = "list" if isinstance(table, list) else "text"
         raise ConfigError(f"{where} must be a table of options (`nnodes: 2`), not a {found}")
-    return _written_in(table, where, "", {*BY_NAME, SCRIPT, SCRIPT_ARGS} - {"config"})
+    options = {key: value for key, value in table.items() if spelling.key(key) != SECTION}
+    section = _find_section({key: table[key] for key in table.keys() - options.keys()})
+    known = {*BY_NAME, *(option.name for option in FORMER_OPTIONS), SCRIPT, SCRIPT_ARGS}
+    in_section = {} if section is None else _written_in_section(section, where)
+    return in_section | _written_in(options, where, "", known - {"config"})
 
 
 def ft_file(path: str, may_lack_section: bool) -> dict[str, Written]:
@@ -44,6 +50,10 @@ def ft_file(path: str, may_lack_section: bool) -> dict[str, Written]:
         if table and not may_lack_section:
             raise ConfigError(f"{where} has no section {SECTION}, at any depth")
         return {}
+    return _written_in_section(section, where)
+
+
+def _written_in_section(section: object, where: str) -> dict[str, Written]:
     if not isinstance(section, dict):
         raise ConfigError(f"{where}: {SECTION} must be a table")
     known = {name.removeprefix("ft_") for name in BY_NAME if name.startswith("ft_")} - {"cfg_path"}
@@ -82,7 +92,11 @@ def _written_in(
 
 def _written(name: str, value: object, where: str) -> Written | None:
     """Return one value of the file, or None where the file says that it is not set."""
-    others = {SCRIPT: spelling.PATH, SCRIPT_ARGS: option_kinds.SCRIPT_ARGUMENTS}
+    others: dict[str, spelling.Kind[object]] = {
+        SCRIPT: spelling.PATH,
+        SCRIPT_ARGS: option_kinds.SCRIPT_ARGUMENTS,
+    }
+    others |= {option.name: option.kind for option in FORMER_OPTIONS}
     kind = BY_NAME[name].kind if name in BY_NAME else others[name]
     if _is_null(value):
         # For a limit, null is a value of its own, as in NVIDIA's launcher: there is no limit.

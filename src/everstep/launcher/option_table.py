@@ -200,7 +200,7 @@ class EverstepOptions:
     )
     config: str | None = option(
         PATH,
-        "YAML file with the same names; the command line wins.",
+        "YAML or TOML file with the same names; the command line wins.",
         value="PATH",
         otherwise="none",
     )
@@ -354,13 +354,13 @@ class FtLauncherOptions:
     ft_rank_termination_signal: int = option(
         kinds.SIGNAL,
         "Goes to a hung rank's whole process group, with SIGCONT; another one than SIGKILL is "
-        "followed by SIGKILL after 10 s.",
+        "followed by SIGKILL after --ft-kill-after.",
         default="SIGKILL",
     )
     ft_timeouts: str = option(
         choice("auto", "given"),
         "`auto`: limits that are not given are learned. `given`: only what is given or calculated "
-        "limits a rank. (Ours, as the next four.)",
+        "limits a rank. (Ours, as the next six.)",
         default="auto",
     )
     ft_learned_timeout_floor: float = option(
@@ -374,6 +374,12 @@ class FtLauncherOptions:
     )
     ft_uninterruptible_timeout: float | None = option(
         LIMIT, "Of a process that waits for a disk, network file system or driver.", default="600"
+    )
+    ft_suspect_share: float = option(
+        NUMBER, "The share of its limit after which a rank is reported as suspect.", default="0.5"
+    )
+    ft_kill_after: float = option(
+        SECONDS, "From --ft-rank-termination-signal to SIGKILL.", default="10"
     )
     ft_max_no_progress_cycles: int = option(
         COUNT,

@@ -5,6 +5,8 @@ value stays text until that is decided. One that its option cannot have is a Con
 option_table.py lists the options. No torch is needed.
 """
 
+import enum
+import json
 import logging
 import sys
 from collections.abc import Mapping, Sequence
@@ -14,7 +16,8 @@ from everstep import spelling
 from everstep.core.commands import shell_command
 from everstep.errors import ConfigError
 from everstep.launcher import command_line, option_files
-from everstep.launcher.option_kinds import SCRIPT_ARGUMENTS
+from everstep.launcher.former_options import FORMER_OPTIONS, translated
+from everstep.launcher.option_kinds import FILTERS, SCRIPT_ARGUMENTS, SETTINGS
 from everstep.launcher.option_table import (
     BY_NAME,
     OPTIONS,
@@ -44,6 +47,7 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
 
     def __init__(self, said: Mapping[str, Said]) -> None:
         self._said = {name: one for name, one in said.items() if name in BY_NAME}
+        self._origins = {name: one.origin for name, one in said.items()}
         for option in OPTIONS:
             setattr(self, option.name, self._read(option))
         script = said.get(SCRIPT, Said("", "default"))
@@ -63,6 +67,10 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
 
     def said(self, name: str) -> Said:
         return self._said.get(name) or Said(BY_NAME[name].default or "", "default")
+
+    def origin(self, name: str) -> str:
+        """Return where an option, the script or its arguments were given."""
+        return self._origins.get(name, "default")
 
     def named(self, name: str) -> str:
         """Return what an error calls the option: its flag, and the variable or file that gave it."""
@@ -92,7 +100,7 @@ def read(
         may_lack = so_far.get("ignore_missing_fault_tol_cfg", Said("0", "default")).value
         may_lack_section = spelling.FLAG.of(may_lack, "--ignore-missing-fault-tol-cfg")
         in_files |= _from(option_files.ft_file(path, may_lack_section), path)
-    values = Values(in_files | direct)
+    values = Values(translated(in_files | direct))
     _check_that_nodes_can_meet(values, environ)
     return values
 
@@ -104,7 +112,7 @@ def _from(written: Mapping[str, Written], origin: str) -> dict[str, Said]:
 def _in_environment(environ: Mapping[str, str]) -> dict[str, Said]:
     return {
         option.name: Said(environ[option.variable], option.variable)
-        for option in OPTIONS
+        for option in (*OPTIONS, *FORMER_OPTIONS)
         if option.variable and spelling.variable(environ, option.variable)
     }
 
@@ -124,7 +132,11 @@ def _check_that_nodes_can_meet(values: Values, environ: Mapping[str, str]) -> No
 
 def show(arguments: Sequence[str], environ: Mapping[str, str]) -> None:
     """Print each value as `everstep run` would understand it, and where it was said."""
-    values = read(arguments, environ, "everstep config show")
+    values = read(arguments, environ, command_line.SHOW)
+    switches = command_line.parse(arguments, command_line.SHOW)
+    if "json" in switches:
+        _show_as_json(values, with_origin="origin" in switches)
+        return
     width = max(len(option.flag) for option in OPTIONS)
     for option in OPTIONS:
         written, origin = values.said(option.name)
@@ -132,6 +144,34 @@ def show(arguments: Sequence[str], environ: Mapping[str, str]) -> None:
         sys.stdout.write(f"{option.flag:{width}}  {shown}  ({origin})\n")
     script = shell_command(values.script, *values.script_args) if values.script else ""
     sys.stdout.write(f"{SCRIPT:{width}}  {script}\n")
+
+
+def _show_as_json(values: Values, with_origin: bool) -> None:
+    found = {option.name: _as_json(values, option) for option in OPTIONS}
+    found |= {SCRIPT: values.script or None, SCRIPT_ARGS: values.script_args}
+    origins = {name: values.origin(name) for name in found}
+    # Release 0.1.0 has shown these two under their former names.
+    found |= {"no_template": values.no_standby, "rank_assignment": values.rdzv_conf.get("ranks")}
+    origins |= {"no_template": origins["no_standby"], "rank_assignment": origins["rdzv_conf"]}
+    if with_origin:
+        found = {name: {"value": value, "origin": origins[name]} for name, value in found.items()}
+    sys.stdout.write(json.dumps(found, indent=2) + "\n")
+
+
+def _as_json(values: Values, option: Option) -> object:
+    """Return a number, a flag or a list of texts as it was understood, and all else as text."""
+    value = getattr(values, option.name)
+    if value is None and not values.is_given(option.name):
+        return option.default
+    if isinstance(value, int | float) and not isinstance(value, enum.Enum):
+        return value
+    if option.kind in (spelling.ITEMS, FILTERS):
+        return value
+    written = values.said(option.name).value
+    if isinstance(written, Mapping):
+        sign = "=" if option.kind is SETTINGS else ":"
+        return ",".join(f"{key}{sign}{text}" for key, text in written.items())
+    return _shown(value, written)
 
 
 def _shown(value: object, written: Written) -> str:

@@ -244,13 +244,20 @@ def monitor_settings(values: Values) -> MonitorSettings:
         floor_s=values.ft_learned_timeout_floor,
         mixed_floor_s=values.ft_learned_mixed_timeout_floor,
     )
+    if not 0 < values.ft_suspect_share <= 1:
+        raise ConfigError(f"{values.named('ft_suspect_share')} must be above 0, and at most 1")
     hang = HangPolicy(
+        soft_share=values.ft_suspect_share,
         initial_s=values.ft_initial_rank_heartbeat_timeout,
         limits=limits,
         stopped_s=values.ft_stopped_timeout,
         uninterruptible_s=values.ft_uninterruptible_timeout,
     )
-    return MonitorSettings(hang=hang, termination_signal=values.ft_rank_termination_signal)
+    return MonitorSettings(
+        hang=hang,
+        termination_signal=values.ft_rank_termination_signal,
+        kill_after_s=values.ft_kill_after,
+    )
 
 
 # ---- replica groups: which ones this node runs, with which devices and ranks

@@ -1,0 +1,83 @@
+"""Options of `everstep run` that release 0.1.0 had under other names, and its files in TOML.
+
+They are read like all others: from the command line, a variable or a file. The help does not show
+them, and whoever gives one is told what to write now.
+"""
+
+import datetime
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from everstep import spelling
+from everstep.compat.releases import say_outdated
+from everstep.errors import ConfigError
+from everstep.launcher import option_kinds
+from everstep.launcher.option_table import Option
+
+if TYPE_CHECKING:
+    from everstep.launcher.options import Said
+
+NO_TEMPLATE = Option(
+    name="no_template",
+    of="everstep",
+    kind=spelling.FLAG,
+    default="0",
+    help="The former name of --no-standby.",
+)
+RANK_ASSIGNMENT = Option(
+    name="rank_assignment",
+    of="everstep",
+    kind=spelling.choice("previous", "infrastructure", "topology"),
+    help="The former name of `ranks` in --rdzv-conf.",
+)
+FORMER_OPTIONS = (NO_TEMPLATE, RANK_ASSIGNMENT)
+
+
+def translated(said: Mapping[str, "Said"]) -> dict[str, "Said"]:
+    """Return what was said, also under today's names. Raises ConfigError."""
+    found = dict(said)
+    if no_template := said.get(NO_TEMPLATE.name):
+        NO_TEMPLATE.kind.of(no_template.value, _named(NO_TEMPLATE, no_template))
+        say_outdated(_named(NO_TEMPLATE, no_template), "write --no-standby")
+        found.setdefault("no_standby", no_template)
+    if assignment := said.get(RANK_ASSIGNMENT.name):
+        found["rdzv_conf"] = _with_ranks(said.get("rdzv_conf"), assignment)
+    return found
+
+
+def _with_ranks(conf: "Said | None", assignment: "Said") -> "Said":
+    named = _named(RANK_ASSIGNMENT, assignment)
+    ranks = str(RANK_ASSIGNMENT.kind.of(assignment.value, named))
+    say_outdated(named, f"write --rdzv-conf ranks={ranks}")
+    settings = option_kinds.SETTINGS.of(conf.value, "--rdzv-conf") if conf else {}
+    if spelling.word(settings.get("ranks", ranks)) != ranks:
+        raise ConfigError(
+            f"{named}={ranks} and --rdzv-conf ranks={settings['ranks']} contradict each other; "
+            "give one"
+        )
+    return (conf or assignment)._replace(value={**settings, "ranks": ranks})
+
+
+def _named(option: Option, said: "Said") -> str:
+    return f"{option.flag} ({said.origin})"
+
+
+def toml_table(text: str, where: str) -> object:
+    """Parse TOML, and leave every value as the text that a YAML file would have."""
+    import tomllib
+
+    try:
+        # A script's argument 3e-4 must not become 0.0003.
+        return _as_text(tomllib.loads(text, parse_float=str))
+    except (tomllib.TOMLDecodeError, RecursionError) as error:
+        raise ConfigError(f"{where} is no TOML: {error}") from error
+
+
+def _as_text(value: object) -> object:
+    if isinstance(value, dict):
+        return {key: _as_text(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_as_text(item) for item in value]
+    if isinstance(value, datetime.date | datetime.time):
+        return value.isoformat()
+    return str(value).lower() if isinstance(value, bool) else str(value)
