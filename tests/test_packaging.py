@@ -45,7 +45,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_the_runtime_dependencies_are_these(project: dict[str, Any]) -> None:
     names = {_name(requirement) for requirement in project["dependencies"]}
-    assert names == {"torch", "aiohttp", "msgspec", "xxhash", "pyyaml", "fsspec"}
+    assert names == {"torch", "aiohttp", "msgspec", "xxhash", "pyyaml", "fsspec", "tomli"}
 
 
 def test_uvloop_is_an_extra_and_code_may_import_only_what_is_declared(

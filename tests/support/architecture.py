@@ -76,6 +76,7 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
         "logs",
     },
     "demo": None,
+    "sim": frozenset(),
     "compat": SHELLS_ALL | {"train", "core"},
     "integrations": SHELLS_ALL
     | {
@@ -170,7 +171,9 @@ SIM_BANNED = frozenset(
 )
 SIMULATOR = "tests/simulator/"
 
-DEPENDENCIES = frozenset({"torch", "fsspec", "aiohttp", "msgspec", "xxhash", "yaml", "uvloop"})
+DEPENDENCIES = frozenset(
+    {"torch", "fsspec", "aiohttp", "msgspec", "xxhash", "yaml", "tomli", "uvloop"}
+)
 # What a user who needs it has anyway; imported only where it is met.
 DEPENDENCIES_OF = {
     "integrations": frozenset(

@@ -5,6 +5,7 @@ them, and whoever gives one is told what to write now.
 """
 
 import datetime
+import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
@@ -64,7 +65,10 @@ def _named(option: Option, said: "Said") -> str:
 
 def toml_table(text: str, where: str) -> object:
     """Parse TOML, and leave every value as the text that a YAML file would have."""
-    import tomllib
+    if sys.version_info >= (3, 11):
+        import tomllib
+    else:
+        import tomli as tomllib
 
     try:
         # A script's argument 3e-4 must not become 0.0003.
