@@ -1,0 +1,69 @@
+"""GPUs and NCCL, emulated on the CPU (docs/gpu-emulation.md). Tests look into them from here."""
+
+import contextlib
+import ctypes
+import dataclasses
+import functools
+import os
+import traceback
+from collections.abc import Iterator
+
+IS_EMULATED = "FAKEGPU_LIBRARY" in os.environ
+
+
+@dataclasses.dataclass(frozen=True)
+class Wait:
+    """The host has waited for work that a real GPU may not have finished yet."""
+
+    cause: str
+    # The innermost function outside torch and the emulation, such as "header.py: read".
+    place: str
+
+
+@contextlib.contextmanager
+def host_waits() -> Iterator[list[Wait]]:
+    """Collect every call within the block, on any thread, that blocks until a GPU has caught up."""
+    waits: list[Wait] = []
+
+    @ctypes.CFUNCTYPE(None, ctypes.c_char_p)
+    def note(cause: bytes) -> None:
+        frames = traceback.extract_stack()[:-1]
+        outside = [f for f in frames if "/torch/" not in f.filename and "fakegpu" not in f.filename]
+        place = f"{os.path.basename(outside[-1].filename)}: {outside[-1].name}" if outside else ""
+        waits.append(Wait(cause.decode(), place))
+
+    _library().fakegpu_listen_to_waits(note)
+    try:
+        yield waits
+    finally:
+        _library().fakegpu_listen_to_waits(None)
+
+
+@contextlib.contextmanager
+def aborts_held() -> Iterator[None]:
+    """Within the block `ncclCommAbort` does not return, and its communicator's kernels wait on."""
+    _library().fakegpu_hold_aborts(1)
+    try:
+        yield
+    finally:
+        _library().fakegpu_hold_aborts(0)
+
+
+def aborts_waiting() -> int:
+    """Return how many calls of `ncclCommAbort` are being held."""
+    return _library().fakegpu_aborts_waiting()
+
+
+def break_connections() -> None:
+    """Cut the connections of this process's newest communicator, as a fault of the network does."""
+    _library().fakegpu_break_connections()
+
+
+def algorithms_connected() -> int:
+    """Return how often a communicator has had its first small message, or its first large one."""
+    return _library().fakegpu_algorithms_connected()
+
+
+@functools.cache
+def _library() -> ctypes.CDLL:
+    return ctypes.CDLL(os.environ["FAKEGPU_LIBRARY"])

@@ -1,0 +1,389 @@
+// The part of NCCL that torch uses, over Unix sockets between the processes of one machine.
+//
+// It fails as NCCL does. An operation is a kernel on a stream. When a peer is gone the communicator
+// reports an error, and the kernel waits on. Only an abort ends it, with rubbish in its output.
+
+#include <nccl.h>
+#include <poll.h>
+#include <sys/socket.h>
+#include <sys/un.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <cstdio>
+#include <cstdlib>
+#include <cstring>
+#include <string>
+#include <vector>
+
+#include "stream.h"
+
+namespace {
+
+using Bytes = std::vector<char>;
+
+constexpr int kLookMs = 2;
+constexpr int kRubbish = 0xAB;
+// NCCL has one algorithm for small messages and one for large ones. It connects each at first use.
+constexpr size_t kLargeBytes = 1 << 20;
+
+std::atomic<int> algorithms_connected{0};
+std::atomic<bool> are_aborts_held{false};
+std::atomic<int> aborts_waiting{0};
+std::atomic<ncclComm_t> newest{nullptr};
+
+[[noreturn]] void die(const char* why) {
+  fprintf(stderr, "fakegpu: %s\n", why);
+  abort();
+}
+
+// ---- Arithmetic
+
+// The upper half of a float, rounded to the nearest even.
+struct BFloat16 {
+  uint16_t bits;
+
+  BFloat16(float value) {
+    uint32_t wide;
+    memcpy(&wide, &value, sizeof wide);
+    bits = (wide + 0x7fff + ((wide >> 16) & 1)) >> 16;
+  }
+
+  operator float() const {
+    uint32_t wide = uint32_t{bits} << 16;
+    float value;
+    memcpy(&value, &wide, sizeof value);
+    return value;
+  }
+};
+
+// Calls `use` with a value of the C++ type that NCCL's type stands for.
+template <class Use>
+auto with_type(ncclDataType_t type, Use use) {
+  switch (type) {
+    case ncclInt8: return use(int8_t{});
+    case ncclUint8: return use(uint8_t{});
+    case ncclInt32: return use(int32_t{});
+    case ncclUint32: return use(uint32_t{});
+    case ncclInt64: return use(int64_t{});
+    case ncclUint64: return use(uint64_t{});
+    case ncclFloat16: return use(_Float16{});
+    case ncclBfloat16: return use(BFloat16{0});
+    case ncclFloat32: return use(float{});
+    case ncclFloat64: return use(double{});
+    default: die("this data type is not emulated");
+  }
+}
+
+size_t bytes_of(size_t count, ncclDataType_t type) {
+  return with_type(type, [=](auto value) { return count * sizeof value; });
+}
+
+template <class T>
+void combine(T* result, const T* other, size_t count, ncclRedOp_t op) {
+  auto each = [&](auto pair) { std::transform(result, result + count, other, result, pair); };
+  switch (op) {
+    case ncclSum:
+    case ncclAvg: return each([](T a, T b) -> T { return a + b; });
+    case ncclProd: return each([](T a, T b) -> T { return a * b; });
+    case ncclMax: return each([](T a, T b) { return std::max(a, b); });
+    case ncclMin: return each([](T a, T b) { return std::min(a, b); });
+    default: die("this reduction is not emulated");
+  }
+}
+
+// Reduces `count` elements from `offset` on. The order is that of the ranks, so all get equal bits.
+void reduce(const std::vector<Bytes>& inputs, size_t offset, size_t count, ncclDataType_t type,
+            ncclRedOp_t op, void* output) {
+  with_type(type, [&](auto value) {
+    using T = decltype(value);
+    auto part = [&](const Bytes& input) { return reinterpret_cast<const T*>(&input[0]) + offset; };
+    T* result = static_cast<T*>(output);
+    std::copy_n(part(inputs[0]), count, result);
+    for (size_t rank = 1; rank < inputs.size(); ++rank) {
+      combine(result, part(inputs[rank]), count, op);
+    }
+    for (size_t index = 0; op == ncclAvg && index < count; ++index) {
+      result[index] = result[index] / T(inputs.size());
+    }
+  });
+}
+
+// ---- Communicators
+
+// The name is in Linux's abstract namespace, so a process that is killed leaves nothing behind.
+sockaddr_un address_of(const std::string& id, int rank) {
+  sockaddr_un address{AF_UNIX, {}};
+  snprintf(address.sun_path + 1, sizeof address.sun_path - 1, "%s-%d", id.c_str(), rank);
+  return address;
+}
+
+int new_socket() { return socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0); }
+
+}  // namespace
+
+struct ncclComm {
+  ncclComm(std::string id, int rank, int size) : id(id), rank(rank), size(size), peers(size, -1) {}
+
+  // Connects to every lower rank, and lets every higher one connect, unless it is aborted first.
+  void connect_all() {
+    int listener = new_socket();
+    sockaddr_un own = address_of(id, rank);
+    if (bind(listener, reinterpret_cast<sockaddr*>(&own), sizeof own) || listen(listener, size)) {
+      die("two processes have the same rank in one communicator");
+    }
+    for (int peer = 0; peer < rank; ++peer) dial(peer);
+    for (int missing = size - 1 - rank; missing > 0 && !is_aborted;) missing -= answer(listener);
+    close(listener);
+    state = is_aborted ? ncclInternalError : ncclSuccess;
+  }
+
+  void dial(int peer) {
+    sockaddr_un address = address_of(id, peer);
+    peers[peer] = new_socket();
+    while (connect(peers[peer], reinterpret_cast<sockaddr*>(&address), sizeof address) != 0) {
+      if (is_aborted) return;
+      pause_us(kLookMs * 1000);
+    }
+    send(peers[peer], &rank, sizeof rank, MSG_NOSIGNAL);
+  }
+
+  // Returns whether one more peer is connected.
+  bool answer(int listener) {
+    pollfd call{listener, POLLIN, 0};
+    if (poll(&call, 1, kLookMs) <= 0) return false;
+    int connection = accept4(listener, nullptr, nullptr, SOCK_CLOEXEC), peer;
+    if (recv(connection, &peer, sizeof peer, MSG_WAITALL) != sizeof peer) {
+      close(connection);
+      return false;
+    }
+    peers[peer] = connection;
+    return true;
+  }
+
+  // Returns every rank's bytes, or nothing after an abort.
+  std::vector<Bytes> exchange(const void* input, size_t bytes) {
+    std::vector<Bytes> all(size, Bytes(bytes));
+    memcpy(all[rank].data(), input, bytes);
+    std::vector<size_t> sent(size), received(size);
+    sent[rank] = received[rank] = bytes;
+    while (!is_aborted) {
+      std::vector<pollfd> waits;
+      for (int peer = 0; peer < size; ++peer) {
+        if (sent[peer] < bytes) {
+          sent[peer] += moved(send(peers[peer], &all[rank][sent[peer]], bytes - sent[peer],
+                                   MSG_DONTWAIT | MSG_NOSIGNAL));
+        }
+        if (received[peer] < bytes) {
+          received[peer] += moved(
+              recv(peers[peer], &all[peer][received[peer]], bytes - received[peer], MSG_DONTWAIT));
+        }
+        short events = (sent[peer] < bytes ? POLLOUT : 0) | (received[peer] < bytes ? POLLIN : 0);
+        if (events != 0) waits.push_back({peers[peer], events, 0});
+      }
+      if (waits.empty()) return all;
+      poll(waits.data(), state == ncclRemoteError ? 0 : waits.size(), kLookMs);
+    }
+    return {};
+  }
+
+  // Turns the result of `send` or `recv` into a count, and notes when the peer is gone.
+  size_t moved(ssize_t result) {
+    if (result > 0) return result;
+    if (result == 0 || (errno != EAGAIN && errno != EINTR)) state = ncclRemoteError;
+    return 0;
+  }
+
+  // NCCL hangs or computes rubbish when ranks issue operations of different sizes. This says so.
+  void compare_sizes(size_t bytes) {
+    std::vector<Bytes> sizes = exchange(&bytes, sizeof bytes);
+    for (const Bytes& theirs : sizes) {
+      if (theirs != sizes[rank]) die("the ranks have issued operations of different sizes");
+    }
+  }
+
+  // Queues a kernel that hands every rank's input to `finish`, which writes the output.
+  ncclResult_t launch(cudaStream_t handle, const void* input, size_t input_bytes, void* output,
+                      size_t output_bytes, std::function<void(const std::vector<Bytes>&)> finish) {
+    if (is_aborted) return ncclInvalidArgument;
+    if (!is_connected[input_bytes >= kLargeBytes].exchange(true)) algorithms_connected++;
+    Stream& stream = stream_of(handle);
+    stream.issued++;
+    running++;
+    stream.queue([=, number = launched++] {
+      // Kernels of one communicator run in the order of their launches, on whichever streams.
+      while (ended < number) pause_us(50);
+      compare_sizes(input_bytes);
+      std::vector<Bytes> inputs = exchange(input, input_bytes);
+      if (inputs.empty()) {
+        memset(output, kRubbish, output_bytes);
+      } else {
+        finish(inputs);
+      }
+      ended++;
+      running--;
+    });
+    return ncclSuccess;
+  }
+
+  // The object itself stays, so that a call after the abort gets an error and not a crash.
+  void take_down() {
+    if (is_aborted.exchange(true)) return;
+    while (running > 0) pause_us(50);
+    for (int peer : peers) {
+      if (peer >= 0) close(peer);
+    }
+  }
+
+  const std::string id;
+  const int rank;
+  const int size;
+  std::vector<int> peers;  // sockets, by rank
+  std::atomic<ncclResult_t> state{ncclInProgress};
+  std::atomic<bool> is_aborted{false};
+  std::atomic<bool> is_connected[2]{};  // by algorithm
+  std::atomic<long> launched{0};
+  std::atomic<long> ended{0};
+  // The kernels that use the sockets, and the thread that connects them.
+  std::atomic<int> running{0};
+};
+
+extern "C" {
+
+// ---- What the emulation's Python calls
+
+int fakegpu_algorithms_connected() { return algorithms_connected; }
+
+void fakegpu_hold_aborts(int are_held) { are_aborts_held = are_held; }
+
+int fakegpu_aborts_waiting() { return aborts_waiting; }
+
+void fakegpu_break_connections() {
+  for (int peer : newest.load()->peers) {
+    if (peer >= 0) shutdown(peer, SHUT_RDWR);
+  }
+}
+
+// ---- Communicators
+
+ncclResult_t ncclGetVersion(int* version) {
+  *version = NCCL_VERSION_CODE;
+  return ncclSuccess;
+}
+
+const char* ncclGetLastError(ncclComm_t) { return ""; }
+
+ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
+  *id = {};
+  long now = std::chrono::steady_clock::now().time_since_epoch().count();
+  snprintf(id->internal, sizeof id->internal, "fakegpu-%d-%ld", getpid(), now);
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommInitRankConfig(ncclComm_t* made, int size, ncclUniqueId id, int rank,
+                                    ncclConfig_t* config) {
+  ncclComm_t comm = *made = new ncclComm(id.internal, rank, size);
+  newest = comm;
+  comm->running++;
+  std::thread connecting([comm] {
+    comm->connect_all();
+    comm->running--;
+  });
+  if (config != nullptr && config->blocking == 0) {
+    connecting.detach();
+    return ncclInProgress;
+  }
+  connecting.join();
+  return comm->state;
+}
+
+ncclResult_t ncclCommInitRank(ncclComm_t* made, int size, ncclUniqueId id, int rank) {
+  return ncclCommInitRankConfig(made, size, id, rank, nullptr);
+}
+
+ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* state) {
+  if (comm == nullptr) return ncclInvalidArgument;
+  *state = comm->state;
+  return comm->is_aborted && comm->running == 0 ? ncclInvalidArgument : ncclSuccess;
+}
+
+ncclResult_t ncclCommCount(ncclComm_t comm, int* size) {
+  *size = comm->size;
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommUserRank(ncclComm_t comm, int* rank) {
+  *rank = comm->rank;
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommAbort(ncclComm_t comm) {
+  if (comm == nullptr) return ncclSuccess;
+  aborts_waiting++;
+  while (are_aborts_held) pause_us(kLookMs * 1000);
+  aborts_waiting--;
+  comm->take_down();
+  return ncclSuccess;
+}
+
+// Unlike an abort it lets the kernels end by themselves.
+ncclResult_t ncclCommDestroy(ncclComm_t comm) {
+  if (comm == nullptr) return ncclSuccess;
+  while (comm->running > 0) pause_us(50);
+  comm->take_down();
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommFinalize(ncclComm_t) { return ncclSuccess; }
+
+ncclResult_t ncclGroupStart() { return ncclSuccess; }
+
+ncclResult_t ncclGroupEnd() { return ncclSuccess; }
+
+ncclResult_t ncclCommRegister(const ncclComm_t, void*, size_t, void** handle) {
+  *handle = nullptr;
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommDeregister(const ncclComm_t, void*) { return ncclSuccess; }
+
+// ---- Collectives
+
+ncclResult_t ncclAllReduce(const void* input, void* output, size_t count, ncclDataType_t type,
+                           ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
+  size_t bytes = bytes_of(count, type);
+  return comm->launch(stream, input, bytes, output, bytes,
+                      [=](auto& inputs) { reduce(inputs, 0, count, type, op, output); });
+}
+
+ncclResult_t ncclReduceScatter(const void* input, void* output, size_t count, ncclDataType_t type,
+                               ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
+  size_t bytes = bytes_of(count, type);
+  return comm->launch(stream, input, bytes * comm->size, output, bytes, [=](auto& inputs) {
+    reduce(inputs, comm->rank * count, count, type, op, output);
+  });
+}
+
+ncclResult_t ncclAllGather(const void* input, void* output, size_t count, ncclDataType_t type,
+                           ncclComm_t comm, cudaStream_t stream) {
+  size_t bytes = bytes_of(count, type);
+  return comm->launch(stream, input, bytes, output, bytes * comm->size, [=](auto& inputs) {
+    for (int rank = 0; rank < comm->size; ++rank) {
+      memcpy(static_cast<char*>(output) + rank * bytes, inputs[rank].data(), bytes);
+    }
+  });
+}
+
+ncclResult_t ncclBroadcast(const void* input, void* output, size_t count, ncclDataType_t type,
+                           int root, ncclComm_t comm, cudaStream_t stream) {
+  size_t bytes = bytes_of(count, type);
+  return comm->launch(stream, comm->rank == root ? input : output, bytes, output, bytes,
+                      [=](auto& inputs) { memcpy(output, inputs[root].data(), bytes); });
+}
+
+ncclResult_t ncclBcast(void* data, size_t count, ncclDataType_t type, int root, ncclComm_t comm,
+                       cudaStream_t stream) {
+  return ncclBroadcast(data, data, count, type, root, comm, stream);
+}
+
+}  // extern "C"
