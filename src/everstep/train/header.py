@@ -20,6 +20,7 @@ import xxhash
 
 from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work
 from everstep.core.types import MemberId, Quorum, RemoteProtocolError
+from everstep.train.upload import upload
 
 LIMB_BITS = 21  # exact in float32, whose integers reach 2**24
 _LIMBS = 3
@@ -157,7 +158,7 @@ class StepHeader:
         self._members = quorum.member_ids
         rows = array.array("q", bytes(8 * ROW_NUMBERS * len(quorum.members)))
         rows[rank * ROW_NUMBERS : (rank + 1) * ROW_NUMBERS] = self._own
-        room.copy_(torch.frombuffer(rows, dtype=torch.int64))
+        upload(room, torch.frombuffer(rows, dtype=torch.int64))
 
     def read(self, room: torch.Tensor) -> None:
         content = bytes_of(room.cpu())

@@ -1,5 +1,6 @@
 """The module's buffers (BatchNorm's statistics, masks, tables): every member takes over the first one's."""
 
+import itertools
 from collections.abc import Sequence
 
 import torch
@@ -9,6 +10,7 @@ from everstep.collectives.torch_private import copy_each
 from everstep.core.types import Quorum
 from everstep.errors import ConfigError
 from everstep.train.buckets import local_part
+from everstep.train.upload import upload
 
 _ALIGNMENT = 16  # bytes of the widest dtype, complex128
 
@@ -64,8 +66,22 @@ class ModuleBuffers:
             self._committed.keep(self._now())
 
     def step_decided(self, is_committed: bool) -> None:
-        if self._owners:
-            (self._firsts if is_committed else self._committed).write_to(self._now())
+        if self._owners and is_committed:
+            self._take_firsts()
+        elif self._owners:
+            self._committed.write_to(self._now())
+
+    def _take_firsts(self) -> None:
+        """Give the buffers the first member's values, except those for which it had none."""
+        buffers = self._now()
+        if self._device.type == "cpu":
+            self._firsts.read_flags()
+            self._firsts.write_to(buffers)
+            return
+        # To read its flags the host would wait for the device. So the device chooses.
+        self._committed.keep(buffers)
+        self._committed.take_over(self._firsts)
+        self._committed.write_to(buffers)
 
     # ---- part of the live state, so that a joiner whose buffers have other sizes is told
 
@@ -123,6 +139,7 @@ class InitialValues(ModuleBuffers):
         return [*owner.named_parameters(recurse=False), *super()._of(owner)]
 
     def hand_over(self) -> None:
+        self._firsts.read_flags()
         self._firsts.write_to(self._now())
 
 
@@ -138,7 +155,13 @@ class _Values:
             starts.append(starts[-1] + -(-size // _ALIGNMENT) * _ALIGNMENT)
         self.flat = torch.zeros(starts[-1] // 8, dtype=torch.int64, device=device)
         as_bytes = self.flat.view(torch.uint8)
-        self._is_there = as_bytes[: len(layout)]
+        self._flags = as_bytes[: len(layout)]
+        # The host's copy of the flags. After a reduction it is out of date, until `read_flags`.
+        self._is_there = [False] * len(layout)
+        self._words = self.flat[starts[1] // 8 :]
+        counts = [(end - start) // 8 for start, end in itertools.pairwise(starts[1:])]
+        self._words_of_each = torch.empty(len(layout), dtype=torch.int64, device=device)
+        upload(self._words_of_each, torch.tensor(counts, dtype=torch.int64, device="cpu"))
         self._views = [
             as_bytes[start : start + size].view(dtype).view(shape)
             for start, size, (shape, dtype) in zip(starts[1:], sizes[1:], layout, strict=False)
@@ -146,16 +169,24 @@ class _Values:
 
     def keep(self, buffers: Sequence[torch.Tensor | None]) -> None:
         there = self._fitting(buffers)
-        is_there = [False] * len(buffers)
-        for index in there:
-            is_there[index] = True
-        self._is_there.copy_(torch.tensor(is_there, device="cpu"))
+        self._is_there = [index in there for index in range(len(buffers))]
+        upload(self._flags, torch.tensor(self._is_there, device="cpu"))
         copy_each([self._views[i] for i in there], [buffer.detach() for buffer in there.values()])
+
+    def read_flags(self) -> None:
+        """Find out which values a reduction has brought. The host waits for the device."""
+        self._is_there = [bool(flag) for flag in self._flags.tolist()]
+
+    def take_over(self, other: "_Values") -> None:
+        """Replace the values that `other` has, too. Its flags are read on the device alone."""
+        has_word = other._flags.bool().repeat_interleave(
+            self._words_of_each, output_size=len(self._words)
+        )
+        torch.where(has_word, other._words, self._words, out=self._words)
 
     def write_to(self, buffers: Sequence[torch.Tensor | None]) -> None:
         """By way of `.data`: a graph that is kept for another backward pass stays valid."""
-        is_there = self._is_there.tolist()
-        there = {i: buffer for i, buffer in self._fitting(buffers).items() if is_there[i]}
+        there = {i: buffer for i, buffer in self._fitting(buffers).items() if self._is_there[i]}
         copy_each([buffer.data for buffer in there.values()], [self._views[i] for i in there])
 
     def _fitting(self, buffers: Sequence[torch.Tensor | None]) -> dict[int, torch.Tensor]:
