@@ -9,6 +9,7 @@ import pytest
 
 from everstep.config import (
     LIGHTHOUSE_PORT,
+    NCCL_DEFAULTS,
     NCCL_VARIABLES,
     LighthouseSettings,
     ManagerSettings,
@@ -218,9 +219,10 @@ def test_a_token_file_with_no_token_in_it_is_refused(tmp_path: Path, content: by
 def test_a_job_over_nccl_outlives_its_peers_whatever_torchrun_has_set(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for name in NCCL_VARIABLES:
+    for name in (*NCCL_VARIABLES, *NCCL_DEFAULTS):
         monkeypatch.setenv(name, "1")
     manager_settings()
     assert {os.environ[name] for name in NCCL_VARIABLES} == {"1"}
     manager_settings(backend="nccl")
     assert {name: os.environ[name] for name in NCCL_VARIABLES} == NCCL_VARIABLES
+    assert {os.environ[name] for name in NCCL_DEFAULTS} == {"1"}

@@ -189,6 +189,22 @@ NCCL_VARIABLES = {
     "TORCH_NCCL_ENABLE_MONITORING": "0",
     "TORCH_NCCL_RANKS_PER_ROOT": "4096",
 }
+# These give way to the user's values. With a flight recorder torch's watchdog imports Python
+# modules on its own thread after an error. Without a timeout a communicator that never connects
+# keeps a thread for half an hour. Both are so up to torch 2.14.
+NCCL_DEFAULTS = {"TORCH_NCCL_TRACE_BUFFER_SIZE": "0", "TORCH_NCCL_NONBLOCKING_TIMEOUT": "300"}
+
+
+def with_nccl_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment for a worker of a replica group, whose script may make NCCL groups.
+
+    torch reads some variables once, for its first group. And an error in one of Everstep's groups
+    alarms the monitor of that first group. An error within the script's own group may still end
+    the process, as under torchrun.
+    """
+    needed = dict(NCCL_VARIABLES)
+    del needed["TORCH_NCCL_ASYNC_ERROR_HANDLING"]
+    return {**NCCL_DEFAULTS, **environ, **needed}
 
 
 def manager_settings(
@@ -211,8 +227,12 @@ def manager_settings(
     `others`: fields of ManagerSettings that no variable is for.
     """
     env = os.environ if environ is None else environ
+    # The groups that the script has made already were made with these values.
+    nccl_environment = {name: value for name, value in env.items() if name.startswith("TORCH_")}
     if others.get("backend") == "nccl" and environ is None:
         os.environ.update(NCCL_VARIABLES)
+        for name, value in NCCL_DEFAULTS.items():
+            os.environ.setdefault(name, value)
     address = lighthouse
     if address is None:
         address = spelling.variable(env, "EVERSTEP_LIGHTHOUSE") or None
@@ -240,7 +260,7 @@ def manager_settings(
         replica_groups=replica_groups
         if replica_groups is not None
         else count_in(env, "NUM_REPLICA_GROUPS"),
-        nccl_environment={name: value for name, value in env.items() if name.startswith("TORCH_")},
+        nccl_environment=nccl_environment,
         proactive_recovery=(
             proactive_recovery
             if proactive_recovery is not None

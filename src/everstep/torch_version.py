@@ -6,9 +6,12 @@ from types import ModuleType
 
 from everstep.errors import ConfigError
 
-# The test suite has run on both ends of this range, and on what constraints.txt pins. Also in pyproject.toml.
+# docs/gpu.md says which tests have run on which release. pyproject.toml names the oldest, too.
 OLDEST = (2, 6)
-NEWEST_TESTED = (2, 15)
+OLDEST_WITH_NCCL = (2, 14)
+NEWEST_TESTED = (2, 16)
+
+_RELEASE = re.compile(r"(\d+)\.(\d+)")
 
 _log = logging.getLogger("everstep")
 _warned: set[str] = set()
@@ -21,14 +24,13 @@ def check_torch(torch: ModuleType) -> None:
     may change, but most do not.
     """
     version, where = getattr(torch, "__version__", None), getattr(torch, "__file__", None)
-    parts = re.match(r"(\d+)\.(\d+)", str(version))
-    if parts is None:
+    if _RELEASE.match(str(version)) is None:
         # A folder named torch in the working directory imports, too, and is empty.
         raise ConfigError(
             f"what `import torch` found is not PyTorch: version {version}, at {where or list(torch.__path__)}; "
             "rename it, or run from another folder"
         )
-    release = (int(parts[1]), int(parts[2]))
+    release = release_of(str(version))
     if release < OLDEST:
         raise ConfigError(
             f"torch {version} (at {where}) is too old: Everstep needs torch {_dotted(OLDEST)} or newer and is tested "
@@ -42,6 +44,24 @@ def check_torch(torch: ModuleType) -> None:
             version,
             _dotted(NEWEST_TESTED),
         )
+
+
+def warn_of_untried_nccl(version: str) -> None:
+    """Warn of a torch whose NCCL backend is older than any that Everstep has run with."""
+    if release_of(version) < OLDEST_WITH_NCCL:
+        _log.warning(
+            "NCCL was never tried with torch %s, only with %s to %s; if groups hang or die with a "
+            "peer, pip install --upgrade 'torch>=%s'",
+            version,
+            *map(_dotted, (OLDEST_WITH_NCCL, NEWEST_TESTED, OLDEST_WITH_NCCL)),
+        )
+
+
+def release_of(version: str) -> tuple[int, int]:
+    """Return the first two numbers of a version of torch."""
+    parts = _RELEASE.match(version)
+    assert parts is not None, version
+    return int(parts[1]), int(parts[2])
 
 
 def _dotted(release: tuple[int, int]) -> str:

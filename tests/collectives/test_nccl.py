@@ -15,11 +15,12 @@ from everstep import config
 from everstep.collectives import nccl, torch_private
 from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.nccl import Gpu, NcclGroup
-from everstep.collectives.process_group import Membership, ReduceOp, Work
+from everstep.collectives.process_group import Membership, ReduceOp, Work, nothing
 from everstep.collectives.rebuilt import RebuiltProcessGroup
 from everstep.collectives.store import HostedStore
 from everstep.core.types import QuorumId
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
+from everstep.torch_version import warn_of_untried_nccl
 from tests.support.local_group import LocalProcessGroup
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
@@ -48,6 +49,16 @@ def test_debugging_aids_that_end_the_process_with_a_peer_are_refused() -> None:
     nccl.check_environment(QUIET)
     with pytest.raises(ConfigError, match=r"TORCH_DISTRIBUTED_DEBUG=DETAIL makes .* unset it"):
         nccl.check_environment(QUIET | {"TORCH_DISTRIBUTED_DEBUG": "DETAIL"})
+
+
+@pytest.mark.parametrize(
+    ("version", "is_untried"), [("2.6.0+cu124", True), ("2.13.1", True), ("2.14.0", False)]
+)
+def test_an_older_torch_with_nccl_gets_a_warning(
+    caplog: pytest.LogCaptureFixture, version: str, is_untried: bool
+) -> None:
+    warn_of_untried_nccl(version)
+    assert (f"NCCL was never tried with torch {version}" in caplog.text) == is_untried
 
 
 # ---- a stand-in for torch's NCCL
@@ -123,17 +134,20 @@ class StandIn:
         self.is_aborted.set()
 
 
-def end_of(work: Any, _device: torch.device) -> Callable[[], bool]:
-    return work.has_ended  # type: ignore[no-any-return]
-
-
 class Party:
     """Members in one process, each on a thread of its own, over stand-ins."""
 
     def __init__(self, count: int, store: HostedStore, id_key: str = "0") -> None:
         self._store, self._id_key = store.address, id_key
         self.stand_ins: list[StandIn] = []
-        gpu = Gpu(device=torch.device("cpu"), new_nccl=self._make, end_of=end_of)
+        # It is called when an operation has been started, and its group has not noted it yet.
+        self.after_start: Callable[[], object] = nothing
+        gpu = Gpu(
+            device=torch.device("cpu"),
+            new_nccl=self._make,
+            new_stream=torch.Stream,
+            end_of=self._end_of,
+        )
         self.groups = [
             RebuiltProcessGroup(lambda m: NcclGroup(m, gpu), nccl.HELPER_NAME) for _ in range(count)
         ]
@@ -143,6 +157,10 @@ class Party:
         stand_in = StandIn(rank, size, self._id_key)
         self.stand_ins.append(stand_in)
         return stand_in, stand_in.store
+
+    def _end_of(self, work: Any, _stream: object) -> Callable[[], bool]:
+        self.after_start()
+        return work.has_ended
 
     def begin(self, member: int, order: Callable[..., Any], *args: Any) -> "Future[Any]":
         """`order(group, *args)` on the member's own thread."""
@@ -254,6 +272,22 @@ def test_what_completed_before_the_abort_is_kept_and_nothing_else_is_believed(
     with pytest.raises(StepInterrupted):
         members.do(0, awaited, works[1])
     with pytest.raises(StepInterrupted):
+        members.do(0, reduced)
+
+
+def test_an_operation_that_is_issued_as_the_abort_begins_is_not_believed(
+    party: Callable[..., Party],
+) -> None:
+    members = party(2)
+    members.configure(1, [0, 1])
+    (mine,) = [stand_in for stand_in in members.stand_ins if stand_in.rank == 0]
+
+    def abort() -> None:
+        members.groups[0].abort(QuorumId(1, 1))
+        assert mine.is_aborted.wait(DEADLINE_S)
+
+    members.after_start = abort
+    with pytest.raises(StepInterrupted, match="was aborted"):
         members.do(0, reduced)
 
 

@@ -10,11 +10,11 @@ What torch does about errors is made for jobs that end with their first failure:
 - a second thread ends the process when the first does not move: TORCH_NCCL_ENABLE_MONITORING=0.
 - debugging aids turn the first of these on again behind one's back; they are refused.
 
-Torch reads these where it builds a group, from the environment alone: `config.manager_settings` sets the first two,
-and lets rank 0 alone make the communicator's id, however many members there are.
+Torch reads these where it builds a group, from the environment alone. `config.manager_settings`
+sets them for the groups that are built here. The monitor of a group that the script has made before
+would end the process, too, so `everstep run` turns it off in the environment of its workers.
 
-It has not run on a GPU yet. It is written from the sources of torch's ProcessGroupNCCL and its successor, which "nccl"
-means since torch 2.15.
+This has run on emulated GPUs only (docs/gpu.md).
 """
 
 import itertools
@@ -42,6 +42,7 @@ from everstep.collectives.rebuilt import QuorumGroup, RebuiltProcessGroup
 from everstep.collectives.votes import Wires
 from everstep.core.types import LocalProtocolError, QuorumId
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
+from everstep.torch_version import release_of, warn_of_untried_nccl
 
 HELPER_NAME = "everstep-nccl"
 ABORT_TIMEOUT_S = 10.0
@@ -55,6 +56,18 @@ _REFUSED = {
     "TORCH_NCCL_BLOCKING_WAIT": _YES,
     "TORCH_DISTRIBUTED_DEBUG": ("detail",),
 }
+_DTYPES = frozenset(
+    {
+        *(torch.bool, torch.uint8, torch.int8, torch.int32, torch.int64),
+        *(torch.float16, torch.bfloat16, torch.float32, torch.float64),
+        *(torch.complex32, torch.complex64, torch.complex128),
+        *(torch.float8_e4m3fn, torch.float8_e5m2),
+    }
+)
+# torch hands out 32 streams of each priority in turn. Scripts use priority 0 and FSDP uses -1.
+_STREAM_PRIORITY = -2
+# NCCL connects each algorithm at its first use, and chooses it by size. This is a full bucket's.
+WARM_UP_BYTES = 25 << 20
 _OPTIONS = {op: torch_private.allreduce_options(op) for op in ReduceOp}
 
 _log = logging.getLogger(__name__)
@@ -75,6 +88,12 @@ class NcclProcessGroup(RebuiltProcessGroup):
         check_nccl(device, environ)
         gpu = Gpu(device=device, even_alone=even_alone)
         super().__init__(lambda membership: NcclGroup(membership, gpu), HELPER_NAME)
+        self._device = device
+
+    def warm_up(self) -> None:
+        if self.size > 1:
+            bucket = torch.zeros(WARM_UP_BYTES // 4, dtype=torch.float32, device=self._device)
+            self.allreduce(bucket).wait()
 
     @property
     def torch_group(self) -> object:
@@ -98,6 +117,9 @@ class ProcessGroupByDevice(ReconfigurableProcessGroup):
         # now: its call to connect may not be interrupted, so all should be there
         self._cuda.configure(membership)
         return everybodys
+
+    def warm_up(self) -> None:
+        self._cuda.warm_up()
 
     def abort(self, up_to: QuorumId) -> None:
         self._cpu.abort(up_to)
@@ -136,6 +158,21 @@ def check_nccl(device: torch.device, environ: Mapping[str, str]) -> None:
             f"nccl was asked for, but {what}: check nvidia-smi and CUDA_VISIBLE_DEVICES, or use gloo"
         )
     check_environment(environ)
+    warn_of_untried_nccl(torch.__version__)
+    _warn_of_monitor(environ)
+
+
+def _warn_of_monitor(environ: Mapping[str, str]) -> None:
+    """Up to torch 2.14 an error in any NCCL group alarms the monitor of the process's first one."""
+    is_on = environ.get("TORCH_NCCL_ENABLE_MONITORING", "1").lower() in _YES
+    has_group = (
+        torch.distributed.is_initialized() and "nccl" in torch.distributed.get_backend_config()
+    )
+    if is_on and has_group and release_of(torch.__version__) < (2, 15):
+        _log.warning(
+            "torch's monitor may end this process 8 minutes after another replica group has died: "
+            "set TORCH_NCCL_ENABLE_MONITORING=0 before init_process_group(), as `everstep run` does"
+        )
 
 
 def check_environment(environ: Mapping[str, str]) -> None:
@@ -147,15 +184,38 @@ def check_environment(environ: Mapping[str, str]) -> None:
             )
 
 
-def end_on_gpu(work: torch_private.TorchWork, device: torch.device) -> Callable[[], bool]:
-    """Whether the GPU is done with it: what torch says after an error may come before that.
+def _check_tensor(tensor: Tensor, device: torch.device) -> None:
+    """Raise ConfigError for what NCCL cannot reduce.
 
-    Asked of an event behind it on a stream of its own, so that nothing of the script's waits for it.
+    torch's own complaints would pass for the loss of a peer. For a tensor on another GPU some
+    releases build a second communicator, and wait for it for ever.
     """
-    stream, end = torch.cuda.Stream(device), torch.cuda.Event()  # type: ignore[no-untyped-call]
+    if tensor.device != device:
+        raise ConfigError(
+            f"this tensor is on {tensor.device}, and the replica groups reduce on {device}: call "
+            "torch.cuda.set_device() before the Manager starts, and keep the model on that GPU"
+        )
+    if tensor.dtype not in _DTYPES:
+        raise ConfigError(
+            f"NCCL cannot reduce {tensor.dtype}: convert the tensor, to int32 or float32 for example"
+        )
+    if tensor.layout is not torch.strided or not tensor.is_contiguous():
+        raise ConfigError("NCCL reduces dense, contiguous tensors only: make this one so")
+
+
+def new_stream(device: torch.device) -> torch.cuda.Stream:
+    return torch.cuda.Stream(device, _STREAM_PRIORITY)  # type: ignore[no-untyped-call]
+
+
+def end_on_gpu(work: torch_private.TorchWork, stream: torch.cuda.Stream) -> Callable[[], bool]:
+    """Return a function that says whether the GPU has finished `work`.
+
+    After an error torch says so too early. So this asks an event behind the work. The event lies on
+    `stream`, which nothing of the script's uses.
+    """
     with torch.cuda.stream(stream):
         work.wait()  # has that stream wait, not this thread
-        end.record()
+        end: torch.cuda.Event = stream.record_event()
     return end.query
 
 
@@ -163,7 +223,8 @@ def end_on_gpu(work: torch_private.TorchWork, device: torch.device) -> Callable[
 class Gpu:
     """`device` is this process's own GPU. `even_alone`: a communicator for one member, too, not the identity.
 
-    `new_nccl(rank, size, timeout_s)` is torch's; tests on machines without a GPU hand in stand-ins for it and `end_of`.
+    `new_nccl(rank, size, timeout_s)` is torch's; tests without a GPU hand in stand-ins for the three
+    functions.
     """
 
     device: torch.device
@@ -171,7 +232,8 @@ class Gpu:
     new_nccl: Callable[[int, int, float], tuple[torch_private.TorchNccl, torch_private.Store]] = (
         torch_private.new_nccl
     )
-    end_of: Callable[[torch_private.TorchWork, torch.device], Callable[[], bool]] = end_on_gpu
+    new_stream: Callable[[torch.device], torch.cuda.Stream] = new_stream
+    end_of: Callable[[torch_private.TorchWork, torch.cuda.Stream], Callable[[], bool]] = end_on_gpu
 
 
 class NcclWork:
@@ -183,7 +245,8 @@ class NcclWork:
         self._group = group
         self._work: torch_private.TorchWork | None = work  # holds the tensor
         self._has_ended = has_ended
-        self._is_sound = True
+        # It was seen to have ended before the abort began. An abort ends kernels, too.
+        self._is_sound = False
         self._said_at = 0.0
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
@@ -210,13 +273,15 @@ class NcclWork:
         group, work = self._group, self._work
         if work is None:
             return True
-        was_severed = group.is_severed  # looked at before and after: an abort lets kernels end, too
-        if self._has_ended() and (
-            group.is_aborted.is_set() or not (was_severed or group.is_severed)
-        ):
-            self._work = None
-            group.forget(self)
-            return True
+        # The order matters: the GPU is asked after the first look at the group, before the second.
+        was_aborted = group.is_aborted.is_set()
+        if self._has_ended():
+            if not group.is_severed:
+                self._is_sound = True
+            if self._is_sound or was_aborted:
+                self._work = None
+                group.forget(self)
+                return True
         # to torch; so it says of an error, and the kernel waits on
         if not group.is_severed and work.is_completed():
             self._said_at = self._said_at or time.monotonic()
@@ -225,8 +290,9 @@ class NcclWork:
         return False
 
     def judge(self) -> None:
-        """Before its communicator is aborted."""
-        self._is_sound = self._has_ended()
+        """Note whether it has ended. Its communicator is about to be aborted."""
+        if self._has_ended():
+            self._is_sound = True
 
 
 class NcclGroup(QuorumGroup[NcclWork]):
@@ -240,6 +306,8 @@ class NcclGroup(QuorumGroup[NcclWork]):
         self._gpu = gpu
         self._nccl: torch_private.TorchNccl | Alone | None = None
         self._is_connected = False
+        # The events behind its operations lie here. An aborted group's would hold up the next one's.
+        self._stream: torch.cuda.Stream | None = None
         self._aborting = threading.Lock()
         self._telling: threading.Thread | None = None  # the others the communicator's id
 
@@ -252,20 +320,20 @@ class NcclGroup(QuorumGroup[NcclWork]):
         return self._nccl
 
     def allreduce(self, tensor: Tensor, op: ReduceOp) -> NcclWork:
-        return self._issue(lambda nccl: nccl.allreduce([tensor], _OPTIONS[op]))
-
-    def _issue(
-        self, start: Callable[[torch_private.TorchNccl | Alone], torch_private.TorchWork]
-    ) -> NcclWork:
-        if self._nccl is None or self._failure is not None:
+        nccl = self._nccl
+        if nccl is None or self._failure is not None:
             raise self.failure()
+        if isinstance(nccl, Alone):
+            ended = nccl.allreduce([tensor], _OPTIONS[op])
+            return self._note(NcclWork(self, ended, ended.is_completed))
+        _check_tensor(tensor, self._gpu.device)
+        assert self._stream is not None
         try:
-            work = start(self._nccl)
-            is_alone = isinstance(self._nccl, Alone)
-            has_ended = work.is_completed if is_alone else self._gpu.end_of(work, self._gpu.device)
-            return self._note(NcclWork(self, work, has_ended))
+            work = nccl.allreduce([tensor], _OPTIONS[op])
+            return self._note(NcclWork(self, work, self._gpu.end_of(work, self._stream)))
         except RuntimeError as error:
-            if "NCCL" not in str(error):  # a tensor that cannot be reduced, say
+            # torch gives the errors of a communicator no type of their own in every release.
+            if "NCCL" not in str(error) and not self.is_severed:
                 raise
             self.lose(str(error))
             raise self.failure() from None
@@ -347,6 +415,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         if me.size == 1 and not gpu.even_alone:
             self._nccl, self._is_connected = Alone(), True
             return
+        self._stream = gpu.new_stream(gpu.device)
         nccl, store = gpu.new_nccl(me.rank, me.size, me.timeout_s)
         self._nccl = nccl
         if me.size > 1:
@@ -360,11 +429,13 @@ class NcclGroup(QuorumGroup[NcclWork]):
             torch_private.put_nccl_id(store, self._gather("nccl", b"")[0])
         self._raise_if_severed()
         nccl.eager_connect_single_device(gpu.device)
+        # From torch 2.15 on it is the first operation that connects.
         present = torch.ones(1, dtype=torch.int32, device=gpu.device)
-        self.allreduce(present, ReduceOp.SUM).wait()  # what NCCL does late, it does here
-        if int(present.item()) != me.size:
+        self.allreduce(present, ReduceOp.SUM).wait()
+        count = int(present.item())
+        if count != me.size:
             raise PeerLost(
-                f"quorum {me.quorum_id}: NCCL counted {int(present.item())} members instead of {me.size}"
+                f"quorum {me.quorum_id}: NCCL counted {count} members instead of {me.size}"
             )
         self._is_connected = True
 

@@ -91,6 +91,12 @@ class ReconfigurableProcessGroup(ABC):
         or have been given up (see `Work.wait`); LocalProtocolError where that is impossible.
         """
 
+    def warm_up(self) -> None:  # noqa: B027 - most groups have made all connections already
+        """Make the connections that the first large reduction would make.
+
+        All members call it after `configure`, or none. It raises as an operation does.
+        """
+
     @abstractmethod
     def abort(self, up_to: QuorumId) -> None:
         """Abort every group whose quorum id is <= `up_to`, whether being built, current or previous. Never blocks.

@@ -329,6 +329,9 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
     def abort(self, up_to: QuorumId) -> None:
         self._inner.abort(up_to)
 
+    def warm_up(self) -> None:
+        self._inner.warm_up()
+
     def release_previous(self) -> None:
         self._inner.release_previous()
 
