@@ -174,6 +174,7 @@ class Reducer:
         self._manager = manager
         self._module = module
         self._parameters = parameters_in_order(module)
+        self._parameter_ids = frozenset(map(id, self._parameters))
         self._is_sharded = any(map(is_sharded, self._parameters))
         # by which parameters are trained
         self._buckets_for: dict[tuple[bool, ...], list[Bucket]] = {}
@@ -297,7 +298,7 @@ class Reducer:
     # ---- what the manager calls
 
     def averages(self, parameter: torch.Tensor) -> bool:
-        return any(parameter is own for own in self._parameters)
+        return id(parameter) in self._parameter_ids
 
     def average(self) -> None:
         """A member whose step had no backward pass still issues what the others issue, and waits for it as they do."""
