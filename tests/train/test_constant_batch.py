@@ -72,7 +72,7 @@ def test_a_step_is_as_large_as_before_from_the_first_one_after_a_death() -> None
     assert sum(counts) == sum(sizes)
     assert max(counts) - min(counts) <= 1, "only samples beyond the last epoch's end count more"
     assert min(counts) >= 6
-    assert len([size for size in sizes if size != 8]) <= 3, "one for each death"
+    assert len([size for size in sizes if size != 8]) <= 3 + 7, "a death, or a block that it owes"
 
 
 def curve(

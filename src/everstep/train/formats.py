@@ -68,7 +68,7 @@ SAMPLER = Format(
     of="a DistributedSampler",
     version=3,
     required=("seed", "cursor"),
-    defaults={"holes": [], "contributors": []},
+    defaults={"holes": [], "contributors": [], "owed": 0, "length": None},
 )
 SHARDED_LOADER = Format(
     of="a ShardedLoader",

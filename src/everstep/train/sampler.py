@@ -3,6 +3,11 @@
 Samples stand in one endless line of positions, epoch after epoch. A step takes blocks from the uncommitted ones in
 order: draw j of the member in slot s takes block `j * slots + s`. A commit names the blocks that counted; what a dead
 member's blocks held is drawn again first. So the line is a function of the seed and of what was committed, alone.
+
+With `global_batch_size` the number of steps must not depend on failures. So the samples that a step
+lacked are owed: the last steps of the epoch each take a block more, and the very last one takes
+what remains. What that one lacks is owed in the next epoch. The job's last step commits only when
+nobody's blocks are missing.
 """
 
 import collections
@@ -26,7 +31,18 @@ _END = object()  # of a loader
 
 log = logging.getLogger("everstep")
 
+EPOCHS_MAX = 1 << 40
 _DIGEST_MASK = (1 << 63) - 1
+
+_MORE_STEPS = (
+    "%d of %d replica groups made this step, so the epochs take more steps than len(loader) said at "
+    "the start, and a schedule of a fixed length runs out. To end at step N, write "
+    "`for step in manager.steps(N):`; or give the sampler a global_batch_size (docs/data.md)"
+)
+_OTHER_LENGTH = (
+    "the dataset has %d samples here, and had %d in the state that this group goes on from. By the "
+    "samples trained so far the job is in epoch %d of the new one, which has another order"
+)
 
 
 class SampleStream:
@@ -109,7 +125,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     With `global_batch_size` each step has so many samples, however many groups there are: each takes its share, in
     batches of `batch_size`, and the gradients are averaged over all samples. When a group dies the others do its part
-    from the next step on.
+    from the next step on. The samples that its last step lacked make the epoch's last steps larger, so
+    the job has `ceil(epochs * len(dataset) / global_batch_size)` steps whatever fails.
 
         sampler = es.DistributedSampler(manager, dataset, batch_size=32, global_batch_size=512)
         for batches in sampler.steps(loader):
@@ -152,6 +169,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._shuffle = shuffle
         self._given_shard = shard
         self._stream = SampleStream()
+        # So many samples were missing in steps of `global_batch_size`.
+        self._owed = 0
+        self._has_said_longer = False
         self._contributors: list[str] = []  # of the last committed step
         self._epoch = 0
         self._epochs = 0  # that the loop over `epochs` makes; 0 outside of one
@@ -178,7 +198,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         So a group that comes back repeats nothing that the script does after an epoch. One that leaves an epoch early
         (`break`) gives up the rest of its samples; every group must do so after the same step.
         """
-        check_count("epochs", count, 0, 1 << 40)
+        check_count("epochs", count, 0, EPOCHS_MAX)
         self._manager.start_step()
         self._find_slot()
         epoch, self._epochs = self._job_epoch, count
@@ -190,7 +210,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 yield epoch
                 epoch = self._epoch + 1
                 if epoch < count:  # else the others may have left the job
-                    self._stream.skip_to(epoch * self._length)
+                    self._skip_to(epoch)
                     self._manager.start_step()
                     epoch = max(epoch, self._job_epoch)
         finally:
@@ -257,7 +277,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             )
         while not self._ends_here():
             self._manager.start_step()
-            self._stream.skip_to(self._epoch * self._length)
+            self._skip_to(self._epoch)
             self._find_slot()
             number = len(self._used) + len(self._ahead)
             block = self._draw(number)
@@ -273,13 +293,20 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
         Before the first step: when all groups are there, as a scheduler that is made then needs it.
         """
-        blocks, share = self._blocks, self._share
+        slot, slots = self._slot, self._slots
         if not self._manager.has_begun:
-            slots = self._manager.announced_groups * self._shard[1]
-            blocks = self._blocks_a_step(slots)
-            share = len(range(0, blocks, slots))
-        left = max(0, (self._epoch + 1) * self._length - self._stream.first_uncommitted)
-        return -(-left // (self._batch_size * blocks)) * max(1, share)
+            slot, slots = 0, self._manager.announced_groups * self._shard[1]
+        blocks = self._usual_blocks(slots)
+        left = (self._epoch + 1) * self._length - self._reached
+        steps = -(-max(0, left) // (self._batch_size * blocks))
+        if steps == 0:
+            return 0
+
+        def share(extra: int) -> int:
+            return max(1, len(range(slot, blocks + extra, slots)))
+
+        extra, larger_steps = divmod(self._owed // self._batch_size, steps)
+        return (steps - larger_steps) * share(extra) + larger_steps * share(extra + 1)
 
     @property
     def is_at_end(self) -> bool:
@@ -297,6 +324,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             "cursor": self._stream.cursor,
             "holes": list(self._stream.holes),
             "contributors": list(self._contributors),
+            "owed": self._owed,
+            "length": self._length,
         }
         return formats.SAMPLER.write(state)
 
@@ -308,7 +337,13 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             )
         self._stream.cursor = state["cursor"]
         self._stream.holes = list(state["holes"])
-        self._contributors = list(state["contributors"])
+        owed_blocks = state["owed"] // self._batch_size if self._global_batch_size else 0
+        self._owed = owed_blocks * self._batch_size
+        # Those who made a checkpoint's last step are gone, and need no slot.
+        is_from_checkpoint = self._manager.live_state.is_from_checkpoint
+        self._contributors = [] if is_from_checkpoint else list(state["contributors"])
+        if state["length"] not in (None, self._length):
+            log.warning(_OTHER_LENGTH, self._length, state["length"], self._job_epoch)
         self._forget_ahead()
         self._forget_moved()
         epoch = min(self._job_epoch, self._epochs - 1)
@@ -349,13 +384,21 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if len({c.batch_size for c in drawing}) > 1:
             sizes = sorted({c.batch_size for c in drawing})
             return f"replica groups draw batches of different sizes {sizes}; give all the same batch_size"
-        return find_overlap(contributions)
+        overlap = find_overlap(contributions)
+        if not overlap and self._may_be_last_step and self._missing_blocks(contributions):
+            return "the last step lacks the samples of a group that is gone; it is made again"
+        return overlap
 
     def step_decided(self, decision: StepResult) -> None:
         if decision.committed:
-            numbers = self._blocks_of(decision.contributions)
+            numbers = list(self._blocks_of(decision.contributions))
+            if numbers:
+                self._count_absent(decision.contributions)
             self._stream.commit(numbers, self._batch_size)
             self._contributors = [str(member) for member in decision.contributions]
+        elif self._may_be_last_step:
+            # Those who are left share out the slots anew. All know that this step was aborted.
+            self._contributors = []
         # What was drawn since the last backward pass belongs to the next step.
         del self._used[: len(self._used) if decision.is_left_out else self._reduced]
         self._reduced = 0
@@ -376,6 +419,65 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             for draw in range(c.draws)
             for other in range(shards)
         ]
+
+    # ---- the number of steps
+
+    def _count_absent(self, contributions: Contributions) -> None:
+        """Note what a committed step lacked, before the stream moves on."""
+        if self._global_batch_size is not None:
+            change = self._missing_blocks(contributions) - self._extra_blocks
+            self._owed = max(0, self._owed + change * self._batch_size)
+        elif len(contributions) < self._manager.announced_groups and not self._has_said_longer:
+            self._has_said_longer = True
+            is_first = self._manager.rank_name == f"{next(iter(contributions)).replica_id}/0"
+            # A trainer asks for endless epochs, and counts the steps itself.
+            if is_first and self._epochs < EPOCHS_MAX:
+                log.warning(_MORE_STEPS, len(contributions), self._manager.announced_groups)
+
+    def _missing_blocks(self, contributions: Contributions) -> int:
+        """Count the blocks of this step whose slots nobody has filled."""
+        shard, shards = self._shard
+        if contributions.common(shards) is not None:
+            return 0
+        drawing = [c for c in contributions.values() if c.slots]
+        if not drawing:
+            return 0
+        slots = drawing[0].slots
+        filled = {c.slot - shard + other for c in drawing for other in range(shards)}
+        blocks = self._blocks_a_step(slots)
+        return sum(len(range(slot, blocks, slots)) for slot in range(slots) if slot not in filled)
+
+    @property
+    def _steps_left(self) -> int:
+        """Count the steps of `global_batch_size` that this epoch has left when nothing fails."""
+        assert self._global_batch_size is not None
+        left = (self._job_epoch + 1) * self._length - self._reached
+        return -(-left // self._global_batch_size)
+
+    @property
+    def _may_be_last_step(self) -> bool:
+        """Outside of `epochs` the job may end with any epoch."""
+        if self._global_batch_size is None or self._steps_left > 1:
+            return False
+        return self._reached + self._global_batch_size >= self._epochs * self._length
+
+    @property
+    def _reached(self) -> int:
+        """Return the position that says in which epoch the job is. Owed samples count as done."""
+        if self._global_batch_size is None:
+            return self._stream.first_uncommitted
+        return self._stream.cursor - len(self._stream.holes) + self._owed
+
+    @property
+    def _extra_blocks(self) -> int:
+        """Return how many of the owed blocks the step at hand takes."""
+        return self._owed // self._batch_size // self._steps_left if self._owed else 0
+
+    def _skip_to(self, epoch: int) -> None:
+        """Give up what is left of the epochs before this one."""
+        if self._job_epoch < epoch:
+            self._owed = 0
+            self._stream.skip_to(epoch * self._length)
 
     # ---- drawing
 
@@ -413,7 +515,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _draw(self, number: int) -> list[int]:
         """What this member draws as its batch of that number, from the first of the step at hand."""
-        slot = self._slot if self._share else self._slot % self._blocks
+        slot = self._slot % self._blocks_a_step(self._slots)
         return self._stream.block(self._number(number, slot, self._slots), self._batch_size)
 
     def _number(self, draw: int, slot: int, slots: int) -> int:
@@ -423,16 +525,21 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return step * blocks + draw * slots + slot
 
     def _blocks_a_step(self, slots: int) -> int:
-        return (
-            slots
-            if self._global_batch_size is None
-            else self._global_batch_size // self._batch_size
-        )
+        return self._usual_blocks(slots) + self._extra_blocks
+
+    def _usual_blocks(self, slots: int) -> int:
+        if self._global_batch_size is None:
+            return slots
+        return self._global_batch_size // self._batch_size
 
     def _is_beyond_epoch(self, number: int) -> bool:
         """By the first position that all members' batches of that number take: they agree on where the epoch ends."""
-        first = number // max(1, self._share) * self._blocks
-        return self._stream.block(first, self._batch_size)[0] >= (self._epoch + 1) * self._length
+        steps_ahead = number // max(1, self._share)
+        if self._global_batch_size is None:
+            first = self._stream.block(steps_ahead * self._blocks, self._batch_size)[0]
+        else:
+            first = self._reached + steps_ahead * self._global_batch_size
+        return first >= (self._epoch + 1) * self._length
 
     def _find_slot(self) -> None:
         members, me = self._manager.members()
@@ -451,7 +558,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     @property
     def _job_epoch(self) -> int:
-        return self._stream.first_uncommitted // self._length
+        return self._reached // self._length
 
     @property
     def _shard(self) -> tuple[int, int]:
