@@ -21,6 +21,7 @@ from everstep.train.copied_gradients import CopiedGradients
 from everstep.train.ddp import BeforeForward, DistributedDataParallel
 from everstep.train.manager import Manager
 from everstep.train.optimizer import Optimizer
+from everstep.train.optimizer_state import load_exactly
 from everstep.train.stepper import StepResult
 
 Parameters = list[torch.nn.Parameter]
@@ -103,7 +104,9 @@ class DiLoCo:
             f"{name}.model", module.load_state_dict, lambda: module.state_dict()
         )
         manager.register_state_dict_fn(
-            f"{name}.inner", optimizer.load_state_dict, lambda: optimizer.state_dict()
+            f"{name}.inner",
+            lambda state: load_exactly(optimizer, state),
+            lambda: optimizer.state_dict(),
         )
         manager.register_state_dict_fn(f"{name}.agreed", self._load_agreed, self._save_agreed)
         manager.register(f"{name}.outer", self.outer_optimizer)

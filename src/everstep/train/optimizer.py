@@ -15,7 +15,9 @@ from everstep.compat.releases import run_before_step
 from everstep.config import check_flag
 from everstep.errors import ConfigError
 from everstep.train.buckets import local_part
+from everstep.train.edited_settings import EditedSettings, settings_of
 from everstep.train.manager import Manager, check_manager
+from everstep.train.optimizer_state import load_exactly
 from everstep.train.recovering import Stateful
 from everstep.train.stepper import StepResult
 
@@ -76,7 +78,8 @@ class Optimizer(torch.optim.Optimizer):
         self._skip_nonfinite = skip_nonfinite
         self._name = name
         self._other = ""  # what the optimizer is whose state this one was to take over
-        self._turn = manager.add_optimizer(name, self._script_schedulers.find)
+        self._edited = EditedSettings()
+        self._turn = manager.add_optimizer(name, self._prepare)
         import_for_step(optimizer)  # while nobody waits
         manager.register_state_dict_fn(name, self._load_as_joiner, self._state_for_joiners)
         for index, scheduler in enumerate(self._schedulers):
@@ -141,12 +144,20 @@ class Optimizer(torch.optim.Optimizer):
         self._manager.zero_gradients((caller.f_code, caller.f_lineno))
         self._optimizer.zero_grad(set_to_none=set_to_none)
 
+    def _prepare(self) -> None:
+        """Look at the script's objects before this group joins, while nobody waits for it."""
+        schedulers = self._script_schedulers.find()
+        # A script that has loaded a checkpoint of its own no longer has its first settings.
+        if self._manager.batches_committed() == 0:
+            self._edited.note_script(settings_of(self._optimizer, schedulers))
+
     def _state_for_joiners(self) -> dict[str, Any]:
         schedulers = self._script_schedulers.state_dict()
         return {
             "kind": self._kind,
             "schedulers": schedulers,
             "optimizer": self._optimizer.state_dict(),
+            "began_with": self._edited.state_dict(),
         }
 
     @property
@@ -171,11 +182,16 @@ class Optimizer(torch.optim.Optimizer):
             if own[name] != theirs[name]
         ]
         groups = self._optimizer.param_groups
-        self._optimizer.load_state_dict(state)
-        for own, theirs in zip(groups, self._optimizer.param_groups, strict=True):
-            own.update(theirs)
+        load_exactly(self._optimizer, state)
+        for own, loaded in zip(groups, self._optimizer.param_groups, strict=True):
+            own.update(loaded)
         self._optimizer.param_groups = groups  # the script may hold them, to set the learning rate
-        if differing:
+        self._edited.load_state_dict(theirs.get("began_with", ()))
+        is_from_checkpoint = self._manager.live_state.is_from_checkpoint
+        if is_from_checkpoint or self._manager.batches_committed() > 0:
+            current = settings_of(self._optimizer, self._script_schedulers.find())
+            self._edited.say_unused(current, is_from_checkpoint=is_from_checkpoint)
+        elif differing:
             self._manager.say_overruled(", ".join(differing))
 
     def _changes_nothing(self) -> bool:

@@ -135,7 +135,7 @@ class LiveState:
         self.checkpoints = Checkpoints()
         # How this rank agrees with the others of its group. It is there once the Manager has started.
         self.ranks: RankExchange | None = None
-        # What was loaded last has come from a checkpoint, not from another group.
+        # What this group begins with has come from a checkpoint, not from another group.
         self.is_from_checkpoint = False
 
     def register(self, name: str, save: Save, load: Load, *, may_replace: bool) -> None:
@@ -175,6 +175,7 @@ class LiveState:
         """Raises ConfigError if it has recovered something that its script has not made."""
         unknown = [name for name in self._recovered if name not in self._parts]
         self._recovered = {}
+        self.is_from_checkpoint = False
         if unknown:
             raise ConfigError(
                 f"the others' scripts have registered {unknown}, and this one has not: run the same script everywhere"

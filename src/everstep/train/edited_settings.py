@@ -1,0 +1,112 @@
+"""Notices that a script was edited: it makes its optimizer with other settings than the job had.
+
+A checkpoint, or another group, brings the job's learning rate and schedule along, and these count.
+Comparing them with the script's shows nothing, since they move while the job trains. So the job
+remembers what it began with, and that is compared.
+"""
+
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+
+NAMED_MAX = 4
+
+# What torch's schedulers count, or derive from other settings.
+_PROGRESS = frozenset(
+    {
+        "last_epoch",
+        "_step_count",
+        "_last_lr",
+        "_is_initial",
+        "_get_lr_called_within_step",
+        "_schedule_phases",
+        "base_lrs",
+        "best",
+        "num_bad_epochs",
+        "cooldown_counter",
+        "T_cur",
+        "T_i",
+    }
+)
+
+log = logging.getLogger("everstep")
+
+
+class EditedSettings:
+    """The settings of one optimizer and its schedulers: this script's, and the job's first."""
+
+    def __init__(self) -> None:
+        self._of_script: dict[str, str] = {}
+        self._of_job: dict[str, str] = {}
+
+    def note_script(self, settings: dict[str, str]) -> None:
+        """Remember what the script has made, before anything is loaded."""
+        self._of_script = self._of_job = settings
+
+    def state_dict(self) -> list[tuple[str, str]]:
+        return list(self._of_job.items())
+
+    def load_state_dict(self, state: Sequence[tuple[str, str]]) -> None:
+        self._of_job = dict(state)
+
+    def say_unused(self, current: Mapping[str, str], *, is_from_checkpoint: bool) -> None:
+        """Name what the script has changed in vain. `current` holds what was loaded."""
+        # A job of an earlier release does not know what it began with.
+        if not self._of_job and not is_from_checkpoint:
+            return
+        unused = [
+            f"{name}={own} (the job has {current[name]})"
+            for name, own in self._of_script.items()
+            if name in current and own not in (current[name], self._of_job.get(name))
+        ]
+        if unused:
+            more = f" and {len(unused) - NAMED_MAX} more" if len(unused) > NAMED_MAX else ""
+            log.warning(
+                "these settings of the script are not used, because those of %s count: %s%s. To "
+                "change one, set it after manager.start_step() (docs/checkpoints.md)",
+                "the checkpoint" if is_from_checkpoint else "the running job",
+                ", ".join(unused[:NAMED_MAX]),
+                more,
+            )
+
+
+def settings_of(optimizer: torch.optim.Optimizer, schedulers: Mapping[str, Any]) -> dict[str, str]:
+    """Return the plain settings as text, under the names that the log calls them by."""
+    settings: dict[str, str] = {}
+    for number, group in enumerate(optimizer.param_groups):
+        scheduled = {"params", "param_names"}
+        if "initial_lr" in group:
+            scheduled.add("lr")
+        if "max_momentum" in group:
+            scheduled |= {"momentum", "betas"}
+        prefix = f"param_groups[{number}]." if number else ""
+        for name in sorted(group.keys() - scheduled):
+            settings.update(_plain(f"{prefix}{name}", group[name]))
+    for name, scheduler in schedulers.items():
+        settings.update(_plain(name.removesuffix(" 0"), scheduler.state_dict()))
+    return settings
+
+
+def _plain(name: str, value: object) -> Iterator[tuple[str, str]]:
+    if isinstance(value, torch.Tensor) and value.numel() == 1:
+        value = value.item()
+    if isinstance(value, Mapping) and all(isinstance(key, str) for key in value):
+        for key, item in value.items():
+            if key not in _PROGRESS:
+                yield from _plain(f"{name}.{key}", item)
+    elif isinstance(value, Mapping):
+        # These are the milestones of a MultiStepLR.
+        yield from _plain(name, list(value))
+    elif isinstance(value, list | tuple) and all(map(_is_plain, value)):
+        yield name, str([*value])
+    elif isinstance(value, list | tuple):
+        for index, item in enumerate(value):
+            yield from _plain(f"{name}[{index}]", item)
+    elif _is_plain(value):
+        yield name, str(value)
+
+
+def _is_plain(value: object) -> bool:
+    return value is None or isinstance(value, int | float | str)

@@ -1,0 +1,40 @@
+"""Loads an optimizer's state without changing a bit of it."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+
+def load_exactly(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
+    """Call `load_state_dict`, and take back what torch's does to the state of each parameter.
+
+    It casts every tensor there to the parameter's dtype, so the fp32 momentum of bf16 weights
+    loses two thirds of its digits, and a counter of integers becomes a float. It also garbles text.
+    """
+    optimizer.load_state_dict(state)
+    saved = state.get("state")
+    if not isinstance(saved, Mapping):
+        return
+    # torch pairs the saved numbers with the parameters in this order, too.
+    numbers = (number for group in state.get("param_groups", ()) for number in group["params"])
+    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+    for number, parameter in zip(numbers, parameters, strict=False):
+        if number in saved and parameter in optimizer.state:
+            _restored(optimizer.state[parameter], saved[number], parameter)
+
+
+def _restored(loaded: Any, saved: Any, parameter: torch.Tensor) -> Any:
+    """Return the value as it was saved. Dicts are mended in place."""
+    if isinstance(loaded, torch.Tensor) and isinstance(saved, torch.Tensor):
+        # Any other dtype is the choice of the optimizer's own `load_state_dict`.
+        was_cast = loaded.dtype == parameter.dtype != saved.dtype
+        return saved.to(loaded.device) if was_cast else loaded
+    if isinstance(loaded, dict) and isinstance(saved, Mapping):
+        for key in loaded.keys() & saved.keys():
+            loaded[key] = _restored(loaded[key], saved[key], parameter)
+        return loaded
+    if type(loaded) is type(saved) and type(saved) in (list, tuple) and len(loaded) == len(saved):
+        pairs = zip(loaded, saved, strict=True)
+        return type(saved)(_restored(one, other, parameter) for one, other in pairs)
+    return saved if isinstance(saved, str) else loaded

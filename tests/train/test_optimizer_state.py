@@ -1,0 +1,152 @@
+"""An optimizer's state keeps its types and bits, and an edited setting is used or mentioned."""
+
+import pytest
+import torch
+from torch.optim.lr_scheduler import CosineAnnealingLR, OneCycleLR, ReduceLROnPlateau
+
+import everstep as es
+from tests.train.pair import Crash, pair
+
+
+class Momentum(torch.optim.Optimizer):
+    """Keeps state of other types than its parameters have."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.01})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for parameter in self.param_groups[0]["params"]:
+            state = self.state[parameter]
+            if not state:
+                state["momentum"] = torch.zeros_like(parameter, dtype=torch.float32)
+                state["more"] = {"counts": [torch.tensor(1001)], "kind": "plain"}
+            state["momentum"].mul_(0.9).add_(parameter.grad.float() / 3)
+            parameter.sub_(0.01 * state["momentum"])
+
+
+def make(manager):
+    net = torch.nn.Linear(4, 4, bias=False).bfloat16()
+    torch.nn.init.constant_(net.weight, 0.3)
+    model = es.DistributedDataParallel(manager, net)
+    optimizer = es.Optimizer(manager, Momentum(net.parameters()))
+
+    def step():
+        optimizer.zero_grad()
+        model(torch.ones(2, 4).bfloat16()).square().mean().backward()
+        return optimizer.step()
+
+    def described():
+        state = optimizer.state[net.weight]
+        return state["momentum"].dtype, state["momentum"].tolist(), repr(state["more"])
+
+    return step, described
+
+
+def test_state_of_other_types_than_the_weights_comes_back_from_a_file_as_it_was(tmp_path):
+    def start(folder, steps):
+        with es.Manager() as manager:
+            step, described = make(manager)
+            es.Checkpointer(manager, tmp_path / folder)
+            while manager.current_step() < steps:
+                step()
+            return described()
+
+    start("in two parts", 2)
+    assert start("in two parts", 4) == start("in one", 4)
+
+
+def test_a_group_that_returns_has_that_state_as_the_others_have_it():
+    deaths = [1]
+
+    def script(manager, group):
+        step, described = make(manager)
+        while True:
+            result = step()
+            if group in deaths and result.step == 2:
+                deaths.clear()
+                raise Crash
+            if result.step > 3 and result.participants == 2:
+                return described()
+
+    stayed, returned = pair(script)
+    assert returned == stayed
+
+
+def start(folder, steps, lr=0.1, schedule=lambda sgd: None, then=lambda sgd, step: None):
+    net = torch.nn.Linear(4, 1)
+    with es.Manager() as manager:
+        model = es.DistributedDataParallel(manager, net)
+        sgd = torch.optim.SGD(net.parameters(), lr=lr, momentum=0.9)
+        scheduler = schedule(sgd)
+        optimizer = es.Optimizer(manager, sgd)
+        es.Checkpointer(manager, folder)
+        for step in manager.steps(steps):
+            then(sgd, step)
+            optimizer.zero_grad()
+            model(torch.ones(2, 4)).sum().backward()
+            optimizer.step()
+            if isinstance(scheduler, ReduceLROnPlateau):
+                scheduler.step(1.0)
+            elif scheduler is not None:
+                scheduler.step()
+    return sgd.param_groups[0]["lr"]
+
+
+def test_an_edited_learning_rate_is_mentioned_at_every_start(tmp_path, caplog):
+    start(tmp_path, 1)
+    assert [start(tmp_path, steps, lr=0.5) for steps in (2, 3)] == [0.1, 0.1]
+    assert caplog.text.count("those of the checkpoint count: lr=0.5 (the job has 0.1)") == 2
+
+
+def test_a_learning_rate_that_is_set_as_the_log_says_is_used(tmp_path, caplog):
+    def set_it(sgd, step):
+        sgd.param_groups[0]["lr"] = 0.5
+
+    start(tmp_path, 1)
+    assert start(tmp_path, 2, lr=0.5, then=set_it) == 0.5
+    caplog.clear()
+    start(tmp_path, 3, lr=0.5, then=set_it)
+    assert "not used" not in caplog.text
+
+
+def test_an_edited_schedule_is_mentioned(tmp_path, caplog):
+    start(tmp_path, 2, schedule=lambda sgd: CosineAnnealingLR(sgd, T_max=10))
+    start(tmp_path, 3, lr=0.2, schedule=lambda sgd: CosineAnnealingLR(sgd, T_max=20))
+    said = "initial_lr=0.2 (the job has 0.1), CosineAnnealingLR.T_max=20 (the job has 10). "
+    assert said in caplog.text
+
+
+@pytest.mark.parametrize(
+    "how",
+    [
+        {"schedule": lambda sgd: OneCycleLR(sgd, max_lr=0.1, total_steps=10)},
+        {"schedule": lambda sgd: ReduceLROnPlateau(sgd, patience=0)},
+        {"then": lambda sgd, step: sgd.param_groups[0].update(lr=0.1 / (step + 1))},
+    ],
+)
+def test_a_learning_rate_that_has_only_moved_is_not_mentioned(tmp_path, caplog, how):
+    start(tmp_path, 3, **how)
+    start(tmp_path, 4, **how)
+    assert "not used" not in caplog.text
+
+
+def test_a_group_that_returns_with_an_edited_learning_rate_is_told(caplog):
+    rates = [0.1, 0.1]
+
+    def script(manager, group):
+        net = torch.nn.Linear(4, 1)
+        model = es.DistributedDataParallel(manager, net)
+        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=rates[group]))
+        while True:
+            optimizer.zero_grad()
+            model(torch.zeros(2, 4)).sum().backward()
+            result = optimizer.step()
+            if group == 1 and result.step == 2:
+                rates[1] = 0.5
+                raise Crash
+            if result.step > 3 and result.participants == 2:
+                return
+
+    pair(script)
+    assert "those of the running job count: lr=0.5 (the job has 0.1)" in caplog.text
