@@ -26,6 +26,12 @@ def agent_folder() -> str:
     return os.environ.get("EVERSTEP_AGENT_FOLDER", "")
 
 
+def show_once_steps_file() -> str:
+    """Return where this worker's steps are counted, if the agent wants tracebacks shown once."""
+    is_wanted = os.environ.get("EVERSTEP_SHOW_ONCE") == "1"
+    return os.environ.get("EVERSTEP_STEPS_FILE", "") if is_wanted else ""
+
+
 class Grouping(enum.Enum):
     """How the agent has divided the job's workers, as it says in EVERSTEP_GROUPING."""
 
@@ -40,6 +46,12 @@ class Grouping(enum.Enum):
 def grouping() -> Grouping:
     said = os.environ.get("EVERSTEP_GROUPING", "")
     return next((it for it in Grouping if it.value == said), Grouping.GIVEN)
+
+
+def local_rank() -> int:
+    """Return this worker's place on its node, which is the number of its GPU."""
+    said = os.environ.get("LOCAL_RANK", "")
+    return int(said) if said.isdecimal() else 0
 
 
 def has_lighthouse() -> bool:

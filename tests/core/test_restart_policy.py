@@ -5,13 +5,13 @@ import random
 import pytest
 
 from everstep.core.rendezvous.node_messages import NodeHealth
+from everstep.core.restarts.budget import Exhausted, RestartBudget
 from everstep.core.restarts.restart_policy import (
     NEVER_AGAIN,
     BudgetPolicy,
     Closed,
     CloseGroup,
     DrainAsked,
-    Exhausted,
     Exit,
     GroupEnded,
     Joined,
@@ -20,7 +20,6 @@ from everstep.core.restarts.restart_policy import (
     LinkChanged,
     NodesWait,
     RestartAction,
-    RestartBudget,
     RestartConfig,
     RestartEvent,
     RestartMachine,

@@ -30,12 +30,15 @@ from everstep.core.restarts.restart_policy import (
     CLOSED_BY,
     CODE_DO_NOT_RESTART,
     CODE_DRAINED,
+    CODE_OK,
     BudgetPolicy,
     Closed,
     CloseGroup,
     DrainAsked,
     Exit,
     GroupEnded,
+    JobFinished,
+    JobGoesOn,
     JoinNext,
     Report,
     RestartAction,
@@ -50,7 +53,8 @@ from everstep.core.restarts.restart_policy import (
     WorkerGone,
     closing_reason,
 )
-from everstep.errors import ConfigError
+from everstep.errors import ConfigError, RendezvousEnded
+from everstep.launcher import automatic_groups
 from everstep.launcher.embedded import lighthouse_of, with_token
 from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
 from everstep.launcher.machine import cpus_near_gpus, cuda_devices, torch_accelerator
@@ -70,6 +74,8 @@ from everstep.launcher.worker_logs import make_log_folder
 from everstep.launcher.workers import AttemptWorkers, common_environment, shares_store
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
+from everstep.link.seat import SeatClient
+from everstep.monitor import agent_notes
 from everstep.monitor.events import WorkloadAction
 from everstep.monitor.reader import Monitor
 from everstep.node_health import NodeHealth, quick
@@ -92,17 +98,66 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     if settings.run_as is RunAs.SCRIPT:
         _check_script(settings.said.script)
     settings = with_token(settings)
+    with lighthouse_of(settings) as (lighthouse, is_in_this_agent):
+        meeting = dataclasses.replace(settings.meeting, hosts_lighthouse=is_in_this_agent)
+        settings = dataclasses.replace(settings, meeting=meeting)
+        why = "--replica-groups auto"
+        if not settings.has_automatic_groups:
+            code = _run_agent(settings, budget, lighthouse)
+            if code is not None:
+                return code
+            why = "this script trains copies of one model, so its workers start as with " + why
+        log.info("%s: %s", why, automatic_groups.described(settings))
+        if automatic_groups.has_several_nodes(settings):
+            code = _run_as_group(settings, budget, lighthouse)
+        else:
+            code = _run_agent(automatic_groups.groups_of_workers(settings), budget, lighthouse)
+        assert code is not None, "only a world is regrouped"
+        return code
+
+
+def _run_as_group(world: JobSettings, budget: BudgetPolicy | None, lighthouse: str) -> int | None:
+    """Get this node's number among the nodes, and run the replica group of that name."""
+    seats = automatic_groups.seat_client(world, _link_target(world, lighthouse))
+    with seats:
+        try:
+            with automatic_groups.leaving_on_signals(world):
+                seat = seats.wait_for_seat()
+        except RendezvousEnded as ended:
+            log.info("this node was not needed: %s", ended)
+            return CODE_OK
+        log.info("this node is replica group %d; the job has %d", seat.number, seat.groups)
+        return _run_agent(automatic_groups.group_of_node(world, seat), budget, lighthouse, seats)
+
+
+def _run_agent(
+    settings: JobSettings,
+    budget: BudgetPolicy | None,
+    lighthouse: str,
+    seats: SeatClient | None = None,
+) -> int | None:
+    """Return the exit code, or None where this world goes on as replica groups."""
     settings = dataclasses.replace(settings, environment=common_environment(settings))
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(
             tempfile.TemporaryDirectory(prefix="everstep-agent-", ignore_cleanup_errors=True)
         )
-        lighthouse = stack.enter_context(lighthouse_of(settings))
         starter = stack.enter_context(contextlib.closing(_starter(settings)))
         monitor = stack.enter_context(Monitor(settings.monitor))
-        agent = Agent(settings, budget, lighthouse, starter, monitor, Path(folder))
+        agent = Agent(settings, budget, lighthouse, starter, monitor, Path(folder), seats)
         with agent.signals():
             return agent.run()
+
+
+def _link_target(settings: JobSettings, lighthouse: str) -> LinkTarget:
+    return LinkTarget(
+        url=lighthouse,
+        credentials=Credentials(job_id=settings.job_id, role="node", token=settings.token),
+        connect_timeout_s=settings.rendezvous.connect_timeout,
+        tls_ca=Path(settings.rendezvous.tls_ca) if settings.rendezvous.tls_ca else None,
+        token_file=settings.token_file,
+        named_by="--lighthouse or --rdzv-endpoint",
+    )
 
 
 def _check_script(path: str) -> None:
@@ -143,7 +198,10 @@ class Agent:
         starter: Starter,
         monitor: Monitor,
         scratch: Path,
+        seats: SeatClient | None = None,
     ) -> None:
+        """`seats`: where this node is an automatic group, it holds that group's number there."""
+        self._seats = seats
         self.settings = settings
         self.lighthouse = lighthouse
         self.starter = starter
@@ -156,17 +214,11 @@ class Agent:
         self._budget = dataclasses.replace(
             budget or BudgetPolicy(),
             max_restarts=settings.node.max_restarts,
+            is_automatic=settings.has_automatic_restarts,
             no_progress_max=settings.said.ft_max_no_progress_cycles,
         )
         self._queue: queue.SimpleQueue[_Event] = queue.SimpleQueue()
-        self._target = LinkTarget(
-            url=lighthouse,
-            credentials=Credentials(job_id=settings.job_id, role="node", token=settings.token),
-            connect_timeout_s=settings.rendezvous.connect_timeout,
-            tls_ca=Path(settings.rendezvous.tls_ca) if settings.rendezvous.tls_ca else None,
-            token_file=settings.token_file,
-            named_by="--lighthouse or --rdzv-endpoint",
-        )
+        self._target = _link_target(settings, lighthouse)
         devices = cuda_devices(settings.environment) if torch_accelerator() == "cuda" else ()
         self.health = NodeHealth(
             settings.said.health_check or "",
@@ -191,10 +243,14 @@ class Agent:
         self._done: dict[str, None] = {}
         self._finished: list[str] = []  # groups whose training is complete
         self._code: int | None = None
+        self._is_regrouped = False
+        # The exceptions that were told of workers that had not made a step.
+        self._told_causes: set[str] = set()
 
     # ---- the loop
 
-    def run(self) -> int:
+    def run(self) -> int | None:
+        """Return the exit code, or None where this world goes on as replica groups."""
         self._start()
         try:
             while self._code is None:
@@ -202,6 +258,10 @@ class Agent:
                 now = time.monotonic()
                 if now > self._manager_due:
                     self._look_for_manager()
+                self._look_at_groups()
+                if isinstance(event, Closed) and self._is_world_regrouped():
+                    self._is_regrouped = True
+                    event = Closed(event.group, closing_reason(CODE_OK, event.reason))
                 if isinstance(event, Failure):
                     self._failures.setdefault(event.group, []).append(event)
                 elif isinstance(event, NeededIn):
@@ -216,10 +276,14 @@ class Agent:
                     )
         finally:
             self._end()
+        if self._is_regrouped:
+            return CODE_DRAINED if self._was_signalled else None
         if self._code not in (0, CODE_DRAINED):
             self._report()
         elif self._code == 0 and self.settings.replica_groups and self._workers:
             self._look_for_manager()
+        if last_line := agent_notes.last_line(self.scratch):
+            sys.stderr.write(f"everstep: {last_line}\n")
         if len(self._signals) > 1:
             # as a shell says it of a program that a signal has ended
             return 128 + self._signals[-1]
@@ -246,6 +310,23 @@ class Agent:
         for rendezvous in self._rendezvous.values():
             rendezvous.start()
         self._perform(self._machine.start(time.monotonic()))
+
+    def _look_at_groups(self) -> None:
+        """Act on what comes without an event: a script's wish for groups, and news of the seats."""
+        if "" in self._rendezvous and agent_notes.wants_groups(self.scratch):
+            self._rendezvous[""].regroup()
+        if self._seats is None:
+            return
+        if self._seats.closed is not None:
+            self._perform(self._machine.receive(JobFinished(), time.monotonic()))
+        # A spare has got this node's group while this node was cut off.
+        group = self.settings.replica_groups[0]
+        seat = self._seats.seat
+        if seat is not None and str(seat.number) != group:
+            self._move(group, str(seat.number))
+
+    def _is_world_regrouped(self) -> bool:
+        return "" in self._rendezvous and self._rendezvous[""].is_regrouped
 
     def _on_ill(self, why: str) -> None:
         """From the thread of the quick checks."""
@@ -365,7 +446,8 @@ class Agent:
                     # An es.Manager leaves at a step boundary on SIGTERM. Others get what came, as under torchrun.
                     is_plain = self._signals and not group and not self._finds_manager()
                     number = self._signals[0] if is_plain else signal.SIGTERM
-                    self._workers[group].stop(how, number)
+                    # Workers that are regrouped have trained nothing, and wait for their end.
+                    self._workers[group].stop(Stop.KILL if self._is_regrouped else how, number)
                 case TellHealth(group, health):
                     self._rendezvous[group].stand(health)
                 case CloseGroup(group, reason):
@@ -391,9 +473,9 @@ class Agent:
     def _tell_failure(self, failure: TellFailure) -> None:
         self.health.worker_failed(failure.why)
         who = f"group {failure.group}" if failure.group else "a worker"
-        what = f"{who} died ({failure.why})"
         known = self._failures.get(failure.group)
         first = first_failure(known) if known else None
+        what = f"{who} died ({self._cause_to_tell(failure, first)})"
         report = WorkersFailed(
             group=failure.group,
             what=what,
@@ -411,6 +493,16 @@ class Agent:
             self._said_alone = f"{what}; {failure.then}"
             log.info("%s", self._said_alone)  # the next lighthouse hears of it
 
+    def _cause_to_tell(self, failure: TellFailure, first: Failure | None) -> str:
+        """Return why workers died. An exception before the first step is spelled out only once."""
+        if not self.settings.has_automatic_restarts or not failure.is_before_first_step:
+            return failure.why
+        if first is None or first.raised is None:
+            return failure.why
+        is_new = first.cause not in self._told_causes
+        self._told_causes.add(first.cause)
+        return failure.why if is_new else "of the same exception"
+
     def _on_incident(self, incident: Incident) -> None:
         """Each group's link brings it: the first one counts."""
         if incident in self._told:
@@ -418,6 +510,8 @@ class Agent:
         self._told.append(incident)
         if incident.text != self._said_alone:
             log.info("%s", incident.text)
+        if incident.others_train:
+            self._queue.put(JobGoesOn())
         if incident.ends_with:
             for group in self._rendezvous:
                 self._queue.put(Closed(group, closing_reason(incident.ends_with, incident.text)))
@@ -441,6 +535,9 @@ class Agent:
             self._whys.setdefault(why, []).append(group)
         elif code == 0 and group in self._done:
             self._finished.append(group)
+            self._queue.put(JobFinished())
+            if self._seats is not None:
+                self._seats.close("the training is complete")
         # Else the final report says it, or who sent the signal knows.
         is_news = code == CODE_DRAINED and not self._was_signalled
         log.log(

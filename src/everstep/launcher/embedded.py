@@ -42,12 +42,15 @@ def with_token(settings: JobSettings) -> JobSettings:
 
 
 @contextlib.contextmanager
-def lighthouse_of(settings: JobSettings) -> Iterator[str]:
-    """The URL of the lighthouse to connect to. Raises ConfigError where one is to run here, and cannot."""
+def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, bool]]:
+    """The URL of the lighthouse to connect to, and whether it is in this agent.
+
+    Raises ConfigError where one is to run here, and cannot.
+    """
     meeting = settings.meeting
     if not meeting.hosts_lighthouse:
         assert meeting.lighthouse is not None
-        yield meeting.lighthouse
+        yield meeting.lighthouse, False
         return
     with contextlib.ExitStack() as stack:
         bind, port = meeting.lighthouse_bind, meeting.lighthouse_port
@@ -63,7 +66,7 @@ def lighthouse_of(settings: JobSettings) -> Iterator[str]:
                     f"{why}: give another --master-port or --rdzv-endpoint"
                 ) from error
             log.info("another process has the lighthouse: %s", meeting.lighthouse)
-            yield meeting.lighthouse
+            yield meeting.lighthouse, False
             return
         if settings.token is not None and is_loopback(meeting.lighthouse_bind):
             local = LocalLighthouse(url=lighthouse.url, job_id=settings.job_id)
@@ -82,7 +85,7 @@ def lighthouse_of(settings: JobSettings) -> Iterator[str]:
             log.info("web page of this job: %s/jobs/%s", lighthouse.url, quote(job, safe=""))
         else:
             log.info("web page of this job, for you alone: %s", shown.command("page"))
-        yield meeting.lighthouse or lighthouse.url
+        yield meeting.lighthouse or lighthouse.url, True
         deadline = time.monotonic() + OTHERS_S
         while lighthouse.links > 0 and time.monotonic() < deadline:
             time.sleep(LOOK_S)

@@ -87,6 +87,15 @@ class GroupRendezvous(NodeClient):
                 "rendezvous not closed group=%r: the lighthouse cannot be reached", self.group
             )
 
+    def regroup(self) -> None:
+        """Have all nodes of this world go on as replica groups. Does nothing without a link."""
+        with self._changed:
+            self._say(self._machine.regroup())
+
+    @property
+    def is_regrouped(self) -> bool:
+        return self.closed is not None and self.closed.is_regrouped
+
     def leave(self, reason: str = "") -> None:
         """For good; nothing is told any more."""
         if not self._is_leaving:

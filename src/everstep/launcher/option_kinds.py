@@ -6,10 +6,12 @@ import re
 import shlex
 import signal
 from collections.abc import Mapping
+from typing import Final, Literal
 
 from everstep import addresses, spelling
 from everstep.spelling import OFF, Kind, Misspelled
 
+AUTO: Final = "auto"
 NODES_MAX = 100_000
 STREAMS_MAX = 3  # both
 
@@ -28,6 +30,10 @@ def _nodes(text: str) -> tuple[int, int]:
     if not 0 < nodes[0] <= nodes[1] <= NODES_MAX:
         raise ValueError(text)
     return nodes
+
+
+def _count_or_auto(text: str) -> int | Literal["auto"]:
+    return AUTO if spelling.word(text) == AUTO else spelling.count(text)
 
 
 def _ranks(text: str) -> frozenset[int] | None:
@@ -132,6 +138,7 @@ def _is_list_with_commas(text: str) -> bool:
 
 
 NODES = Kind(f"a number of nodes, or MIN:MAX, from 1 to {NODES_MAX}", _nodes)
+COUNT_OR_AUTO = Kind("a whole number, 0 or more, or auto", _count_or_auto)
 RANKS = spelling.listed("local ranks: 0,1,2", _ranks)
 STREAMS = Kind(
     "0 (none), 1 (stdout), 2 (stderr), 3 (both), or these of local ranks: 0:1,1:2",

@@ -6,7 +6,7 @@ the three classes here. To add an option, add an attribute to one of them.
 
 import dataclasses
 from collections.abc import Iterator, Mapping
-from typing import Any, TypeVar, overload
+from typing import Any, Literal, TypeVar, overload
 
 from everstep.addresses import PORT
 from everstep.launcher import option_kinds as kinds
@@ -128,11 +128,12 @@ def switch(purpose: str) -> bool:
 class EverstepOptions:
     """Our own options. Their variables begin with EVERSTEP_."""
 
-    replica_groups: int | None = option(
-        COUNT,
-        "Replica groups on this node; its devices are split between them.",
-        value="N",
-        otherwise="none, as under torchrun",
+    replica_groups: int | Literal["auto"] | None = option(
+        kinds.COUNT_OR_AUTO,
+        "Replica groups on this node; its devices are split between them. auto: each node is a "
+        "group, or on a single node each worker.",
+        value="N|auto",
+        otherwise="auto if the script trains copies of one model, else one world",
     )
     replica_group_id: str | None = option(
         NAME,
@@ -259,8 +260,11 @@ class TorchrunOptions:
     local_addr: str | None = option(
         kinds.OPTIONAL_HOST, "Where others reach this node. Default: as the lighthouse does."
     )
-    max_restarts: int = option(
-        COUNT, "Restarts after failures before giving up, a budget of the job.", default="0"
+    max_restarts: int | Literal["auto"] = option(
+        kinds.COUNT_OR_AUTO,
+        "Restarts after failures before giving up, a budget of the job. auto: as long as the job "
+        "makes progress, which is the default for automatic replica groups.",
+        default="0",
     )
     monitor_interval: float = option(
         SECONDS, "Deaths are noticed as they happen.", default="0.1", has_effect=False

@@ -17,7 +17,7 @@ from everstep.core.commands import shell_command
 from everstep.errors import ConfigError
 from everstep.launcher import command_line, option_files
 from everstep.launcher.former_options import FORMER_OPTIONS, translated
-from everstep.launcher.option_kinds import FILTERS, SCRIPT_ARGUMENTS, SETTINGS
+from everstep.launcher.option_kinds import AUTO, FILTERS, SCRIPT_ARGUMENTS, SETTINGS
 from everstep.launcher.option_table import (
     BY_NAME,
     OPTIONS,
@@ -60,6 +60,9 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
 
     @property
     def has_groups(self) -> bool:
+        """Whether the options name the groups. Those of automatic groups describe a world."""
+        if self.replica_groups == AUTO:
+            return False
         return self.is_given("replica_groups") or self.is_given("replica_group_id")
 
     def is_given(self, name: str) -> bool:

@@ -26,6 +26,7 @@ import types
 
 from everstep.core.commands import shell_command
 from everstep.error_file import write_error
+from everstep.monitor.agent_notes import was_shown_before
 from everstep.monitor.page import show_stacks_on_request
 
 READY, GO, GOING, IMPORTED, PROBLEM = b"S", b"G", b"R", b"T", b"E"
@@ -268,7 +269,8 @@ def _show_without(error: BaseException, stripped: types.TracebackType | None) ->
         sys.excepthook = shown_by
         value.__traceback__ = sys.last_traceback = stripped
         try:
-            shown_by(kind, value, stripped)
+            if not was_shown_before(value):
+                shown_by(kind, value, stripped)
         finally:
             _forget_file(vars(sys.modules["__main__"]))
 

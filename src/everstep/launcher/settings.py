@@ -21,6 +21,7 @@ from everstep.errors import ConfigError
 from everstep.launcher.command_line import make_parser
 from everstep.launcher.machine import Machine, this_machine
 from everstep.launcher.meeting import Meeting, where_to_meet
+from everstep.launcher.option_kinds import AUTO
 from everstep.launcher.option_table import SCRIPT
 from everstep.launcher.options import Values, read
 from everstep.monitor.reader import MonitorSettings
@@ -57,7 +58,12 @@ class JobSettings:
     # for each of `replica_groups` its CUDA_VISIBLE_DEVICES; (): not split
     devices: tuple[tuple[str, ...], ...]
 
+    # Nodes or workers are the groups. Until automatic_groups.py has made them, the other fields
+    # describe one world.
+    has_automatic_groups: bool = False
+
     restart_policy: RestartPolicyName
+    has_automatic_restarts: bool = False
 
     job_id: str  # --rdzv-id: the job at the lighthouse, and TORCHELASTIC_RUN_ID
     meeting: Meeting
@@ -125,7 +131,7 @@ def job_settings(values: Values, machine: Machine) -> JobSettings:
         node=msgspec.structs.replace(
             spec,
             machine=conf.node_id or name,
-            max_restarts=values.max_restarts,
+            max_restarts=0 if values.max_restarts == AUTO else values.max_restarts,
             role=values.role,
             local_world_size=workers,
             any_group=_may_go(values, number, groups)
@@ -136,7 +142,9 @@ def job_settings(values: Values, machine: Machine) -> JobSettings:
         replica_groups=groups,
         replica_groups_total=_groups_in_total(values, meeting, len(groups)),
         devices=_split_devices(values, len(groups), machine.devices),
+        has_automatic_groups=values.replica_groups == AUTO,
         restart_policy=policy,
+        has_automatic_restarts=values.max_restarts == AUTO,
         job_id=_job_id(values, meeting, groups, machine.environ),
         meeting=meeting,
         rendezvous=conf,
@@ -194,7 +202,7 @@ def _restart_policy(values: Values, groups: tuple[str, ...]) -> RestartPolicyNam
     text = values.restart_policy or values.ft_restart_policy
     if text is None:
         return RestartPolicyName.GROUP if groups else RestartPolicyName.ANY_FAILED
-    if text == RestartPolicyName.GROUP.value and not groups:
+    if text == RestartPolicyName.GROUP.value and not groups and values.replica_groups != AUTO:
         raise ConfigError(
             "--restart-policy=group needs replica groups: give --replica-groups or --replica-group-id"
         )
@@ -275,7 +283,12 @@ def _group_ids(
         values.replica_groups,
         values.nnodes,
     )
-    if count is None:
+    if count == AUTO and given:
+        raise ConfigError(
+            f"--replica-groups=auto numbers the groups by itself, and {values.named('replica_group_id')} "
+            f"calls this one {given}: leave one of them out"
+        )
+    if count is None or count == AUTO:
         count = 1 if given else 0
     if count == 0:
         if given:

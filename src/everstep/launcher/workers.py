@@ -35,11 +35,14 @@ from everstep.launcher.worker_logs import AttemptLogs, WorkerFiles
 from everstep.link.node import NodeClient
 from everstep.monitor.events import ControlRequested, RankHung
 from everstep.monitor.processes import stat
+from everstep.worker_environment import Grouping
 
 if TYPE_CHECKING:
     from everstep.launcher.agent import Agent
 
 STDERR = 2
+# What scripts read as the number of restarts that `--max-restarts auto` allows.
+RESTARTS_UNLIMITED = 2**31 - 1
 WORD_S = 0.2
 LOGS_MAX = 16  # workers of one node whose output is shown at a time
 EXIT_CODE_FIELD = 49  # of those after the name in /proc/PID/stat
@@ -65,6 +68,8 @@ def common_environment(settings: JobSettings) -> dict[str, str]:
         environment.setdefault("OMP_NUM_THREADS", "1")
     if settings.token is not None and not environment.get("EVERSTEP_TOKEN_FILE"):
         environment["EVERSTEP_TOKEN"] = os.fsdecode(settings.token)
+    if settings.has_automatic_groups:
+        environment["EVERSTEP_GROUPING"] = Grouping.AUTOMATIC.value
     if settings.replica_groups_total:
         environment["NUM_REPLICA_GROUPS"] = str(settings.replica_groups_total)
     return environment
@@ -195,7 +200,11 @@ class AttemptWorkers:
             "TORCHELASTIC_ERROR_FILE": files.error_file,
             "EVERSTEP_WORKER": token,
             "EVERSTEP_STEPS_FILE": str(steps),
+            "EVERSTEP_AGENT_FOLDER": str(self._agent.scratch),
         }
+        # Each file of a log has its own traceback.
+        if settings.has_automatic_restarts and not files.log:
+            environment["EVERSTEP_SHOW_ONCE"] = "1"
         # without it, restarts are counted as if no step had been made
         with contextlib.suppress(OSError):
             steps.touch()
@@ -203,7 +212,7 @@ class AttemptWorkers:
             run_as=settings.run_as,
             target=settings.said.script,
             args=tuple(
-                string.Template(arg).safe_substitute(local_rank=local_rank)
+                string.Template(arg).safe_substitute(local_rank=self._place_on_node(local_rank))
                 for arg in settings.said.script_args
             ),
             environment=environment,
@@ -238,8 +247,16 @@ class AttemptWorkers:
         self._client.worker_started(on_links)
         return worker
 
+    def _place_on_node(self, local_rank: int) -> int:
+        """Return its LOCAL_RANK. In automatic groups that is the one which torchrun would give."""
+        settings = self._agent.settings
+        if settings.has_automatic_groups and len(settings.replica_groups) > 1:
+            return settings.replica_groups.index(self._start.group)
+        return local_rank
+
     def _cpus(self, local_rank: int) -> frozenset[int]:
         settings, cpus = self._agent.settings, self._agent.cpus
+        local_rank = self._place_on_node(local_rank)
         first = (
             settings.replica_groups.index(self._start.group) * len(settings.devices[0])
             if settings.devices
@@ -255,8 +272,12 @@ class AttemptWorkers:
         """All but what names this very start of it. `settings.environment` is the common one."""
         settings, ranks = self._agent.settings, self._ranks
         host, _, port = self._round.store.rpartition(":")
+        place = self._place_on_node(local_rank)
+        restarts_max = (
+            RESTARTS_UNLIMITED if settings.has_automatic_restarts else settings.node.max_restarts
+        )
         environment = dict(settings.environment) | {
-            "LOCAL_RANK": str(local_rank),
+            "LOCAL_RANK": str(place),
             "RANK": str(ranks.base_rank + local_rank),
             "GROUP_RANK": str(self._round.rank),
             "ROLE_RANK": str(ranks.base_role_rank + local_rank),
@@ -268,7 +289,7 @@ class AttemptWorkers:
             "MASTER_ADDR": host.strip("[]"),
             "MASTER_PORT": port,
             "TORCHELASTIC_RESTART_COUNT": str(self._start.restarts),
-            "TORCHELASTIC_MAX_RESTARTS": str(settings.node.max_restarts),
+            "TORCHELASTIC_MAX_RESTARTS": str(restarts_max),
             "TORCHELASTIC_RUN_ID": settings.job_id,
             "TORCHELASTIC_USE_AGENT_STORE": str(shares_store(settings)),
         }
@@ -278,6 +299,8 @@ class AttemptWorkers:
                 "EVERSTEP_LIGHTHOUSE": self._agent.lighthouse,
                 "REPLICA_GROUP_ID": group,
             }
+        elif ranks.world_size > 1:
+            environment["EVERSTEP_GROUPING"] = Grouping.WORLD.value
         visible = environment.get("CUDA_VISIBLE_DEVICES", "")
         devices = tuple(name.strip() for name in visible.split(",")) if visible else ()
         if settings.devices:
@@ -285,7 +308,7 @@ class AttemptWorkers:
         if settings.said.virtual_local_rank:
             environment["LOCAL_RANK"] = "0"
             environment["CUDA_VISIBLE_DEVICES"] = (
-                devices[local_rank] if local_rank < len(devices) else str(local_rank)
+                devices[place] if place < len(devices) else str(place)
             )
         elif devices:
             environment["CUDA_VISIBLE_DEVICES"] = ",".join(devices)

@@ -8,7 +8,7 @@ import contextlib
 import os
 import zlib
 
-from everstep.worker_environment import agent_folder
+from everstep.worker_environment import agent_folder, show_once_steps_file
 
 _WANTS_GROUPS = "wants-groups"
 _LAST_LINE = "last-line"
@@ -28,17 +28,28 @@ def leave_last_line(text: str) -> bool:
     return _write(_LAST_LINE, text)
 
 
-def is_first_to_show(what: str) -> bool:
-    """Return whether no worker of this agent has shown `what` before. In doubt it is the first."""
-    folder = agent_folder()
-    if not folder:
-        return True
-    name = f"{_SHOWN}{zlib.crc32(what.encode(errors='replace')):08x}"
+def was_shown_before(error: BaseException) -> bool:
+    """Return whether another worker of this agent has shown this exception, at the same lines.
+
+    Only an exception before a worker's first step counts: every rank raises it, at every start.
+    """
+    steps_file = show_once_steps_file()
+    if not steps_file:
+        return False
+    import traceback
+
+    lines = [
+        (frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)
+    ]
+    digest = zlib.crc32(ascii((type(error).__name__, lines)).encode())
     try:
-        os.close(os.open(os.path.join(folder, name), os.O_CREAT | os.O_EXCL))
-    except OSError as error:
-        return not isinstance(error, FileExistsError)
-    return True
+        with open(steps_file, "rb") as file:
+            if any(file.read()):  # its Manager has counted steps
+                return False
+        os.close(os.open(f"{agent_folder()}/{_SHOWN}{digest:08x}", os.O_CREAT | os.O_EXCL))
+    except OSError as problem:
+        return isinstance(problem, FileExistsError)
+    return False
 
 
 def _write(name: str, text: str) -> bool:

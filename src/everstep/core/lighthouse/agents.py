@@ -409,7 +409,8 @@ class Agents:
             )
             text = "; ".join(filter(None, (failed.what, others, failed.then)))
             self._told += 1
-            incident = Incident(text, 0 if has_begun else failed.ends_with, self._told)
+            ends_with = 0 if has_begun else failed.ends_with
+            incident = Incident(text, ends_with, self._told, has_begun and is_anybody_left)
             out.append(SendToNodes(incident, tuple(self._book.workers_of)))
             out.append(_event_of(failed))
         self._untold.clear()

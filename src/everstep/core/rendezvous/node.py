@@ -29,6 +29,8 @@ from everstep.core.rendezvous.node_messages import (
     RoundComplete,
     RoundDissolved,
     RoundInfo,
+    Seated,
+    SeatWish,
     StoreHosted,
     ToNode,
     WorkerEnded,
@@ -68,6 +70,8 @@ class NodeMachine:
         self.closed: RendezvousClosed | None = None
         self.refusal: NodeRefused | None = None  # to be told at the next call
         self.why_dissolved = ""
+        # Set before the first link, by a node that wants to be a replica group of its own.
+        self.wish: SeatWish | None = None
         self._workers: dict[str, None] = {}
         self._ended: collections.deque[WorkerEnded] = collections.deque(maxlen=ENDED_KEPT_MAX)
         self._excluded: tuple[ExcludedNode, ...] = ()  # nodes, as the lighthouse said it last
@@ -119,6 +123,10 @@ class NodeMachine:
                     self.stage, self.why_dissolved, self.waiting = NodeStage.IDLE, reason, 0
             case NodesWaiting(count):
                 self.waiting = count
+            case Seated(seat) if self.wish is not None:
+                self.wish = SeatWish(self.wish.preferred, seat)
+            case RendezvousClosed(is_regrouped=True) if self.wish is not None:
+                pass  # that is what it has asked for
             case RendezvousClosed():
                 self.closed = message
                 if self.stage is NodeStage.JOINING:
@@ -141,6 +149,7 @@ class NodeMachine:
             is_closed=self.closed is not None,
             restarts=self.restarts,
             excluded=self._excluded,
+            wish=self.wish,
         )
 
     # ---- its workers (core/lighthouse/agents.py is the other side)
@@ -207,3 +216,7 @@ class NodeMachine:
 
     def close(self, reason: str) -> list[FromNode]:
         return [CloseRendezvous(reason)]
+
+    def regroup(self) -> list[FromNode]:
+        """Close the world, so that all its nodes go on as replica groups."""
+        return [CloseRendezvous(regroups=True)]

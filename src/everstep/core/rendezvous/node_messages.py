@@ -85,6 +85,22 @@ class ExcludedNode(msgspec.Struct, frozen=True, array_like=True):
     reason: str
 
 
+class Seat(msgspec.Struct, frozen=True, array_like=True):
+    """The number of a node's own replica group, and with how many groups the job has begun."""
+
+    number: int
+    groups: int
+
+
+class SeatWish(msgspec.Struct, frozen=True, array_like=True):
+    """A node wants to be a replica group of its own, and takes part in no round of the world."""
+
+    # The number that it gets if that is free, such as its --node-rank.
+    preferred: int | None = None
+    # The seat that it holds, as far as it knows.
+    seat: Seat | None = None
+
+
 # ---- node to lighthouse
 
 
@@ -101,6 +117,7 @@ class NodeHello(msgspec.Struct, frozen=True, kw_only=True, tag="node_hello"):
     restarts: int = 0
     # as NodesExcluded had them last; counts for another life of the lighthouse
     excluded: tuple[ExcludedNode, ...] = ()
+    wish: SeatWish | None = None
 
 
 class JoinRound(msgspec.Struct, frozen=True, tag="join_round"):
@@ -134,6 +151,8 @@ class CloseRendezvous(msgspec.Struct, frozen=True, tag="close_rendezvous"):
     """Close it for all nodes, for good."""
 
     reason: str = ""
+    # The nodes go on, each as a replica group of its own.
+    regroups: bool = False
 
 
 class NodeHeartbeat(msgspec.Struct, frozen=True, tag="node_heartbeat"):
@@ -244,6 +263,15 @@ class RendezvousClosed(msgspec.Struct, frozen=True, tag="rendezvous_closed"):
 
     reason: str
     was_spare: bool = False  # this node waited beside a full round
+    # The nodes go on, each as a replica group of its own.
+    is_regrouped: bool = False
+
+
+class Seated(msgspec.Struct, frozen=True, tag="seated"):
+    """Answer to a SeatWish, as soon as a seat is free. A node that was given up may get another."""
+
+    # None: another node has the seat that this one has named. It waits for a free one.
+    seat: Seat | None
 
 
 class NodeRefused(msgspec.Struct, frozen=True, tag="node_refused"):
@@ -283,6 +311,8 @@ class Incident(msgspec.Struct, frozen=True, tag="incident"):
     text: str
     ends_with: int = 0  # the exit code of every node: the job ends
     number: int = 0  # of this lighthouse's: an agent gets it on the links of all its groups
+    # Other groups hold trained state, so the job goes on whatever becomes of the failed one.
+    others_train: bool = False
 
 
 FromAgent = WorkersRunning | WorkerEnded | WorkersFailed | Vouched
@@ -296,7 +326,7 @@ _OfRendezvous = (
     | NodeHeartbeat
 )
 FromNode = _OfRendezvous | ExcludeNode | RankReport | LogsShown | FromAgent
-_OfRounds = HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed
+_OfRounds = HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed | Seated
 ToNode = (
     NodeWelcome | _OfRounds | NodeRefused | NodesExcluded | VouchFor | Fence | ShowLogs | Incident
 )

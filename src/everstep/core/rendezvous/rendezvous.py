@@ -3,6 +3,9 @@
 This file tracks which nodes are here, have died or have come back. rounds.py has what they agree on. Nothing is
 journalled. After a restart of the lighthouse the nodes say which round they are in (NodeHello), and it is restored from
 that. No new round begins until `return_timeout_s` have passed.
+
+A world may be regrouped: it is closed, and its nodes go on as replica groups. They stay connected here, where seats.py
+numbers them. So a node that comes later with the same command hears at once that there is no world to join.
 """
 
 import itertools
@@ -38,6 +41,7 @@ from everstep.core.rendezvous.rendezvous_nodes import (
     event_of,
 )
 from everstep.core.rendezvous.rounds import Rounds, Stage
+from everstep.core.rendezvous.seats import Seats
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import Newest, RendezvousRound
 
@@ -51,6 +55,11 @@ __all__ = [
 ]
 
 FINISHED = "every node has finished"  # why a rendezvous was closed by itself
+REGROUPED = "each node is a replica group"
+_WORLD_RUNS = (
+    "other nodes run this job as one world: start all nodes with the same --replica-groups, or "
+    "give this job another --rdzv-id"
+)
 REASON_CHARS_MAX = 200
 CONTENDERS_MAX = 1000
 MACHINES_MAX = 8  # that are named to people
@@ -85,6 +94,7 @@ class RendezvousMachine:
         self._exclusions_told = self._exclusions.version
         self._roster = NodeRoster(config)
         self._rounds = Rounds(config, self._roster)
+        self._seats: Seats | None = None  # unless it is regrouped
         # By nonce, processes with the node_id of another one. A word of that one from then on proves that it lives.
         self._judged_at: dict[str, float] = Newest(CONTENDERS_MAX)
         self._settled_at = 0.0
@@ -140,6 +150,8 @@ class RendezvousMachine:
         if self._return_until is None and self._closed is None:
             out += self._rounds.form(now)
             out += self._send_where_needed(now)
+        if self._return_until is None and self._seats is not None:
+            out += self._seats.give(now)
         return out + self._rounds.tell_waiting()
 
     def next_deadline(self) -> float | None:
@@ -148,6 +160,8 @@ class RendezvousMachine:
         deadlines = [*waits, self._closed_until]
         if self._return_until is None and self._closed is None:
             deadlines.append(self._rounds.next_forming_deadline())
+        if self._return_until is None and self._seats is not None:
+            deadlines.append(self._seats.next_deadline())
         return min((d for d in deadlines if d is not None), default=None)
 
     def _forgive_own_lateness(self, now: float) -> None:
@@ -215,6 +229,10 @@ class RendezvousMachine:
                     self._vacancies.tell(self._config.group, self._rounds.lacking(), -math.inf)
                 elif not self._roster.nodes:
                     self._rounds.wanted = 0  # nobody is to take its place
+            case CloseRendezvous(regroups=True):
+                out += self._regroup()
+            case CloseRendezvous(reason) if self._seats and self._seats.has(node.spec.node_id):
+                out += self._seats.end(reason[:REASON_CHARS_MAX])
             case CloseRendezvous(reason):
                 out += self._close(f"node {node.spec.node_id}: {reason[:REASON_CHARS_MAX]}")
             case RankReport():
@@ -229,7 +247,8 @@ class RendezvousMachine:
                 self._exclusions.add(excluded.machine, excluded.reason)
         if why := self._exclusions.come(spec, now):
             out += self._exclude(spec.excluded_as, why)
-        if hello.is_joining and (why := self._exclusions.why(spec.excluded_as)):
+        wants_seat = hello.wish is not None and hello.wish.seat is None
+        if (hello.is_joining or wants_seat) and (why := self._exclusions.why(spec.excluded_as)):
             return [*out, _refusal(link, NodeRefusal.EXCLUDED, why)]
         old = self._roster.nodes.get(spec.node_id)
         if old is not None and old.spec.nonce != spec.nonce:
@@ -240,6 +259,8 @@ class RendezvousMachine:
             )
         if flaw := self._roster.flaw(hello):
             return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, flaw)]
+        if wants_seat and self._closed is None and self._rounds.stage is Stage.COMPLETE:
+            return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, _WORLD_RUNS)]
         if spec.node_id not in self._roster.nodes:
             out.append(Log("node came", {"group": self._config.group, "node": spec.node_id}))
         node = self._roster.register(spec, link, now)
@@ -249,7 +270,31 @@ class RendezvousMachine:
         )
         if self._exclusions.nodes:
             out.append(SendToNodes(NodesExcluded(self._exclusions.nodes), (link,)))
-        return out + self._go_on(node, hello, now)
+        if hello.lighthouse not in ("", self._config.life) and now < self._settled_at:
+            # this lighthouse has lost its memory: others will come back too
+            self._return_until = self._settled_at
+        if hello.wish is None:
+            return out + self._go_on(node, hello, now)
+        out += self._regroup()
+        assert self._seats is not None
+        return out + self._seats.come(spec, hello.wish)
+
+    def _regroup(self) -> list[Effect]:
+        """Close the world, also if it was closed for another reason, and number its nodes."""
+        self._closed_until = None
+        if self._seats is not None:
+            return []
+        self._seats = self._make_seats()
+        self._closed, self._rounds.is_closed = REGROUPED, True
+        return self._rounds.close(REGROUPED, is_regrouped=True)
+
+    def _make_seats(self) -> Seats:
+        return Seats(self._roster)
+
+    def _tell_closed(self, node: Node) -> Effect:
+        assert self._closed is not None
+        closed = RendezvousClosed(self._closed, is_regrouped=self._seats is not None)
+        return SendToNodes(closed, self._roster.links([node.spec.node_id]))
 
     def _go_on(self, node: Node, hello: NodeHello, now: float) -> list[Effect]:
         """Continue from where this node was when its link or the lighthouse failed."""
@@ -259,15 +304,10 @@ class RendezvousMachine:
         if is_new and node.spec.node_id in self._ended and len(self._roster.nodes) == 1:
             # a node that saw the end is started again, and nobody is left of before: a new run
             self._reopen()
-        if hello.lighthouse not in ("", self._config.life) and now < self._settled_at:
-            # this lighthouse has lost its memory: others will come back too
-            self._return_until = self._settled_at
         if hello.is_closed:
             out += self._close("closed before the lighthouse was started again")
         elif self._closed is not None and not hello.is_joining:
-            out.append(
-                SendToNodes(RendezvousClosed(self._closed), self._roster.links([node.spec.node_id]))
-            )
+            out.append(self._tell_closed(node))
         last = hello.last
         if last is not None:
             self._rounds.heard_of(last.round)
@@ -311,9 +351,7 @@ class RendezvousMachine:
         self, node: Node, known: RendezvousRound | None, rank: int | None = None
     ) -> list[Effect]:
         if self._closed is not None:
-            return [
-                SendToNodes(RendezvousClosed(self._closed), self._roster.links([node.spec.node_id]))
-            ]
+            return [self._tell_closed(node)]
         return self._rounds.join(node, known, rank)
 
     def _close(self, why: str) -> list[Effect]:
@@ -347,6 +385,7 @@ class RendezvousMachine:
     def _reopen(self) -> None:
         self._closed, self._closed_until, self._rounds.is_closed = None, None, False
         self._ended.clear()
+        self._seats = None
 
     def _contend(self, old: Node, link: int, hello: NodeHello, now: float) -> list[Effect]:
         """Another process has this node_id. This one asks again until that one is heard of, or is given up."""
@@ -394,6 +433,10 @@ class RendezvousMachine:
         ]
         out += self._rounds.gone(node_id, why, now)
         out += self._judge(f"node {node_id} is gone: {why}")
+        if self._seats is not None and self._seats.has(node_id):
+            self._seats.go(node_id)
+            if not self._roster.nodes:
+                self._reopen()  # the next job under this name may need one world
         if self._closed is not None:
             self._ended[node_id] = None
         if self._closed is not None and not self._roster.nodes and self._closed_until is None:

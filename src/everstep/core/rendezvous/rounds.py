@@ -117,6 +117,14 @@ class Barrier:
         return self.last_call_at if self.last_call_at is not None else self.fail_at
 
 
+def too_few(count: int, spec: NodeSpec) -> str:
+    """Return what nodes are told that have waited in vain for the others."""
+    return (
+        f"{count} of at least {spec.min_nodes} nodes came within {spec.join_timeout_s:g} s: check "
+        "that the other nodes run, with the same rendezvous id and endpoint"
+    )
+
+
 class Stage(enum.Enum):
     """How far the rendezvous is with its next round."""
 
@@ -346,18 +354,15 @@ class Rounds:
         self.ranks = {}
 
     def _fail(self) -> list[Effect]:
-        here, spec = self._barrier.clear(), self._spec
-        why = (
-            f"{len(here)} of at least {spec.min_nodes} nodes came within {spec.join_timeout_s:g} s: check that the "
-            "other nodes run, with the same rendezvous id and endpoint"
-        )
+        here = self._barrier.clear()
+        why = too_few(len(here), self._spec)
         refused = NodeRefused(NodeRefusal.TIMEOUT, why)
         return [
             *self._publish(EventKind.RENDEZVOUS_FAILED, why),
             SendToNodes(refused, self._roster.links(here)),
         ]
 
-    def close(self, why: str) -> list[Effect]:
+    def close(self, why: str, *, is_regrouped: bool = False) -> list[Effect]:
         """Close the rendezvous. Nodes that wait or join get no round; one that is complete runs to its end."""
         is_full = self.stage is Stage.COMPLETE and self.size >= self._spec.max_nodes
         here = self._barrier.here
@@ -365,8 +370,9 @@ class Rounds:
         out = self._publish(EventKind.RENDEZVOUS_CLOSED, why)
         if self.stage is Stage.HOSTING:
             self._end()
-        out.append(SendToNodes(RendezvousClosed(why), self._roster.links(beside)))
-        out.append(SendToNodes(RendezvousClosed(why, was_spare=is_full), self._roster.links(here)))
+        for node_ids, was_spare in ((beside, False), (here, is_full)):
+            closed = RendezvousClosed(why, was_spare, is_regrouped)
+            out.append(SendToNodes(closed, self._roster.links(node_ids)))
         self._barrier.clear()
         return out
 

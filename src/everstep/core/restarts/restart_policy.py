@@ -18,16 +18,16 @@ for which the rendezvous is closed, and they exit with the same code.
 on this node: what is said of an older one is ignored.
 """
 
-import dataclasses
 import enum
 import re
 
 import msgspec
 
 from everstep.core.rendezvous.node_messages import NodeHealth
+from everstep.core.restarts.budget import BudgetPolicy as BudgetPolicy
+from everstep.core.restarts.budget import Exhausted, make_budget
 from everstep.core.types import LocalProtocolError
 
-STEPS_OF_PROGRESS = 10  # committed in one process
 CODE_OK = 0
 CODE_FAILED = 1
 CODE_DRAINED = 92
@@ -128,9 +128,16 @@ class DrainAsked(msgspec.Struct, frozen=True):
     why: str
 
 
-RestartEvent = (
-    Joined | WorkerGone | RoundOver | NodesWait | Closed | JoinFailed | LinkChanged | DrainAsked
-)
+class JobGoesOn(msgspec.Struct, frozen=True):
+    """After a failure, other groups hold the trained state."""
+
+
+class JobFinished(msgspec.Struct, frozen=True):
+    """A group has completed the training. Nobody needs to sit out a long pause any more."""
+
+
+_OfGroup = Joined | WorkerGone | RoundOver | NodesWait | Closed | JoinFailed | LinkChanged
+RestartEvent = _OfGroup | DrainAsked | JobGoesOn | JobFinished
 
 
 # ---- actions: what it wants done
@@ -199,6 +206,7 @@ class TellFailure(msgspec.Struct, frozen=True):
     then: str
     ends_with: int = 0
     is_restarted: bool = False
+    is_before_first_step: bool = False
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -233,106 +241,6 @@ class AttemptStage(enum.Enum):
     PAUSING = "pausing"
     FINISHED = "finished"
     ENDED = "ended"
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class BudgetPolicy:
-    """`max_restarts` 0: never again, progress or not."""
-
-    max_restarts: int = 0
-    pause_s: float = 1.0
-    pause_max_s: float = 60.0
-    quick_s: float = 10.0
-    progress_s: float = 3600.0
-    no_progress_max: int = 0  # 0: such a group is not given up for that
-
-
-class Exhausted(msgspec.Struct, frozen=True):
-    """No more; `why` is for people. `was_given`: there was a budget, and it did not help."""
-
-    why: str
-    was_given: bool
-
-
-class RestartBudget:
-    """How often the workers of a node may be started again, and how soon: over all its groups.
-
-    `max_restarts` counts restarts without progress between them. An attempt made progress when it ran for `progress_s`,
-    or when one of its processes committed `STEPS_OF_PROGRESS` steps through Everstep. Then everything is given back.
-    The groups' restarts are numbers that all nodes of a group agree on.
-
-    Apart from that, a group is given up whose attempts end, `no_progress_max` times in a row, without a step beyond the
-    furthest that an earlier one reached. Before a group's first step only attempts count that raise the same exception:
-    those that end because the lighthouse, a peer or the network was away do not.
-
-    The first restart is immediate. Attempts that end within `quick_s` of their start, one after the other, are followed
-    by pauses that double, whatever the budget: a broken node must not spin.
-    """
-
-    def __init__(self, policy: BudgetPolicy) -> None:
-        self._policy = policy
-        self._restarts: dict[str, int] = {}  # of each group, as agreed last
-        self._forgiven: dict[str, int] = {}  # those before its last progress
-        self._furthest: dict[str, int] = {}  # step that an attempt of each group reached
-        self._idle: dict[str, int] = {}  # attempts in a row that got no further
-        self._raised: dict[str, str] = {}  # what ended the last attempt before the first step
-        self._quick = 0  # attempts in a row that ended soon after their start
-
-    def agreed(self, group: str, restarts: int) -> None:
-        """The nodes of a new round have had so many restarts: the most that any of them knows of."""
-        self._restarts[group] = max(restarts, self.restarts(group))
-
-    def restarts(self, group: str) -> int:
-        return self._restarts.get(group, 0)
-
-    @property
-    def used(self) -> int:
-        return sum(count - self._forgiven.get(group, 0) for group, count in self._restarts.items())
-
-    def ask(
-        self, group: str, ran_s: float, steps: int, reached: int = 0, raised: str = ""
-    ) -> float | Exhausted:
-        """An attempt of this group has failed after `ran_s`, having committed `steps` steps, the last with the number
-        `reached`. `raised`: see WorkerGone. Returns after how many seconds to start again."""
-        policy = self._policy
-        if (given_up := self._no_progress(group, reached, raised)) is not None:
-            return given_up
-        if ran_s >= policy.progress_s or steps >= STEPS_OF_PROGRESS:
-            self._forgiven = dict(self._restarts)
-            self._quick = 0
-        if self.used >= policy.max_restarts:
-            if policy.max_restarts <= 0:
-                return Exhausted("no restarts (--max-restarts)", was_given=False)
-            return Exhausted(
-                f"{self.used} of {policy.max_restarts} restarts are used up", was_given=True
-            )
-        self._quick = self._quick + 1 if ran_s < policy.quick_s else 0
-        self._restarts[group] = self.restarts(group) + 1
-        doublings = self._quick - 2
-        return (
-            min(policy.pause_max_s, policy.pause_s * 2.0 ** min(doublings, 30))
-            if doublings >= 0
-            else 0.0
-        )
-
-    def _no_progress(self, group: str, reached: int, raised: str) -> Exhausted | None:
-        furthest = self._furthest.get(group, 0)
-        if reached > furthest:
-            self._furthest[group], self._idle[group] = reached, 0
-            return None
-        if furthest == 0 and raised != self._raised.get(group, ""):
-            self._raised[group], self._idle[group] = raised, 0
-        if furthest == 0 and not raised:
-            return None
-        self._idle[group] = self._idle.get(group, 0) + 1
-        if not 0 < self._policy.no_progress_max <= self._idle[group]:
-            return None
-        how = "raised this before the first step"
-        if furthest:
-            how = (
-                f"ended without passing step {furthest}: the batch there, or this node, is suspect"
-            )
-        return Exhausted(f"{self._idle[group]} attempts in a row {how}", True)
 
 
 class RestartConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -378,10 +286,11 @@ class RestartMachine:
         if not config.groups or config.workers < 1:
             raise LocalProtocolError("a node without groups or workers")
         self._config = config
-        self._budget = RestartBudget(config.budget)
+        self._budget = make_budget(config.budget)
         self._groups = {name: _Group(name) for name in config.groups}
         self._is_draining = False
         self._is_over = False
+        self._ends_pauses = False
 
     def start(self, now: float) -> list[RestartAction]:
         del now
@@ -392,6 +301,12 @@ class RestartMachine:
             return []
         if isinstance(event, DrainAsked):
             return self._drain(event, now) + self.tick(now)
+        if isinstance(event, JobGoesOn):
+            self._budget.job_goes_on()
+            return self.tick(now)
+        if isinstance(event, JobFinished):
+            self._ends_pauses = self._config.budget.is_automatic
+            return self.tick(now)
         group = self._groups.get(event.group)
         # None: this node has left that group.
         return (self._about(group, event, now) if group is not None else []) + self.tick(now)
@@ -508,7 +423,7 @@ class RestartMachine:
             assert gone.code is not None
             return self._give_up(group, gone.code, why, "it asks not to be started again", now)
         if gone.would_fail_again and group.steps == 0 and group.trained_in in (0, group.attempt):
-            code = CODE_DO_NOT_RESTART if self._config.budget.max_restarts else CODE_FAILED
+            code = CODE_DO_NOT_RESTART if self._config.budget.allows_restarts else CODE_FAILED
             return self._give_up(
                 group, code, why, "no restart: it would fail again", now, ends_job=True
             )
@@ -535,9 +450,13 @@ class RestartMachine:
             # as torchrun's, where none was asked for
             code = CODE_DO_NOT_RESTART if answer.was_given else CODE_FAILED
             return self._give_up(group, code, why, answer.why, now)
-        then = f"restart {self._budget.used} of {self._config.budget.max_restarts}"
+        then = self._budget.describe(group.name)
         then += f" in {answer:g} s" if answer >= 1 else ""
-        out: list[RestartAction] = [TellFailure(group.name, why, then, is_restarted=True)]
+        out: list[RestartAction] = [
+            TellFailure(
+                group.name, why, then, is_restarted=True, is_before_first_step=not group.steps
+            )
+        ]
         for other in self._reached(group):
             if other is group or other.stage in (AttemptStage.RUNNING, AttemptStage.FINISHED):
                 other.resume_at = now + answer
@@ -612,7 +531,11 @@ class RestartMachine:
     def _give_up(
         self, group: _Group, code: int, why: str, then: str, now: float, *, ends_job: bool = False
     ) -> list[RestartAction]:
-        out: list[RestartAction] = [TellFailure(group.name, why, then, code if ends_job else 0)]
+        out: list[RestartAction] = [
+            TellFailure(
+                group.name, why, then, code if ends_job else 0, is_before_first_step=not group.steps
+            )
+        ]
         why = f"{why}; {then}"
         for other in self._reached(group):
             if other.stage is AttemptStage.ENDED:
@@ -672,6 +595,8 @@ class RestartMachine:
                 Report("workers abandoned", left),
                 *self._end(group, group.code or CODE_FAILED, why),
             ]
+        if group.stage is AttemptStage.PAUSING and self._ends_pauses:
+            return self._end(group, CODE_OK, "")
         if group.stage is AttemptStage.PAUSING and now >= group.resume_at:
             return self._stopped(group, now)
         alone_until = self._alone_until(group)

@@ -1,0 +1,121 @@
+"""Numbers the nodes of a job in which each node is a replica group (`--replica-groups auto`).
+
+A node's seat is the name of its group. The first seats are given when as many nodes are here as a
+first round would need. A node keeps its seat while it lives. One that comes later, or comes back,
+gets a free one, so the job has the same groups whichever machines run them. Beyond `max_nodes`,
+nodes wait as spares.
+
+Nothing is journalled: after a restart of the lighthouse the nodes say which seats they hold.
+"""
+
+from everstep.core.messages import Effect, SendToNodes
+from everstep.core.rendezvous.node_messages import (
+    NodeRefusal,
+    NodeRefused,
+    NodeSpec,
+    RendezvousClosed,
+    Seat,
+    Seated,
+    SeatWish,
+)
+from everstep.core.rendezvous.rendezvous_nodes import NodeRoster
+from everstep.core.rendezvous.rounds import Barrier, Verdict, too_few
+
+
+class Seats:
+    """The seats of one job. It names nodes; the roster knows their links."""
+
+    def __init__(self, roster: NodeRoster) -> None:
+        self._roster = roster
+        # It has the nodes that wait for a seat, in the order in which they came.
+        self._barrier = Barrier()
+        self._preferred: dict[str, int | None] = {}
+        self._number_of: dict[str, int] = {}
+        self._taken: set[int] = set()
+        # How many groups the job has begun with; 0 before it has.
+        self._groups = 0
+        self._end: RendezvousClosed | None = None
+
+    def has(self, node_id: str) -> bool:
+        """Return whether this node has come for a seat."""
+        return node_id in self._preferred
+
+    def come(self, spec: NodeSpec, wish: SeatWish) -> list[Effect]:
+        """A node has connected. It keeps the seat that it names, unless another has it by now."""
+        node_id = spec.node_id
+        self._preferred[node_id] = wish.preferred
+        if self._end is not None:
+            return [SendToNodes(self._end, self._roster.links([node_id]))]
+        if node_id in self._number_of:
+            return [self._seat(node_id, self._number_of[node_id])]
+        if wish.seat is not None:
+            self._groups = self._groups or wish.seat.groups
+            if self._is_free(wish.seat.number, spec):
+                self._barrier.go(node_id)
+                return [self._seat(node_id, wish.seat.number)]
+        self._barrier.come(node_id)
+        if wish.seat is None:
+            return []
+        # Else it would claim that seat again from the next lighthouse.
+        return [SendToNodes(Seated(None), self._roster.links([node_id]))]
+
+    def go(self, node_id: str) -> None:
+        """The node is dead or has left. Its seat is free."""
+        self._barrier.go(node_id)
+        self._preferred.pop(node_id, None)
+        if node_id in self._number_of:
+            self._taken.remove(self._number_of.pop(node_id))
+
+    def end(self, why: str) -> list[Effect]:
+        """The training is complete: no node needs to start a group any more."""
+        self._end = RendezvousClosed(why, was_spare=True)
+        links = self._roster.links([*self._number_of, *self._barrier.clear()])
+        return [SendToNodes(self._end, links)]
+
+    def give(self, now: float) -> list[Effect]:
+        """Give free seats to the nodes that wait, once the job has enough nodes to begin."""
+        if not self._barrier.here:
+            self._barrier.rest()
+            return []
+        spec = self._roster.nodes[next(iter(self._barrier.here))].spec
+        if not self._groups:
+            verdict = self._barrier.verdict(spec, now)
+            if verdict is Verdict.WAIT:
+                return []
+            if verdict is Verdict.FAIL:
+                here = self._barrier.clear()
+                refusal = NodeRefused(NodeRefusal.TIMEOUT, too_few(len(here), spec))
+                return [SendToNodes(refusal, self._roster.links(here))]
+            self._groups = min(len(self._barrier.here), spec.max_nodes)
+        self._barrier.rest()
+        if len(self._taken) >= spec.max_nodes:
+            return []
+        return self._give_preferred(spec) + self._give_lowest(spec)
+
+    def next_deadline(self) -> float | None:
+        return None if self._groups else self._barrier.next_deadline()
+
+    def _give_preferred(self, spec: NodeSpec) -> list[Effect]:
+        out: list[Effect] = []
+        for node_id in list(self._barrier.here):
+            number = self._preferred[node_id]
+            if number is not None and self._is_free(number, spec):
+                self._barrier.go(node_id)
+                out.append(self._seat(node_id, number))
+        return out
+
+    def _give_lowest(self, spec: NodeSpec) -> list[Effect]:
+        out: list[Effect] = []
+        free = (number for number in range(spec.max_nodes) if self._is_free(number, spec))
+        for node_id, number in zip(list(self._barrier.here), free, strict=False):
+            self._barrier.go(node_id)
+            out.append(self._seat(node_id, number))
+        return out
+
+    def _is_free(self, number: int, spec: NodeSpec) -> bool:
+        return 0 <= number < spec.max_nodes and number not in self._taken
+
+    def _seat(self, node_id: str, number: int) -> Effect:
+        self._number_of[node_id] = number
+        self._taken.add(number)
+        return SendToNodes(Seated(Seat(number, self._groups)), self._roster.links([node_id]))

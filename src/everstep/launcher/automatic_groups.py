@@ -1,0 +1,105 @@
+"""`--replica-groups auto`: each node is a replica group, or on a single node each worker is.
+
+The command line is torchrun's, so the settings begin as those of one world. This module turns them
+into those of groups. An agent does the same when a script in a world asks for it.
+"""
+
+import contextlib
+import dataclasses
+import secrets
+import signal
+import threading
+from collections.abc import Iterator
+from types import FrameType
+
+import msgspec
+
+from everstep.core.rendezvous.node_messages import Seat
+from everstep.core.rendezvous.ranks import RankPolicy
+from everstep.core.restarts.restart_policy import RestartPolicyName
+from everstep.exit_codes import ExitCode
+from everstep.launcher.settings import JobSettings
+from everstep.link.dial import LinkTarget
+from everstep.link.seat import SeatClient
+
+
+def has_several_nodes(world: JobSettings) -> bool:
+    return world.node.max_nodes > 1
+
+
+def described(world: JobSettings) -> str:
+    """Return what the groups are, for the log."""
+    workers = world.node.local_world_size
+    if has_several_nodes(world):
+        return f"each node is a replica group of {workers} rank{'s' * (workers > 1)}"
+    return f"each of the {workers} workers is a replica group"
+
+
+def groups_of_workers(world: JobSettings) -> JobSettings:
+    """Return the settings of a single node, where each worker is a group."""
+    workers = world.node.local_world_size
+    return _as_groups(world, tuple(map(str, range(workers))), ranks=1, total=workers)
+
+
+def group_of_node(world: JobSettings, seat: Seat) -> JobSettings:
+    """Return the settings of a node that is one group."""
+    ranks = world.node.local_world_size
+    return _as_groups(world, (str(seat.number),), ranks=ranks, total=seat.groups)
+
+
+def _as_groups(
+    world: JobSettings, groups: tuple[str, ...], *, ranks: int, total: int
+) -> JobSettings:
+    said = world.said
+    node = msgspec.structs.replace(
+        world.node,
+        min_nodes=1,
+        max_nodes=1,
+        ranks=RankPolicy.PREVIOUS,
+        infrastructure_rank=None,
+        min_healthy=0,
+        local_world_size=ranks,
+    )
+    restarts_all = RestartPolicyName.ANY_FAILED.value in (
+        said.restart_policy,
+        said.ft_restart_policy,
+    )
+    return dataclasses.replace(
+        world,
+        node=node,
+        replica_groups=groups,
+        replica_groups_total=said.num_replica_groups or total,
+        has_automatic_groups=True,
+        has_automatic_restarts=world.has_automatic_restarts or not said.is_given("max_restarts"),
+        restart_policy=RestartPolicyName.ANY_FAILED if restarts_all else RestartPolicyName.GROUP,
+        meeting=dataclasses.replace(world.meeting, store=None),
+    )
+
+
+def seat_client(world: JobSettings, target: LinkTarget) -> SeatClient:
+    """Return this node's link to the other nodes, not yet started."""
+    preferred = world.node.infrastructure_rank
+    if preferred is None and world.meeting.hosts_lighthouse:
+        preferred = 0
+    spec = msgspec.structs.replace(world.node, nonce=secrets.token_hex(8))
+    return SeatClient(target, world.rendezvous.group, spec, preferred)
+
+
+@contextlib.contextmanager
+def leaving_on_signals(world: JobSettings) -> Iterator[None]:
+    """While the block runs, a signal that would drain this node ends it: it has no workers."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    def leave(_number: int, _frame: FrameType | None) -> None:
+        raise SystemExit(ExitCode.DRAINED)
+
+    numbers = {*world.said.signals_to_handle, signal.SIGUSR1}
+    heeded = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
+    before = {number: signal.signal(number, leave) for number in heeded}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)

@@ -1,0 +1,97 @@
+"""`--max-restarts auto`: a group starts again as long as the job makes progress."""
+
+import pytest
+
+from everstep.core.restarts.budget import AutomaticBudget, BudgetPolicy, Exhausted
+from everstep.core.restarts.restart_policy import (
+    DrainAsked,
+    Exit,
+    JobFinished,
+    Joined,
+    JoinNext,
+    RestartConfig,
+    RestartMachine,
+    RestartPolicyName,
+    TellFailure,
+    WorkerGone,
+)
+
+AUTOMATIC = BudgetPolicy(is_automatic=True, no_progress_max=3)
+
+
+def running(budget=AUTOMATIC):
+    config = RestartConfig(groups=("0",), workers=1, policy=RestartPolicyName.GROUP, budget=budget)
+    machine = RestartMachine(config)
+    machine.start(0.0)
+    machine.receive(Joined("0"), 0.0)
+    return machine
+
+
+def gone(attempt=1, **how):
+    return WorkerGone(group="0", attempt=attempt, local_rank=0, **how)
+
+
+def test_a_group_that_trains_between_its_deaths_comes_back_at_once_a_thousand_times():
+    budget = AutomaticBudget(AUTOMATIC)
+    pauses = {budget.ask("0", ran_s=5.0, steps=20, reached=20 * n) for n in range(1, 1001)}
+    assert pauses == {0.0}
+
+
+def test_while_others_train_a_group_that_cannot_start_waits_longer_each_time_up_to_half_an_hour():
+    budget = AutomaticBudget(AUTOMATIC)
+    pauses = []
+    for _ in range(20):
+        pauses.append(budget.ask("1", ran_s=40.0, steps=0))
+        budget.job_goes_on()
+    assert pauses[:5] == [0.0, 1.0, 2.0, 4.0, 8.0]
+    assert pauses[-5:] == [1800.0] * 5
+    assert budget.ask("2", ran_s=1.0, steps=0) == 0.0, "each group has pauses of its own"
+    assert budget.ask("1", ran_s=60.0, steps=50, reached=900) == 0.0
+
+
+def test_a_job_that_never_begins_is_given_up():
+    budget = AutomaticBudget(AUTOMATIC)
+    *pauses, last = [budget.ask("0", ran_s=3.0, steps=0) for _ in range(3)]
+    assert pauses == [0.0, 1.0]
+    assert last == Exhausted("3 attempts in a row ended before the first step", was_given=True)
+
+
+def test_a_job_that_dies_at_the_same_step_again_and_again_is_given_up():
+    budget = AutomaticBudget(AUTOMATIC)
+    answers = []
+    for _ in range(4):
+        answers.append(budget.ask("0", ran_s=7200.0, steps=77, reached=177))
+        budget.job_goes_on()  # the others reach the bad batch a moment later
+    assert answers[:3] == [0.0] * 3
+    assert "without passing step 177" in answers[3].why
+
+
+def test_a_job_that_has_gone_back_to_its_checkpoint_makes_progress_from_there():
+    budget = AutomaticBudget(AUTOMATIC)
+    reached = [5000, 120, 140, 160, 180, 200]
+    assert {budget.ask("0", ran_s=5.0, steps=20, reached=step) for step in reached} == {0.0}
+
+
+@pytest.mark.parametrize("code", [90, 93])
+def test_a_worker_that_asks_not_to_be_started_again_is_not(code):
+    assert running().receive(gone(code=code, steps=50, reached=50), 1.0)[-1] == Exit(code)
+
+
+def test_a_drained_group_is_not_started_again():
+    machine = running()
+    machine.receive(DrainAsked("SIGTERM"), 1.0)
+    assert machine.receive(gone(signal=15, steps=50, reached=50), 2.0)[-1] == Exit(92)
+
+
+def test_a_pause_ends_with_the_training():
+    machine = running()
+    assert isinstance(machine.receive(gone(signal=9, steps=0), 1.0)[-1], JoinNext)
+    machine.receive(Joined("0", restarts=1), 1.0)
+    assert machine.receive(gone(attempt=2, signal=9, steps=0), 2.0)[-1].then == "restart 2 in 1 s"
+    assert machine.receive(JobFinished(), 2.1)[-1] == Exit(0)
+
+
+def test_without_restarts_the_line_about_a_death_names_the_option():
+    told = running(BudgetPolicy()).receive(gone(signal=9, steps=50), 1.0)[0]
+    assert isinstance(told, TellFailure)
+    assert "--max-restarts auto" in told.then

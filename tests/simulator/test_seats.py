@@ -1,0 +1,252 @@
+"""Nodes that are replica groups get numbers, keep them while they live, and hand them on.
+
+The real machines of the rendezvous and of the nodes run through deaths, returns, broken links,
+partitions and restarts of the lighthouse, from a seed.
+"""
+
+import dataclasses
+import itertools
+import random
+
+import msgspec
+import pytest
+
+from everstep.core.messages import Close, SendToNodes
+from everstep.core.rendezvous.node import NodeMachine
+from everstep.core.rendezvous.node_messages import (
+    NodeHeartbeat,
+    NodeRefusal,
+    NodeSpec,
+    Seat,
+    SeatWish,
+)
+from everstep.core.rendezvous.rendezvous import (
+    LinkClosed,
+    NodeMessage,
+    RendezvousConfig,
+    RendezvousMachine,
+)
+from everstep.core.rendezvous.seats import Seats
+
+TICK_S = 0.25
+RECONNECT_S = 2.0
+
+
+@dataclasses.dataclass
+class Node:
+    machine: NodeMachine
+    link: int = 0
+    connects_at: float = 0.0
+    # It was away for so long that the lighthouse may have given its seat to another.
+    was_given_up: bool = False
+    first_seat: Seat | None = None
+
+    @property
+    def seat(self):
+        return self.machine.wish.seat if self.machine.wish else None
+
+
+class World:
+    def __init__(self, least, most, lighthouse=RendezvousMachine, seed=0):
+        self.random = random.Random(seed)
+        self.now = 0.0
+        self.nodes = []
+        self._spec = NodeSpec(node_id="", nonce="", min_nodes=least, max_nodes=most)
+        self._kind = lighthouse
+        self._numbers = itertools.count(1)
+        self.restart_lighthouse()
+
+    def start(self, *, as_world=False, preferred=None):
+        """A node without the option asks for a round of the world first."""
+        name = f"node{next(self._numbers)}"
+        machine = NodeMachine("", msgspec.structs.replace(self._spec, node_id=name, nonce=name))
+        if as_world:
+            machine.join()
+        else:
+            machine.wish = SeatWish(preferred)
+        self.nodes.append(Node(machine, connects_at=self.now))
+        return self.nodes[-1]
+
+    def kill(self, node):
+        self.cut(node, 0.0)
+        self.nodes.remove(node)
+
+    def cut(self, node, for_s):
+        link, node.link, node.connects_at = node.link, 0, self.now + for_s
+        node.was_given_up = True
+        node.machine.link_down()
+        if link:
+            self._perform(self._lighthouse.receive(LinkClosed(link), self.now))
+
+    def restart_lighthouse(self):
+        config = RendezvousConfig(group="", life=f"life{next(self._numbers)}")
+        self._lighthouse = self._kind(config)
+        self._lighthouse.start(self.now)
+        for node in self.nodes:
+            node.link = 0
+            node.machine.link_down()
+            soonest = self.now + self.random.uniform(0.0, RECONNECT_S)
+            node.connects_at = max(node.connects_at, soonest)
+
+    def wait(self, seconds):
+        for _ in range(round(seconds / TICK_S)):
+            self.now += TICK_S
+            for node in list(self.nodes):
+                self._act(node)
+            self._perform(self._lighthouse.tick(self.now))
+            self._check()
+
+    def say(self, node, messages):
+        for message in messages:
+            if node.link:
+                event = NodeMessage(node.link, message)
+                self._perform(self._lighthouse.receive(event, self.now))
+
+    def _act(self, node):
+        machine = node.machine
+        if machine.closed is not None and machine.closed.is_regrouped:
+            self.say(node, machine.leave(""))
+            node.machine, node.link = NodeMachine("", machine.spec), 0
+            node.machine.wish = SeatWish()
+        if not node.link and self.now >= node.connects_at:
+            node.link = next(self._numbers)
+            self.say(node, node.machine.link_up())
+        self.say(node, [NodeHeartbeat()])
+
+    def _perform(self, effects):
+        for effect in effects:
+            for node in list(self.nodes):
+                if isinstance(effect, SendToNodes) and node.link in effect.links:
+                    self.say(node, node.machine.receive(effect.message))
+                elif isinstance(effect, Close) and node.link == effect.link:
+                    self.cut(node, TICK_S)
+
+    def _check(self):
+        sure = [node for node in self.nodes if node.seat and not node.was_given_up]
+        numbers = [node.seat.number for node in sure]
+        assert len(set(numbers)) == len(numbers), "two living nodes are one group"
+        for node in sure:
+            node.first_seat = node.first_seat or node.seat
+            assert node.seat == node.first_seat, "a living node has lost its group"
+
+    def seated(self):
+        return sorted({node.seat.number for node in self.nodes if node.seat})
+
+
+def run(seed, lighthouse=RendezvousMachine):
+    most = 3 + seed % 4
+    world = World(most, most, lighthouse, seed)
+    for _ in range(most + seed % 2):
+        world.start()
+    world.wait(1.0)
+    for _ in range(12):
+        victim = world.random.choice(world.nodes)
+        fault = world.random.choice(["dies", "dies with the lighthouse", "cut", "lighthouse"])
+        if "dies" in fault:
+            world.kill(victim)
+        if "lighthouse" in fault:
+            world.restart_lighthouse()
+        if "dies" in fault:
+            world.start(as_world=world.random.random() < 0.5)
+        if fault == "cut":
+            world.cut(victim, world.random.choice([TICK_S, 10.0]))
+        world.wait(12.0)
+        assert world.seated() == list(range(most)), "a group has no node, and a node waits"
+        if victim.was_given_up:
+            victim.was_given_up, victim.first_seat = False, None
+
+
+def test_through_any_faults_each_group_has_one_node_and_the_living_keep_theirs():
+    for seed in range(40):
+        run(seed)
+
+
+class ForgetsWhatNodesHold(Seats):
+    def come(self, spec, wish):
+        return super().come(spec, SeatWish(wish.preferred))
+
+
+class NeverFreesASeat(Seats):
+    def go(self, node_id):
+        self._barrier.go(node_id)
+
+
+class ForgetsAtARestart(RendezvousMachine):
+    def _make_seats(self):
+        return ForgetsWhatNodesHold(self._roster)
+
+
+class KeepsTheSeatsOfTheDead(RendezvousMachine):
+    def _make_seats(self):
+        return NeverFreesASeat(self._roster)
+
+
+class DoesNotWaitForTheLiving(RendezvousMachine):
+    def tick(self, now):
+        self._return_until = None
+        return super().tick(now)
+
+
+@pytest.mark.parametrize(
+    ("sabotaged", "found"),
+    [
+        (ForgetsAtARestart, "has lost its group|are one group"),
+        (KeepsTheSeatsOfTheDead, "a group has no node"),
+        (DoesNotWaitForTheLiving, "has lost its group|are one group"),
+    ],
+)
+def test_a_sabotaged_lighthouse_is_caught(sabotaged, found):
+    with pytest.raises(AssertionError, match=found):
+        [run(seed, sabotaged) for seed in range(40)]
+
+
+def test_no_node_begins_before_as_many_are_here_as_torchrun_would_wait_for():
+    world = World(3, 3)
+    world.start(preferred=2)
+    world.start(preferred=0)
+    world.wait(60.0)
+    assert world.seated() == []
+    world.start(preferred=1)
+    world.wait(TICK_S)
+    assert [node.seat for node in world.nodes] == [Seat(2, 3), Seat(0, 3), Seat(1, 3)]
+
+
+def test_nodes_that_stay_too_few_are_told_so():
+    world = World(2, 2)
+    lonely = world.start()
+    world.wait(601.0)
+    assert lonely.machine.refusal.code is NodeRefusal.TIMEOUT
+
+
+def test_an_elastic_job_takes_later_nodes_up_to_its_most_and_keeps_the_rest_as_spares():
+    world = World(2, 3)
+    world.start()
+    world.start()
+    world.wait(6.0)
+    third, spare = world.start(), world.start()
+    world.wait(1.0)
+    assert (third.seat, spare.seat) == (Seat(2, 2), None)
+    world.say(third, third.machine.close("the training is complete"))
+    assert spare.machine.closed.was_spare
+
+
+def test_a_stray_node_does_not_break_up_a_world_that_runs():
+    world = World(1, 1)
+    member = world.start(as_world=True)
+    world.wait(TICK_S)
+    world.say(member, member.machine.hosted(member.machine.host, "host:1"))
+    stray = world.start()
+    world.wait(TICK_S)
+    assert "same --replica-groups" in stray.machine.refusal.detail
+    assert member.machine.closed is None
+
+
+def test_the_next_job_of_the_same_name_may_be_one_world_again():
+    world = World(1, 1)
+    node = world.start()
+    world.wait(TICK_S)
+    world.say(node, node.machine.leave(""))
+    world.nodes.remove(node)
+    sharded = world.start(as_world=True)
+    world.wait(TICK_S)
+    assert sharded.machine.host is not None
