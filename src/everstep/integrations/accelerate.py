@@ -21,7 +21,7 @@ from typing import Any
 import torch
 
 from everstep.errors import ConfigError
-from everstep.integrations.trainer import SharedLoader, put_before
+from everstep.integrations.trainer import SharedLoader, announced_workers, make_manager, put_before
 from everstep.train.ddp import DistributedDataParallel
 from everstep.train.manager import Manager
 from everstep.train.optimizer import Optimizer
@@ -35,13 +35,8 @@ def prepare(accelerator: Any, **manager: Any) -> Manager:
     The first loader that it prepares is the training data; each group reads the others as a whole. `manager`: arguments
     of `es.Manager`. This one joins the job when `loader.epochs(n)` begins, and leaves it as the script ends.
 
-    Raises ConfigError for several processes in one group, FSDP, DeepSpeed and `split_batches`.
+    Raises ConfigError for FSDP, DeepSpeed and `split_batches`.
     """
-    if accelerator.num_processes > 1:
-        raise ConfigError(
-            f"this Accelerator would spread a replica group over {accelerator.num_processes} processes; a group of one "
-            f"has one: start `everstep run --replica-groups {accelerator.num_processes}`, without --nproc-per-node"
-        )
     kind = accelerator.distributed_type.value
     if accelerator.split_batches or kind in ("FSDP", "DEEPSPEED", "MEGATRON_LM"):
         what = "split_batches" if accelerator.split_batches else kind
@@ -50,8 +45,7 @@ def prepare(accelerator: Any, **manager: Any) -> Manager:
         )
     if accelerator._models or accelerator._dataloaders:
         raise ConfigError("call everstep's prepare(accelerator) before accelerator.prepare(...)")
-    backend = "nccl" if accelerator.device.type == "cuda" else "gloo"
-    return _ReplicaGroup(accelerator, Manager(**{"backend": backend} | manager)).manager
+    return _ReplicaGroup(accelerator, make_manager(accelerator.device, manager)).manager
 
 
 class Accelerated:
@@ -62,10 +56,11 @@ class Accelerated:
         self._accelerator = accelerator
         self._averaged: dict[torch.nn.Module, DistributedDataParallel] = {}
         self.is_first = False  # of the groups that made the last step: it saves and logs for all
-        # accelerate has found LOCAL_RANK and taken this for a distributed run of one process.
+        # accelerate has found LOCAL_RANK, and would average and share out among this group's ranks.
         self._states = (importlib.import_module("accelerate").PartialState(), accelerator.state)
         for state in self._states:
             state.distributed_type = type(state.distributed_type)("NO")
+            state.num_processes = 1
         put_before(accelerator, self.prepare_model, self.prepare_optimizer, self.no_sync)
         manager.register_state_dict_fn("scaler", self._load_scaler, self._scaler_state)
 
@@ -89,7 +84,9 @@ class Accelerated:
         )
         if is_trained and model not in self._averaged:
             name = f"model.{len(self._averaged)}"
-            self._averaged[model] = DistributedDataParallel(self.manager, model, name=name)
+            self._averaged[model] = DistributedDataParallel(
+                self.manager, model, name=name, ranks="copies"
+            )
         return model
 
     def prepare_optimizer(
@@ -116,7 +113,7 @@ class _ReplicaGroup(Accelerated):
         super().__init__(accelerator, manager)
         self._loader: _TrainingLoader | None = None
         self._open_trackers: Callable[[], object] | None = None
-        self._count_processes(manager.announced_groups)
+        self._count_processes(announced_workers(manager))
         put_before(
             accelerator,
             *(
@@ -145,7 +142,7 @@ class _ReplicaGroup(Accelerated):
             state.num_processes = count
 
     def look_who_is_first(self, *_: object) -> None:
-        self.note_first(self.manager.participating_rank() == 0)
+        self.note_first(bool(self.manager.is_main))
         if self.is_first and self._open_trackers is not None:
             open_trackers, self._open_trackers = self._open_trackers, None
             open_trackers()

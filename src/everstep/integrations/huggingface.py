@@ -17,9 +17,16 @@ from typing import Any
 
 import torch
 
+from everstep.core.commands import everstep_command
 from everstep.errors import ConfigError
 from everstep.integrations.accelerate import Accelerated
-from everstep.integrations.trainer import SharedLoader, let_first_write, put_before
+from everstep.integrations.trainer import (
+    SharedLoader,
+    announced_workers,
+    let_first_write,
+    make_manager,
+    put_before,
+)
 from everstep.train.manager import Manager
 from everstep.train.recovering import Checkpoints
 
@@ -34,15 +41,15 @@ def prepare(trainer: Any, **manager: Any) -> None:
 
     `manager`: arguments of `es.Manager`. By default it has the backend that the trainer's device needs.
 
-    Raises ConfigError for what would not work: several processes or GPUs in one group, FSDP, DeepSpeed,
+    Raises ConfigError for what would not work: several GPUs in one process, FSDP, DeepSpeed,
     `auto_find_batch_size`; in `train()` also for a dataset without a length, and for samplers of your own.
     """
     args = trainer.args
-    if args.world_size > 1 or args.n_gpu > 1:
-        count = max(args.world_size, args.n_gpu)
+    if args.n_gpu > 1:
+        command = everstep_command("run", "SCRIPT", nproc_per_node=args.n_gpu)
         raise ConfigError(
-            f"this Trainer would spread a replica group over {count} processes or GPUs; a group of a Trainer has one: "
-            f"start `everstep run --replica-groups {count}`, without --nproc-per-node"
+            f"this Trainer would use {args.n_gpu} GPUs from one process: start a process for each, "
+            f"by `{command}`"
         )
     for name, is_used in {
         "FSDP": trainer.is_fsdp_enabled,
@@ -53,9 +60,7 @@ def prepare(trainer: Any, **manager: Any) -> None:
             raise ConfigError(
                 f"everstep.integrations.huggingface does not work with {name}: switch it off"
             )
-    _ReplicaGroup(
-        trainer, Manager(**{"backend": "nccl" if args.device.type == "cuda" else "gloo"} | manager)
-    )
+    _ReplicaGroup(trainer, make_manager(args.device, manager))
 
 
 class _ReplicaGroup(Accelerated, Checkpoints):
@@ -68,6 +73,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._samples: dict[str, Any] | None = None  # of the checkpoint that the job goes on from
         self._has_opened_loggers = False
         self._saved_step = 0
+        # This is rank 0 of its replica group.
+        self._is_leader = True
         self._is_done = False
         self._save = trainer._save_checkpoint
         put_before(
@@ -134,7 +141,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     ) -> tuple[Any, ...]:
         """Only samples and steps end an epoch and the training: how many steps that takes depends on who is there."""
         epochs, _, examples, samples, batch_size, _, max_steps = own(args, loader)
-        batch_size *= self.manager.announced_groups
+        batch_size *= announced_workers(self.manager)
         if args.max_steps > 0:
             epochs = math.ceil(max_steps * batch_size / len(loader.dataset))
         return epochs, sys.maxsize, examples, samples, batch_size, sys.maxsize, max_steps
@@ -197,7 +204,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._trainer._globalstep_last_logged = self._trainer._initial_global_step = (
             state.global_step
         )
-        self._has_opened_loggers = self.manager.participating_rank() == 0
+        self._has_opened_loggers = bool(self.manager.is_main)
         self._show_who_is_first(self._has_opened_loggers)
         return own(args, state, control)
 
@@ -244,6 +251,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self._loader.batch_size
             * args.gradient_accumulation_steps
             * max(1, self.manager.num_participants())
+            * self.manager.announced_ranks
         )
         return self.manager.current_step() + math.ceil(
             self._loader.left(args.num_train_epochs) / samples
@@ -296,8 +304,11 @@ class _ReplicaGroup(Accelerated, Checkpoints):
 
     # ---- Checkpoints: the trainer says when, this says who
 
+    def open(self, rank: int, ranks: int) -> None:  # noqa: ARG002
+        self._is_leader = rank == 0
+
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:  # noqa: ARG002
-        self.is_first = is_first
+        self.is_first = is_first and self._is_leader
 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         """The whole job was asked to leave, by a SIGTERM say: the trainer would write nothing."""

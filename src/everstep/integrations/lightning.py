@@ -20,13 +20,15 @@ from typing import Any
 
 import torch
 
+from everstep.core.commands import everstep_command
 from everstep.errors import ConfigError
-from everstep.integrations.trainer import SharedLoader, is_position, let_first_write
+from everstep.integrations.trainer import SharedLoader, is_position, let_first_write, make_manager
 from everstep.monitor.client import RankMonitorClient
 from everstep.train.ddp import DistributedDataParallel
 from everstep.train.manager import Manager
 from everstep.train.optimizer import Optimizer
 from everstep.train.recovering import Checkpoints
+from everstep.worker_environment import Grouping, grouping, local_rank
 
 SETUP, STEP, VALIDATION, CHECKPOINT = "setup", "step", "validation", "checkpoint"
 
@@ -43,10 +45,10 @@ def import_lightning(name: str = "") -> Any:
 
 
 class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Checkpoints):  # type: ignore[misc]  # known when imported
-    """This process is one replica group of the job. `manager`: arguments of `es.Manager`.
+    """This process is a rank of a replica group. `manager`: arguments of `es.Manager`.
 
     `seed` shuffles the training data; the same in every group. Only `fit` joins the job, once in a process. It raises
-    ConfigError for several devices or processes in one group, several training loaders, and loaders whose order
+    ConfigError for several devices in one process, several training loaders, and loaders whose order
     Everstep does not know.
     """
 
@@ -63,12 +65,20 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
         self._loader: SharedLoader | None = None
         self._checkpoint: dict[str, Any] = {}  # that the job goes on from
         self._has_joined = False
+        # This is rank 0 of its replica group.
+        self._is_leader = True
         self._sigterm: Any = None  # Everstep's handler
         self._error: BaseException | None = None
 
     @property
     def root_device(self) -> torch.device:
-        return self.parallel_devices[0]
+        """The device of this process, by its LOCAL_RANK, whatever number the Trainer was given."""
+        devices, place = self.parallel_devices, local_rank()
+        if place < len(devices):
+            return devices[place]
+        if devices[0].type == "cuda" and place < torch.cuda.device_count():
+            return torch.device("cuda", place)
+        return devices[0]
 
     @property
     def is_global_zero(self) -> bool:
@@ -108,36 +118,36 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
                 raise ConfigError(
                     "fit() was called before: make another Trainer, with another EverstepStrategy"
                 )
-            count = len(self.parallel_devices)
-            if count > 1:
-                raise ConfigError(
-                    f"this Trainer has {count} devices, and a replica group of Lightning has one: start "
-                    f"`everstep run --replica-groups {count}`, with Trainer(devices=1)"
-                )
             if getattr(trainer, "_val_check_time_interval", None) is not None:
                 raise ConfigError(
                     "val_check_interval counts batches here: a time would come to each group elsewhere"
                 )
             self._trainer = trainer
-            backend = "nccl" if self.root_device.type == "cuda" else "gloo"
-            self._manager = Manager(**{"backend": backend} | self._arguments)
+            self._manager = make_manager(self.root_device, self._arguments)
+            self._check_devices(self._manager)
             if "global_step" in self._checkpoint:
                 step = self._checkpoint["global_step"]
                 self._manager.load_state_dict({"step": step, "batches_committed": step})
             self._manager.set_checkpoints(self)
             self._manager.register_state_dict_fn("trainer", self._load_progress, self._progress)
             self._manager.start()
-            if self._manager.group_place()[1] > 1:
-                raise ConfigError(
-                    "a replica group of Lightning has one process: start it without --nproc-per-node"
-                )
             self._sigterm = signal.getsignal(signal.SIGTERM)
         super().setup(trainer)
+
+    def _check_devices(self, manager: Manager) -> None:
+        """Several devices are right only where a launcher has started a process for each."""
+        count = len(self.parallel_devices)
+        if count > 1 and manager.announced_ranks == 1 and grouping() is not Grouping.AUTOMATIC:
+            command = everstep_command("run", "SCRIPT", nproc_per_node=count)
+            raise ConfigError(
+                f"this Trainer has {count} devices, and one process uses one of them: start a "
+                f"process for each, by `{command}`, or write Trainer(devices=1)"
+            )
 
     def _setup_model(self, model: torch.nn.Module) -> torch.nn.Module:
         if self._manager is None or self._trainer.state.fn != "fit":
             return model
-        self._module = DistributedDataParallel(self._manager, model)
+        self._module = DistributedDataParallel(self._manager, model, ranks="copies")
         return self._module
 
     def setup_optimizers(self, trainer: Any) -> None:
@@ -167,7 +177,7 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
             signal.signal(signal.SIGTERM, self._sigterm)
         self._manager.start_step()
         self._has_joined = True
-        self._note_first(self._manager.participating_rank() == 0)
+        self._note_first(bool(self._manager.is_main))
         if self.is_global_zero and self._trainer.progress_bar_callback is not None:
             self._trainer.progress_bar_callback.enable()
         return self._loader
@@ -282,8 +292,11 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
 
     # ---- Checkpoints: Lightning says when one is written
 
+    def open(self, rank: int, ranks: int) -> None:  # noqa: ARG002
+        self._is_leader = rank == 0
+
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:  # noqa: ARG002
-        self._note_first(is_first)
+        self._note_first(is_first and self._is_leader)
 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         """The whole job was asked to leave, by a SIGTERM say: Lightning would write nothing."""

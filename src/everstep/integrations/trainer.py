@@ -2,15 +2,17 @@
 
 import functools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+import torch
 from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler
 
 from everstep.errors import ConfigError
 from everstep.train import formats
 from everstep.train.evaluation import like
-from everstep.train.manager import Manager
+from everstep.train.manager import PLACE_ARGUMENTS, Manager
+from everstep.train.regrouping import start_again_as_groups
 from everstep.train.sampler import DistributedSampler
 
 
@@ -25,6 +27,22 @@ def put_before(owner: Any, *methods: Callable[..., Any]) -> None:
                 f"this version of {library} has no {type(owner).__name__}.{name}: docs/huggingface.md says which"
             )
         setattr(owner, name, functools.partial(method, own))
+
+
+def make_manager(device: torch.device, arguments: Mapping[str, Any]) -> Manager:
+    """Return the Manager of a trainer on this device. `arguments` are the script's own.
+
+    A trainer's ranks hold copies of the model. So where they were started as one world, their agent
+    starts them again as replica groups, and this call does not return.
+    """
+    if not any(arguments.get(name) is not None for name in PLACE_ARGUMENTS):
+        start_again_as_groups()
+    return Manager(**{"backend": "nccl" if device.type == "cuda" else "gloo", **arguments})
+
+
+def announced_workers(manager: Manager) -> int:
+    """Return how many processes train when all groups are there."""
+    return manager.announced_groups * manager.announced_ranks
 
 
 def let_first_write(
@@ -65,7 +83,7 @@ class SharedLoader:
             manager, loader.dataset, batch_size=self.batch_size, seed=seed, shuffle=is_random
         )
         self._seed = seed
-        self._groups = manager.announced_groups
+        self._workers = announced_workers(manager)
         self._epochs = self._sampler.epochs(1 << 40)
         self._batches = like(loader, self._sampler)
 
@@ -80,7 +98,7 @@ class SharedLoader:
 
     def __len__(self) -> int:
         """Of an epoch, when all groups are there."""
-        return math.ceil(len(self.dataset) / (self.batch_size * self._groups))
+        return math.ceil(len(self.dataset) / (self.batch_size * self._workers))
 
     def position(self) -> dict[str, Any]:
         """For a checkpoint: others will draw the samples."""

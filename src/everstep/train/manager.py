@@ -177,7 +177,7 @@ class Manager:
         """
         if self._presence is not None:
             raise ConfigError("the Manager is started already")
-        is_by_environment = all(self._arguments[name] is None for name in _PLACE_ARGUMENTS)
+        is_by_environment = all(self._arguments[name] is None for name in PLACE_ARGUMENTS)
         if is_by_environment and has_lighthouse() and not dist.is_initialized():
             start_again_as_groups()  # a world has no name to give to that lighthouse
         settings: ManagerSettings = manager_settings(**self._arguments)
@@ -696,6 +696,13 @@ class Manager:
         return max(1, self._presence.replica.config.expected_replicas)
 
     @property
+    def announced_ranks(self) -> int:
+        """How many ranks each replica group has, also before the start."""
+        if self._presence is None:
+            return manager_settings(**self._arguments).group.size
+        return self._presence.group_size
+
+    @property
     def has_one_reducer(self) -> bool:
         return len(self._reducers) == 1
 
@@ -889,7 +896,7 @@ class AllReduce:
 
 
 # With none of these, the launcher alone says where this process stands in the job.
-_PLACE_ARGUMENTS = ("lighthouse", "replica_group_id", "group_size")
+PLACE_ARGUMENTS = ("lighthouse", "replica_group_id", "group_size")
 _AFTER_A_STEP = "after a step"
 _SKIPPED = "this step was skipped: a GradScaler found infinities, or step() was never called"
 _BETWEEN_STEPS = "nothing was to be committed: only manager.allreduce was called"
