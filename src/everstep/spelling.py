@@ -24,6 +24,7 @@ Written = str | tuple[str, ...] | Mapping[str, str]
 
 # The byte-order mark, and the space without width that comes along when a web page is copied.
 INVISIBLE = "\ufeff\u200b"
+NO_BREAK_SPACE = "\xa0"
 # Word processors and chats make typographic quotes of straight ones.
 QUOTES = ('""', "''", "\u201c\u201d", "\u2018\u2019")
 FLAG_WORDS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}

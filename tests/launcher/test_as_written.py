@@ -138,6 +138,8 @@ def test_the_scripts_arguments_in_one_text_are_split_as_a_shell_would(
 @pytest.mark.parametrize(
     ("text", "advice"),
     [
+        ("health-check: nvidia-smi\xa0-L", "it has a no-break space"),
+        ("rdzv-conf:\n\tranks: previous", "indent with blanks"),
         ("training-script-args: --name it's", "a quote is not closed"),
         ("ft-rank-section-timeouts: {step: 1,5}", "write a fraction as 1.5"),
         ("ft-rank-section-timeouts: {step: '1:30'}", "write 1m30s or 1h30m"),
@@ -175,6 +177,13 @@ def test_the_variable_of_the_shutdown_timeout_is_a_time_and_may_be_zero() -> Non
     for written, seconds in {"0": 0, "2m": 120, "": 30}.items():
         found = settings("x.py", {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": written})
         assert found.shutdown_timeout_s == seconds
+
+
+def test_the_no_break_spaces_of_a_web_page_are_blanks(tmp_path: Path) -> None:
+    pasted = from_file(tmp_path, HANGS.replace(" ", "\xa0"), "--ft-cfg-path")
+    assert pasted.ft_rank_section_timeouts == {"Step": 90, "save": None}
+    pasted = from_file(tmp_path, "training-script-args: --lr 3e-4".replace(" ", "\xa0"))
+    assert pasted.script_args == ("--lr", "3e-4")
 
 
 def capitals(text: str) -> bytes:

@@ -11,10 +11,13 @@ from everstep.launcher import option_kinds
 from everstep.launcher.former_options import FORMER_OPTIONS, toml_table
 from everstep.launcher.option_table import BY_NAME, SCRIPT, SCRIPT_ARGS
 from everstep.rendezvous_conf import check_key
-from everstep.spelling import OFF, Written
+from everstep.spelling import NO_BREAK_SPACE, OFF, Written
 
 SECTION = "fault_tolerance"
 FILE_BYTES_MAX = 16 << 20
+# Web pages have no-break spaces where YAML needs blanks: before a line's first word, and behind its
+# first colon or dash. YAML would take them for letters, and an indented key for a top-level one.
+PASTED_SYNTAX = re.compile(r"(?m)^[ \xa0]*(?:(?:[\w-]+:|-)[ \xa0]+)?")
 NULL_WORDS = ("null", "Null", "NULL", "~")
 
 log = logging.getLogger("everstep.launcher")
@@ -173,6 +176,7 @@ def _yaml(text: str, where: str) -> object:
                 seen.add(key)
             return super().construct_mapping(node, deep)
 
+    text = PASTED_SYNTAX.sub(lambda blanks: blanks[0].replace(NO_BREAK_SPACE, " "), text)
     try:
         try:
             found = yaml.load(text, Loader=Loader)
@@ -181,5 +185,7 @@ def _yaml(text: str, where: str) -> object:
             found = yaml.load(re.sub(r"[^\S\r\n]+(?=[\r\n]|\Z)", "", text), Loader=Loader)
     except (yaml.YAMLError, RecursionError, ValueError) as error:
         reason = " ".join(str(error).replace('in "<unicode string>", ', "in ").split())
+        if re.search(r"(?m)^ *\t", text):
+            reason += "; indent with blanks, not with tabs"
         raise ConfigError(f"{where} is no YAML: {reason}") from error
     return {} if not found or _is_null(found) else found

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Final, Literal
 
 from everstep import addresses, spelling
-from everstep.spelling import OFF, Kind, Misspelled
+from everstep.spelling import NO_BREAK_SPACE, OFF, Kind, Misspelled
 
 AUTO: Final = "auto"
 NODES_MAX = 100_000
@@ -105,6 +105,9 @@ def _health_check(text: str) -> str:
     said = spelling.word(text)
     if said in (OFF, "no", "0", "disabled"):
         return OFF
+    if NO_BREAK_SPACE in said.partition(" ")[0]:
+        # The shell would find no such program, and the node would be left out of the job.
+        raise Misspelled("it has a no-break space; type a blank there")
     return "" if said in ("", "null", "none") else text
 
 
@@ -122,8 +125,12 @@ def _script_arguments(text: str) -> tuple[str, ...]:
         log.warning("training_script_args is split at its commas; write the list %s", list(found))
         return found
     kept = SHELL_PARTS.sub(lambda part: "" if part.lastgroup else part[0], text)
+    words = shlex.shlex(kept, posix=True)
+    words.whitespace_split = True
+    words.whitespace += NO_BREAK_SPACE
+    words.commenters = ""
     try:
-        return tuple(shlex.split(kept))
+        return tuple(words)
     except ValueError:
         raise Misspelled("a quote is not closed, or a backslash comes last") from None
 

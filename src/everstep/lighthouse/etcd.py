@@ -34,6 +34,7 @@ from everstep.lighthouse.journal_formats import (
     encode_record,
     split_version,
 )
+from everstep.link import pem_files
 
 # whole seconds, and the least that etcd gives; it may take half a second more to notice the end of one
 LEASE_S = 2
@@ -309,9 +310,9 @@ def _host_and_port(text: str) -> tuple[str, int] | None:
 
 def _tls(options: dict[str, str]) -> ssl.SSLContext:
     try:
-        context = ssl.create_default_context(cafile=options.get("ca") or None)
+        context = pem_files.trusting(options.get("ca"))
         if "cert" in options:
-            context.load_cert_chain(options["cert"], options.get("key"))
+            pem_files.present(context, options["cert"], options.get("key"))
     except OSError as error:  # ssl.SSLError is one
         raise ConfigError(
             f"--state: {', '.join(options.values())} are no usable PEM files: {error}"

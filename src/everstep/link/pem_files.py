@@ -1,0 +1,48 @@
+"""Files of certificates and keys, which OpenSSL reads only in ASCII with line feeds."""
+
+import contextlib
+import os
+import ssl
+from collections.abc import Iterator
+from pathlib import Path
+
+from everstep import spelling
+
+FILE_BYTES_MAX = 16 << 20
+
+
+def trusting(authorities: str | Path | None) -> ssl.SSLContext:
+    """Return a client's context that trusts these authorities, or the system's. Raises OSError."""
+    if not authorities:
+        return ssl.create_default_context()
+    with _for_openssl(authorities) as path:
+        return ssl.create_default_context(cafile=path)
+
+
+def present(context: ssl.SSLContext, certificate: str | Path, key: str | Path | None) -> None:
+    """Let the context show this certificate. Without `key` the same file has it. Raises OSError."""
+    with _for_openssl(certificate) as chain, _for_openssl(key or certificate) as secret:
+        context.load_cert_chain(chain, secret)
+
+
+@contextlib.contextmanager
+def _for_openssl(path: str | Path) -> Iterator[str]:
+    """Yield the path, or that of a plain copy in memory: PowerShell's `>` writes UTF-16."""
+    content = b""
+    # A pipe can be read only once, and is left to OpenSSL.
+    if os.path.isfile(path):
+        with open(path, "rb") as file:
+            content = file.read(FILE_BYTES_MAX)
+    try:
+        lines = spelling.decoded(content).splitlines()
+    except UnicodeDecodeError:
+        lines = []
+    plain = "\n".join(filter(None, map(str.strip, lines))).encode()
+    # An encrypted key of the old form needs the empty line behind its headers.
+    if not plain or plain == content.strip() or b"Proc-Type:" in plain:
+        yield str(path)
+        return
+    with open(os.memfd_create("everstep-pem"), "wb") as copy:
+        copy.write(plain + b"\n")
+        copy.flush()
+        yield f"/proc/self/fd/{copy.fileno()}"
