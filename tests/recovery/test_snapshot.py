@@ -12,7 +12,6 @@ from hypothesis import given, settings
 
 from everstep.errors import ConfigError
 from everstep.recovery import Snapshot
-from everstep.recovery.layout import ARRAY_BYTES_MAX
 from everstep.recovery.manifest import DEPTH_MAX, DTYPES
 from everstep.train.manager import Manager
 from everstep.train.rng_state import RngState
@@ -115,6 +114,18 @@ def test_conjugated_and_negated_views_arrive_resolved() -> None:
     assert torch.equal(there["neg"], value.conj().imag)
 
 
+def test_numpy_arrays_of_any_size_travel_beside_the_manifest() -> None:
+    state = {
+        "replay": np.arange(5_000_000, dtype=np.float32),
+        "transposed": np.arange(6000, dtype=np.int16).reshape(2, 3000).T,
+        "flags": np.arange(9000) % 3 == 0,
+    }
+    assert len(Snapshot.lend(state).manifest_bytes) < 4096
+    for name, there in carried(state).items():
+        assert there.dtype == state[name].dtype
+        assert np.array_equal(there, state[name])
+
+
 def test_what_arrives_simpler_than_it_left() -> None:
     grouped = collections.defaultdict(list, {"a": [1]})
     there = carried(
@@ -175,7 +186,6 @@ def freed() -> torch.Tensor:
         (np.array(["text"]), "dtype <U4"),
         (np.datetime64("2020-01-01"), "datetime64"),
         (np.ma.masked_array([1]), "MaskedArray"),
-        (np.ones(ARRAY_BYTES_MAX), "register torch.from_numpy"),
         ("\ud800", "surrogates"),
         ({None: 1}, "the key None"),
         ({True: 1}, "the key True"),

@@ -21,6 +21,7 @@ from everstep.recovery.manifest import (
     DTYPES,
     FORMAT,
     INTEGER,
+    LARGE_ARRAY,
     ORDERED,
     SHARDED,
     TENSOR,
@@ -39,7 +40,8 @@ _REMEDY = (
     "register an object whose state_dict() is made of these"
 )
 CHUNK_BYTES = 4 << 20
-ARRAY_BYTES_MAX = 16 << 20  # of a numpy array: it travels with the manifest
+# A numpy array up to this size travels within the manifest, and a larger one as a tensor of bytes.
+ARRAY_BYTES_MAX = 4 << 10
 # the largest element, complex128: every tied view's offset is a whole number of its elements
 _ALIGNMENT = 16
 _PLAIN = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -98,7 +100,7 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
             if is_sharded(value)
             else pack(TENSOR, number)
         )
-    return _packed_array(value, path)
+    return _packed_array(value, path, tensors)
 
 
 def _packed_dict(
@@ -149,7 +151,7 @@ def _check_tensor(tensor: torch.Tensor, path: str) -> None:
         )
 
 
-def _packed_array(value: object, path: str) -> object:
+def _packed_array(value: object, path: str, tensors: dict[str, torch.Tensor]) -> object:
     numpy = sys.modules.get("numpy")  # a numpy value exists only where numpy was imported
     if numpy is None or (type(value) is not numpy.ndarray and not isinstance(value, numpy.generic)):
         raise ConfigError(f"{path} is a {type(value).__name__}; {_REMEDY}")
@@ -162,10 +164,9 @@ def _packed_array(value: object, path: str) -> object:
             f"{path} is a numpy value of dtype {array.dtype}; only numbers, bool and complex travel"
         )
     if array.nbytes > ARRAY_BYTES_MAX:
-        raise ConfigError(
-            f"{path} is a numpy array of {array.nbytes} bytes, and at most {ARRAY_BYTES_MAX} travel: register "
-            "torch.from_numpy(array), which shares its memory"
-        )
+        data = torch.from_numpy(little.flatten().view(numpy.uint8))
+        packed_data = _packed(data, join(path, "bytes"), 0, tensors)
+        return pack(LARGE_ARRAY, (little.dtype.str, array.shape, packed_data))
     return pack(
         ARRAY, (little.dtype.str, array.shape, little.tobytes(), type(value) is not numpy.ndarray)
     )

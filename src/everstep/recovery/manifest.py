@@ -188,7 +188,7 @@ def decode(data: bytes | bytearray, limits: Limits) -> Manifest:
 
 # ---- what MessagePack does not know
 
-TENSOR, SHARDED, ARRAY, TUPLE, ORDERED, COUNTER, INTEGER = range(7)
+TENSOR, SHARDED, ARRAY, TUPLE, ORDERED, COUNTER, INTEGER, LARGE_ARRAY = range(8)
 
 
 def pack(code: int, value: object) -> msgspec.msgpack.Ext:
@@ -212,6 +212,7 @@ def build(
         TENSOR: lambda number: make_tensor(manifest.tensors[number]),
         SHARDED: sharded,
         ARRAY: _array,
+        LARGE_ARRAY: _large_array,
         TUPLE: tuple,
         ORDERED: _ordered,
         COUNTER: Counter,
@@ -238,6 +239,24 @@ def _ordered(parts: tuple[dict[str | int, object], object]) -> OrderedDict[str |
 def _array(parts: tuple[str, tuple[int, ...], bytes, bool]) -> object:
     """A numpy array, or the scalar of that type."""
     dtype, shape, data, is_scalar = parts
+    array = _numpy_for(dtype).ndarray(shape, dtype, bytearray(data))
+    return array[()] if is_scalar else array
+
+
+def _large_array(parts: tuple[str, tuple[int, ...], object]) -> object:
+    """Return a numpy array in the memory of a tensor of bytes; None while that is only a node."""
+    dtype, shape, data = parts
+    numpy = _numpy_for(dtype)
+    if isinstance(data, torch.Tensor):
+        return data.numpy().view(dtype).reshape(shape)
+    size = numpy.broadcast_to(numpy.empty((), dtype), shape).nbytes
+    is_bytes = isinstance(data, TensorNode) and data.dtype == "uint8"
+    if not is_bytes or (data.shape, data.strides) != ((size,), (1,)):  # type: ignore[attr-defined]
+        raise ValueError(f"a numpy array of {size} bytes in {data}")
+    return None
+
+
+def _numpy_for(dtype: str) -> Any:
     try:
         numpy = importlib.import_module("numpy")
     except ImportError as error:
@@ -246,8 +265,7 @@ def _array(parts: tuple[str, tuple[int, ...], bytes, bool]) -> object:
         ) from error
     if numpy.dtype(dtype).kind not in "biufc":  # the bytes of others are addresses
         raise ValueError(f"a numpy array of {dtype}")
-    array = numpy.ndarray(shape, dtype, bytearray(data))
-    return array[()] if is_scalar else array
+    return numpy
 
 
 # ---- checks
