@@ -136,6 +136,8 @@ class LighthouseSettings:
     jobs: tuple[str, ...] = ()  # the only jobs that are served; (): any
     jobs_max: int = 1000
     events_kept_max: int = 4096  # of each job, for readers that come late or fall behind
+    # Processes of this user on this machine read over HTTP without the token.
+    own_user_reads: bool = False
     # It has no effect. Programs of release 0.1.0 may give it.
     crash_loop_limit: int = CRASH_LOOP_LIMIT
 

@@ -26,6 +26,8 @@ REPORTS_MAX = 20
 class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
     url: str
     job_id: str
+    # The agent that has it. Release 0.2.0 did not say.
+    pid: int = 0
 
 
 def own_token() -> str:
@@ -39,10 +41,20 @@ def own_token() -> str:
     return path.read_text(encoding="utf-8")
 
 
+def is_own(token: bytes) -> bool:
+    """Say whether this is the token that `own_token` has made, and not one that the user gave."""
+    try:
+        return (_folder() / "token").read_bytes() == token
+    except (ConfigError, OSError):
+        return False
+
+
 def announce(here: LocalLighthouse) -> None:
     """The lighthouse is listening now. Raises ConfigError."""
     path = _path(here.url)
-    _written(path, msgspec.json.encode(here)).replace(path)
+    _written(path, msgspec.json.encode(msgspec.structs.replace(here, pid=os.getpid()))).replace(
+        path
+    )
 
 
 def forget(here: LocalLighthouse) -> None:
@@ -54,6 +66,19 @@ def find(url: str) -> LocalLighthouse | None:
     if "," in url or not is_loopback(urlsplit(url).hostname or ""):
         return None
     return _read(_path(url))
+
+
+def token_for(url: str) -> bytes | None:
+    """Return this user's token if an agent of this user lives and has the lighthouse at `url`."""
+    try:
+        here = find(url)
+    except ConfigError:
+        # No agent can have announced itself in a folder that is of no use.
+        return None
+    # An agent that was killed leaves its entry, and another lighthouse may have the port by now.
+    if here is None or not Path(f"/proc/{here.pid}").exists():
+        return None
+    return own_token().encode()
 
 
 def running(job_id: str | None = None) -> list[LocalLighthouse]:

@@ -74,6 +74,7 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
         "core",
         "config",
         "logs",
+        "local_lighthouses",
     },
     "demo": None,
     "sim": frozenset(),

@@ -54,8 +54,13 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, bool]]:
         return
     with contextlib.ExitStack() as stack:
         bind, port = meeting.lighthouse_bind, meeting.lighthouse_port
+        is_own_token = settings.token is not None and local_lighthouses.is_own(settings.token)
         hosted = LighthouseSettings(
-            bind=bind, port=port, token=settings.token, jobs=(settings.job_id,)
+            bind=bind,
+            port=port,
+            token=settings.token,
+            jobs=(settings.job_id,),
+            own_user_reads=is_own_token,
         )
         try:
             lighthouse = stack.enter_context(Lighthouse.in_thread(hosted))

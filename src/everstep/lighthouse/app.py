@@ -37,6 +37,7 @@ import msgspec
 from aiohttp import web
 
 from everstep import __version__, fork_guard
+from everstep.compat.releases import NO_CRASH_LOOPS
 from everstep.config import LighthouseSettings
 from everstep.core.messages import PROTOCOL_VERSION
 from everstep.errors import ConfigError
@@ -45,6 +46,7 @@ from everstep.lighthouse.job import make_machine
 from everstep.lighthouse.jobs import Jobs, NotDurable
 from everstep.lighthouse.journal import StateDir
 from everstep.lighthouse.listener import listen, look_after, refuse_foreign_pages, trust
+from everstep.lighthouse.same_user import is_of_this_user
 from everstep.lighthouse.site import Site
 from everstep.link import auth
 from everstep.link.server import LinkServer
@@ -162,7 +164,7 @@ class Lighthouse:
         site = Site(jobs)
         closing.push_async_callback(site.close)
         app.router.add_get("/link", self._server.handle)
-        _Pages(token, jobs, site).add_to(app)
+        _Pages(self._settings, jobs, site).add_to(app)
         site.add_to(app)
         await runner.setup()
         try:
@@ -189,8 +191,9 @@ class Lighthouse:
 class _Pages:
     """What is answered over HTTP, but for links and the web page itself."""
 
-    def __init__(self, token: bytes | None, jobs: Jobs, site: Site) -> None:
-        self._token = token
+    def __init__(self, settings: LighthouseSettings, jobs: Jobs, site: Site) -> None:
+        self._token = settings.token
+        self._own_user_reads = settings.own_user_reads
         self._jobs = jobs
         self._site = site
         self._started_at = time.monotonic()
@@ -204,6 +207,7 @@ class _Pages:
         app.router.add_post(
             "/api/v1/{request:drain|stop|keep|admit-node|new-history}", self._operate
         )
+        app.router.add_post("/api/v1/admit", self._admit_group)
         app.router.add_get("/metrics", self._metrics)
         app.router.add_get("/healthz", self._healthz)
 
@@ -254,6 +258,11 @@ class _Pages:
             )
         return web.Response(text=self._site.report(summary, self._jobs.streams.all_last_words(job)))
 
+    async def _admit_group(self, request: web.Request) -> web.Response:
+        """Answer a request of release 0.1.0, which has nothing to do any more."""
+        self._check(request, "operate")
+        return web.Response(text=f"nothing to do: {NO_CRASH_LOOPS}\n")
+
     async def _operate(self, request: web.Request) -> web.Response:
         self._check(request, "operate")
         name = request.query.get("group", "") or request.query.get("node", "")
@@ -268,7 +277,9 @@ class _Pages:
 
     def _is_admitted(self, request: web.Request, scope: str) -> bool:
         bearer = request.headers.get("Authorization", "").removeprefix("Bearer ")
-        return auth.admits(self._token, bearer, scope)
+        if auth.admits(self._token, bearer, scope):
+            return True
+        return scope == "read" and self._own_user_reads and is_of_this_user(request)
 
 
 def _job(request: web.Request) -> str:

@@ -1,0 +1,49 @@
+"""Whether a request comes from a process of this very user on this machine.
+
+`everstep run` makes a token for its lighthouse to keep other users out. Its own user needs none to
+read the status with curl, since that user can read the token's file anyway.
+"""
+
+import ipaddress
+import os
+import sys
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from aiohttp import web
+
+from everstep.config import is_loopback
+
+ESTABLISHED = "01"
+
+
+def is_of_this_user(request: web.Request) -> bool:
+    """Ask the kernel who owns the other end of the request's connection."""
+    # A foreign web page whose name leads here (DNS rebinding) has this user's browser ask for it.
+    if request.transport is None or not _names_loopback(request.headers.get("Host", "")):
+        return False
+    theirs = request.transport.get_extra_info("peername")
+    ours = request.transport.get_extra_info("sockname")
+    if not theirs or not is_loopback(theirs[0]):
+        return False
+    try:
+        table = Path("/proc/net/tcp6" if ":" in theirs[0] else "/proc/net/tcp").read_text()
+    except OSError:
+        return False
+    wanted = [_as_in_table(*theirs[:2]), _as_in_table(*ours[:2]), ESTABLISHED]
+    sockets = (line.split() for line in table.splitlines())
+    return any(fields[1:4] == wanted and fields[7] == str(os.getuid()) for fields in sockets)
+
+
+def _names_loopback(host: str) -> bool:
+    try:
+        return is_loopback(urlsplit(f"//{host}").hostname or "")
+    except ValueError:
+        return False
+
+
+def _as_in_table(host: str, port: int) -> str:
+    """Write an address as the kernel does: in hex, as words of four bytes in the machine's order."""
+    packed = ipaddress.ip_address(host).packed
+    words = (int.from_bytes(packed[at : at + 4], sys.byteorder) for at in range(0, len(packed), 4))
+    return "".join(f"{word:08X}" for word in words) + f":{port:04X}"
