@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from everstep import __version__
 from everstep.config import LIGHTHOUSE_PORT
-from everstep.core.messages import PROTOCOL_VERSION
+from everstep.core.messages import PROTOCOL_VERSION, speak_together
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
 from everstep.launcher.machine import torch_accelerator
 from everstep.link.dial import LinkTarget
@@ -58,7 +58,8 @@ def _lighthouse(target: LinkTarget) -> Iterator[Finding]:
         return
     took = time.monotonic() - began_at
     remedy = f"install the same release of everstep there and here: this one speaks version {PROTOCOL_VERSION}"
-    is_other = theirs != PROTOCOL_VERSION
+    # A lighthouse of 0.2.0, which has version 4, serves that version alone.
+    is_other = theirs <= 4 or not speak_together(theirs, PROTOCOL_VERSION)
     said = f"{target.url} answers in {1000 * took:.0f} ms{f', and speaks version {theirs}' if is_other else ''}"
     yield Finding("lighthouse", said, remedy if is_other else "", is_fatal=is_other)
     if (found := clock(target)) is not None:

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from everstep.config import LighthouseSettings
-from everstep.core.messages import Drain, Goodbye, Notice, Refused, Switch, Welcome
+from everstep.core.messages import Drain, Goodbye, Notice, Refused, Switch, Waiting, Welcome
 from everstep.core.status.events import EventKind
 from everstep.core.types import RefusalCode
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
@@ -137,7 +137,7 @@ def test_a_second_process_with_the_same_replica_id_is_refused_while_the_first_li
         assert first.client.is_open
 
 
-def test_two_jobs_without_a_name_do_not_become_one() -> None:
+def test_a_job_without_a_name_grows_with_a_warning_but_not_by_another_script() -> None:
     with lighthouse() as running, contextlib.ExitStack() as stack:
 
         def start(name: str, groups: int, script: str) -> Member:
@@ -150,8 +150,9 @@ def test_two_jobs_without_a_name_do_not_become_one() -> None:
 
         for member in [start("a-0", 2, "a.py"), start("a-1", 2, "a.py")]:
             expect(member, Switch)
-        assert "EVERSTEP_JOB_ID" in expect(start("b-0", 2, "a.py"), Refused).value.detail
-        expect(start("a-2", 3, "a.py"), Welcome)
+        one_more = start("a-2", 2, "a.py")
+        expect(one_more, Welcome)
+        assert "EVERSTEP_JOB_ID" in expect(one_more, Waiting).value.reason
         refused = expect(start("b-1", 4, "b.py"), Refused).value.detail
         assert "b-1 runs b.py, a-" in refused, "though there is room"
         assert "EVERSTEP_JOB_ID" in refused

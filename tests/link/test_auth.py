@@ -9,6 +9,7 @@ from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.errors import LighthouseRefused
 from everstep.link import auth
 from tests.link.parties import TOKEN, Party, serving
+from tests.support.waiting import wait_until
 
 OTHER = b"some other token"
 
@@ -49,19 +50,26 @@ def test_a_refusal_never_contains_the_token() -> None:
     assert OTHER.decode() not in repr(auth.Credentials(job_id="job", token=OTHER))
 
 
-def test_another_protocol_version_is_refused_on_both_sides_with_both_numbers() -> None:
-    other = PROTOCOL_VERSION + 1
+@pytest.mark.parametrize("other", [PROTOCOL_VERSION - 1, PROTOCOL_VERSION + 1])
+def test_a_client_of_the_release_before_or_after_is_served(other: int) -> None:
+    with serving() as running, Party(running.url, version=other) as party:
+        party.events.expect("open")
+
+
+@pytest.mark.parametrize("other", [PROTOCOL_VERSION - 2, PROTOCOL_VERSION + 2])
+def test_a_client_that_is_two_releases_away_waits_and_is_told_both_versions(
+    other: int, caplog: pytest.LogCaptureFixture
+) -> None:
     asked = auth.challenge(None)
     credentials = auth.Credentials(job_id="job", version=other)
     verdict = auth.judge(None, asked, auth.answer(asked, credentials))
     assert isinstance(verdict, Refused)
     assert verdict.code is RefusalCode.BAD_VERSION
+    assert f"version {PROTOCOL_VERSION}, the client version {other}" in verdict.detail
     with serving() as running, Party(running.url, version=other) as party:
-        error = party.events.expect("failed").value
-    assert error.code is RefusalCode.BAD_VERSION
-    for text in (verdict.detail, str(error)):
-        assert str(PROTOCOL_VERSION) in text
-        assert str(other) in text
+        wait_until(lambda: verdict.detail in caplog.text)
+        # It would raise the refusal if it had given up.
+        assert not party.client.wait_open(0.1)
 
 
 def test_a_job_that_the_listener_refuses_is_told_its_reason() -> None:

@@ -1,7 +1,9 @@
 """All messages between members and the lighthouse. docs/protocol.md has a table that is generated from this file.
 
-Messages are tagged MessagePack maps. A receiver ignores unknown keys, and a key that is added later needs a default:
-that keeps releases with one PROTOCOL_VERSION compatible. A member with another version is refused.
+Messages are tagged MessagePack maps. A receiver ignores unknown keys, and a key that is added later needs a default.
+A lighthouse serves workers and agents of the release before it and of the one after it. So a release
+raises PROTOCOL_VERSION by one at most, and sends a new kind of message, or a new value of an enum,
+only to a peer whose version knows it.
 """
 
 import enum
@@ -32,7 +34,12 @@ from everstep.core.types import (
 if TYPE_CHECKING:
     from everstep.core.status.events import JobEvent
 
-PROTOCOL_VERSION = 4
+PROTOCOL_VERSION = 5
+
+
+def speak_together(one: int, other: int) -> bool:
+    """Say whether two ends of a link with these protocol versions understand each other."""
+    return abs(one - other) <= 1
 
 
 class Cause(str, enum.Enum):
@@ -109,6 +116,10 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     # the first groups of its quorum, or of the newest that it has heard of: they may hold state
     peers: tuple[str, ...] = ()
     round: FailureRound = NO_ROUND  # the newest that it has answered; it ignores older ones
+    # The releases of Everstep that its ranks run, sorted, each once. Release 0.2.0 names none.
+    releases: tuple[str, ...] = ()
+    # So long it stays for a successor, if an operator drains it and it alone holds the state.
+    drain_grace_s: Seconds = 0.0
 
 
 class Ready(msgspec.Struct, frozen=True, tag="ready"):

@@ -139,7 +139,10 @@ class Jobs:
                 said = f"the state of group {name} is kept; the other groups take it over"
             case "drain":
                 job.receive(DrainGroup(name))
-                said = f"group {name} leaves at a step boundary; when nobody stays or waits to join, the job ends"
+                said = (
+                    f"group {name} leaves at a step boundary; if it is the last one, it waits its "
+                    "drain_grace_s (20 s) for a group to take its state over, and else the job ends"
+                )
             case "stop":
                 for group in members:
                     job.receive(DrainGroup(group, is_stop=True))

@@ -17,7 +17,7 @@ from functools import partial
 import msgspec
 
 from everstep import peer_auth
-from everstep.core.messages import PROTOCOL_VERSION, Refused
+from everstep.core.messages import PROTOCOL_VERSION, Refused, speak_together
 from everstep.core.types import JOB_ID_CHARS_MAX, RefusalCode
 from everstep.errors import LighthouseRefused
 from everstep.link import codec
@@ -114,10 +114,10 @@ def challenge(token: bytes | None) -> Challenge:
 
 def judge(token: bytes | None, asked: Challenge, answer: Answer) -> Accepted | Refused:
     """Check a client's Answer to our challenge."""
-    if answer.version != asked.version:
+    if not speak_together(answer.version, asked.version):
         detail = (
             f"the lighthouse speaks protocol version {asked.version}, the client version {answer.version}: "
-            "install the same release of everstep on both"
+            "their releases of everstep may be one apart at most; upgrade the older one"
         )
         return Refused(RefusalCode.BAD_VERSION, detail)
     if token is not None:

@@ -82,6 +82,8 @@ class LinkClient(Generic[MessageT]):
         self._outbox: collections.deque[bytes] | None = None  # of the open link; each has its own
         self._ending: asyncio.Future[str] | None = None  # of the open link: set it to end the link
         self._was_open = False
+        # The lighthouse is of a release that is too far from this one, so the link keeps trying.
+        self.waits_for_upgrade = False
         self._is_refused = False  # the handler says why
         self._first = threading.Event()  # the first connection, or the failure of it
         self._error: Exception | None = None
@@ -205,10 +207,15 @@ class LinkClient(Generic[MessageT]):
                 try:
                     await self._connect_once(session, None if self._was_open else say_at)
                 except LighthouseRefused as error:
-                    if not self._was_open and error.code is not RefusalCode.BUSY:
+                    if error.code is RefusalCode.BAD_VERSION:
+                        # An upgrade is under way. To give up would use up the job's restarts.
+                        self.waits_for_upgrade = True
+                        give_up_at = say_at = time.monotonic() + self._target.connect_timeout_s
+                    elif not self._was_open and error.code is not RefusalCode.BUSY:
                         raise
                     self._report_once(
-                        f"the lighthouse refuses this process ({error.code.value}): {error}"
+                        f"the lighthouse refuses this process ({error.code.value}): {error}",
+                        is_warning=error.code is RefusalCode.BAD_VERSION,
                     )
                 except (
                     aiohttp.ClientError,
@@ -335,9 +342,9 @@ class LinkClient(Generic[MessageT]):
         if self._ending is not None and not self._ending.done():
             self._ending.set_result(reason)
 
-    def _report_once(self, reason: str) -> None:
+    def _report_once(self, reason: str, is_warning: bool = False) -> None:
         if reason != self._last_reason and not self._is_stopping:
-            level = logging.WARNING if self._was_open else logging.INFO
+            level = logging.WARNING if self._was_open or is_warning else logging.INFO
             log.log(level, "no link lighthouse=%s reason=%s", self._target.url, reason)
         self._last_reason = reason
 

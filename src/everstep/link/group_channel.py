@@ -19,7 +19,7 @@ from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
-from everstep import fork_guard
+from everstep import __version__, fork_guard
 from everstep.core.member.replica_events import RankBeat, ToFollower, ToLeader
 from everstep.peer_auth import HANDSHAKE_S, Badge, Call, Gate, complete
 
@@ -39,6 +39,7 @@ class Introduction(msgspec.Struct, frozen=True):
 
     rank: int
     worker: str = ""  # the process, as its agent names it; "": no agent
+    release: str = ""  # of Everstep
 
 
 def frame(message: object) -> bytes:
@@ -149,7 +150,7 @@ class GroupClient(_Channel[ToLeader]):
         while True:
             try:
                 host, port, key = locate()
-                about = msgspec.msgpack.encode(Introduction(self._rank, self._worker))
+                about = msgspec.msgpack.encode(Introduction(self._rank, self._worker, __version__))
                 # a short attempt at least, and none without end: a new leader may be elsewhere
                 now = time.monotonic()
                 until = min(max(deadline, now + RETRY_S), now + HANDSHAKE_S)
@@ -211,6 +212,8 @@ class GroupServer(_Channel[ToFollower]):
         self._gate: Gate | None = None  # until all have come
         self._selector = selectors.DefaultSelector()
         self._workers: dict[int, str] = {}
+        # The releases of Everstep that the followers run.
+        self.releases: set[str] = set()
         self._complete = threading.Event()
 
     def listen(self, host: str, port: int = 0) -> str:
@@ -276,6 +279,7 @@ class GroupServer(_Channel[ToFollower]):
             sock.settimeout(STALL_S)
             said = _introductions.decode(about)
             self._workers[said.rank] = said.worker
+            self.releases.add(said.release)
             self._selector.register(sock, selectors.EVENT_READ, said.rank)
             with self._lock:
                 self._socks[said.rank] = sock

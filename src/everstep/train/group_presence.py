@@ -41,6 +41,7 @@ from everstep.core.messages import Goodbye
 from everstep.core.types import QuorumId, host_and_port
 from everstep.errors import ConfigError, GroupFailed
 from everstep.link.group_channel import GroupClient, GroupServer
+from everstep.local_lighthouses import token_for
 from everstep.train.presence import Presence, address_towards
 from everstep.train.siblings import Siblings
 
@@ -55,6 +56,9 @@ ASK_S = 2.0  # of one question; the one who asks repeats it
 
 
 def make_presence(settings: ManagerSettings, replica: ReplicaConfig, host: str | None) -> Presence:
+    if settings.token is None and settings.lighthouse is not None:
+        # A worker that was started by hand may join a job that its user runs here.
+        settings = dataclasses.replace(settings, token=token_for(settings.lighthouse))
     if settings.group.size == 1:
         return Presence(settings, replica, host)
     if settings.group.rank == 0:
@@ -222,7 +226,10 @@ class LeaderPresence(RankPresence):
                 f"ranks {missing} of this replica group did not come; is WORLD_SIZE={self.group_size}?"
             )
         workers = (self._worker, *self._channel.workers())
-        self._config = dataclasses.replace(self._config, workers=workers if any(workers) else ())
+        releases = tuple(sorted({*self._config.releases, *self._channel.releases}))
+        self._config = dataclasses.replace(
+            self._config, workers=workers if any(workers) else (), releases=releases
+        )
         super()._start()
 
     def _machine(self, config: ReplicaConfig) -> Leader:

@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 import torch
 
+from everstep import __version__
 from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.nccl import NcclProcessGroup, ProcessGroupByDevice
 from everstep.collectives.process_group import ReconfigurableProcessGroup
@@ -105,7 +106,13 @@ class Presence:
         workers = (self._worker,) if self._worker else ()
         # "": a notebook
         script = Path(getattr(sys.modules["__main__"], "__file__", None) or "").name
-        self._config = dataclasses.replace(replica, workers=workers, script=script)
+        self._config = dataclasses.replace(
+            replica,
+            workers=workers,
+            script=script,
+            releases=(__version__,),
+            drain_grace_s=settings.drain_grace_s,
+        )
         self.log = JobLog(log, self._where)
         self._host = host
         self.token = settings.token or b""  # empty: on loopback alone, which config sees to
@@ -164,10 +171,11 @@ class Presence:
         self._client = LinkClient(target, self)
         self._client.start()
         try:
-            if not self._client.wait_open(self._settings.connect_timeout_s + 10.0):
-                raise LighthouseUnreachable(
-                    f"the link to {lighthouse} neither opened nor failed; is this host stopped?"
-                )
+            while not self._client.wait_open(self._settings.connect_timeout_s + 10.0):
+                if not self._client.waits_for_upgrade:
+                    raise LighthouseUnreachable(
+                        f"the link to {lighthouse} neither opened nor failed; is this host stopped?"
+                    )
         except BaseException:
             self._client.close()
             raise

@@ -1,5 +1,6 @@
 """Answers Hello: decides whether a process may join, come back, or must start over (rule G6 of docs/protocol.md)."""
 
+from everstep.core.lighthouse import releases
 from everstep.core.lighthouse.agents import WorkerBook
 from everstep.core.lighthouse.founding import JOB_FINISHED
 from everstep.core.lighthouse.lighthouse_state import JobState, Peer
@@ -19,7 +20,6 @@ from everstep.core.messages import (
 )
 from everstep.core.status.events import EventKind, of_member
 from everstep.core.types import (
-    NAMES_MAX,
     REPLICA_ID_CHARS_MAX,
     MemberId,
     Newest,
@@ -48,8 +48,6 @@ class Admission:
         self._workers = workers
         # By nonce, of processes with another one's replica_id: a word of that one from then on proves that it lives.
         self._judged_at: dict[str, float] = Newest(CONTENDERS_MAX)
-        # how many groups the job has, as those say that are here; 0: nobody knows
-        self._announced = 0
         self._waits_as: dict[str, MemberId] = {}  # who was last a joiner under a replica_id
 
     def hello(self, link: int, hello: Hello, now: float) -> list[Effect]:
@@ -61,7 +59,8 @@ class Admission:
         if refusal is None:
             refusal, out = self._strangers.judge(hello, now)
         if refusal is None:
-            return out + self._place(link, hello, now)
+            warning = self._warn_if_one_more(link, hello)
+            return out + self._place(link, hello, now) + warning
         out.append(Send(refusal, (link,)))
         # An evicted process says Hello again on the same link.
         return out if refusal.code is RefusalCode.EVICTED else [*out, Close(link, refusal.detail)]
@@ -105,12 +104,11 @@ class Admission:
     def _why_another_job(self, hello: Hello, now: float) -> Refused | None:
         """Keeps two jobs without a name apart: the second would take over the weights of the first.
 
-        A job with a name of its own may grow, and a new group may come before an old one leaves.
+        Only another script shows that it is another job. Any job may get more groups than it announced.
         """
         if self._config.job_id != NAMELESS or hello.report.has_state:
             return None
         groups, name = self._roster.groups, hello.report.member.replica_id
-        self._announced = max(hello.expected_replicas, self._announced if groups else 0)
         # one that may be dead already makes room
         since = now - 2 * self._config.heartbeat_interval_s
         others = (
@@ -120,18 +118,27 @@ class Admission:
             peer for peer in others if not peer.leaving and peer.member not in self._state.leaving
         )
         first = next(here, None)
-        if first is None:
+        if first is None or not hello.script or first.hello.script in ("", hello.script):
             return None
-        if hello.script and first.hello.script and hello.script != first.hello.script:
-            why = f"{name} runs {hello.script}, {first.member.replica_id} {first.hello.script}"
-            return _of_another_job(why, "give all of them one name")
-        if name in groups or not 0 < self._announced <= len(groups):
-            return None
-        names = [first.member.replica_id, *(peer.member.replica_id for peer in here)]
-        if len(names) < self._announced:
-            return None
-        why = f"it has its {self._announced} replica groups ({', '.join(names[:NAMES_MAX])}), and {name} is one more"
-        return _of_another_job(why, "raise NUM_REPLICA_GROUPS")
+        detail = (
+            f"the job here has no name, and {name} runs {hello.script}, {first.member.replica_id} "
+            f"{first.hello.script}. If that is another job, give it a name: EVERSTEP_JOB_ID, or "
+            "`everstep run --rdzv-id`. If it is to join this one, give all of them one name"
+        )
+        return Refused(RefusalCode.BAD_CONFIG, detail)
+
+    def _warn_if_one_more(self, link: int, hello: Hello) -> list[Effect]:
+        """A job may grow. But if it has no name, the newcomer may as well belong to another job."""
+        groups, name = self._roster.groups, hello.report.member.replica_id
+        is_one_more = name not in groups and 0 < hello.expected_replicas <= len(groups)
+        if self._config.job_id != NAMELESS or hello.report.has_state or not is_one_more:
+            return []
+        why = (
+            f"the job here has no name, and has all the groups that were announced; {name} joins "
+            "it as one more, and takes its weights over. If this is another job, end it and give "
+            "it a name: EVERSTEP_JOB_ID, or `everstep run --rdzv-id`"
+        )
+        return [Send(Waiting(why, is_warning=True), (link,))]
 
     def _contend(self, link: int, hello: Hello, other: Peer, now: float) -> list[Effect]:
         """Another live process has this replica_id, or a dead one whose socket a forked child keeps open.
@@ -191,7 +198,9 @@ class Admission:
             if older.incarnation < member.incarnation:
                 self._detector.forget(older)
                 out += self._changes.suspect(older, Cause.SUPERSEDED, f"{member} started", now)
-        return out + self._changes.propose(now)
+        # A member's Hello may be the first to show which release the job runs.
+        concerned = [member] if member in self._joiners else self._joiners
+        return out + releases.tell(self._state, concerned) + self._changes.propose(now)
 
     def _expect_less_of(self, gone: tuple[MemberId, ...], now: float) -> None:
         """Wait only briefly for members that the newcomer reports as failed.
@@ -269,11 +278,3 @@ class Admission:
             EventKind.MEMBER_EVICTED, peer.member, quorum=self._state.current, evidence=detail
         )
         return [*self._changes.tell_evicted(peer.member, detail), evicted]
-
-
-def _of_another_job(why: str, to_join: str) -> Refused:
-    detail = (
-        f"the job here has no name, and {why}. If that is another job, give it a name: EVERSTEP_JOB_ID, or `everstep "
-        f"run --rdzv-id`. If it is to join this one, {to_join}"
-    )
-    return Refused(RefusalCode.BAD_CONFIG, detail)

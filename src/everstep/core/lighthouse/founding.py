@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from everstep.core.lighthouse import way_out
-from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState
+from everstep.core.lighthouse import releases, way_out
+from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState, Peer
 from everstep.core.messages import Cause, Effect, Log, Publish, Refused, Send, Switch, Waiting
 from everstep.core.status.events import EventKind, JobEvent, of_quorum
 from everstep.core.types import MemberId, RefusalCode, genesis
@@ -64,7 +64,7 @@ class Founding:
         here = len(self._joiners)
         all_here = self._expected > 0 and here >= max(self._expected, self._minimum)
         if all_here or (here >= self._minimum and now >= self._deadline):
-            return self._found()
+            return self._found_if_fit(now)
         if now >= self._deadline:
             self._deadline = now + state.config.join_timeout_s
         begins = f"after {state.config.join_timeout_s:g} s"
@@ -163,9 +163,23 @@ class Founding:
         state.history, state.ended = "", False
         return [state.persist()]
 
-    def _found(self) -> list[Effect]:
-        state = self._state
+    def _found_if_fit(self, now: float) -> list[Effect]:
+        """Found a history with the joiners of one release, unless their checkpoints may be old."""
         peers = [peer for member in self._joiners if (peer := self._roster.of(member)) is not None]
+        outdated = [peer.member for peer in peers if peer.may_be_outdated]
+        founders = self._founders(peers)
+        if founders and not outdated:
+            return self._found(founders) + releases.tell(self._state, self._joiners)
+        for member in outdated:
+            del self._joiners[member]
+        self._deadline = now + self._state.config.join_timeout_s
+        return list(self._roster.send(releases.OUTLIVED, outdated))
+
+    def _founders(self, joiners: list[Peer]) -> list[Peer]:
+        return releases.founders(joiners)
+
+    def _found(self, peers: list[Peer]) -> list[Effect]:
+        state = self._state
         members = {peer.member: peer.address for peer in peers}
         # Of members that continue from checkpoints on disk, the one furthest on gives its state to the others.
         steps = {peer.member: peer.hello.start_step for peer in peers}
@@ -177,7 +191,8 @@ class Founding:
         state.enter(first)
         state.is_founding, state.ended, state.gives_up = True, False, False
         state.start_step = start_step
-        self._joiners.clear()
+        for member in members:
+            del self._joiners[member]
         self._deadline, self._said = None, ""
         # the job may begin anew with fewer groups
         self._expected, self._minimum = 0, state.config.min_replicas

@@ -39,6 +39,7 @@ from everstep.core.messages import (
     ToLighthouse,
 )
 from everstep.core.rendezvous.node_messages import FromAgent
+from everstep.core.status.books import Books
 from everstep.core.status.events import EventKind, JobEvent, of_member
 from everstep.core.status.overview import RecoveryBook, overview
 from everstep.core.types import MemberId, QuorumId, RefusalCode
@@ -98,6 +99,7 @@ class LighthouseMachine:
         self._pace = Pace()
         self._stragglers = Stragglers()
         self._recoveries = RecoveryBook()
+        self._books = Books()
         # everybody left or is gone; who is gone has until then to come back
         self._ends_at: float | None = None
         # named by a failed collective since the last quorum
@@ -196,6 +198,7 @@ class LighthouseMachine:
                     message
                 )
                 peer.heartbeat = message
+                self._books.heard(peer.member.replica_id, peer.hello.nonce, message.spent, now)
                 peer.holds_state |= message.step > 0
                 if has_come_to_join and peer.member in self._joiners:
                     out += self._changes.propose(now)
@@ -322,14 +325,25 @@ class LighthouseMachine:
                 out += self._changes.suspect(member, Cause.PROCESS_EXITED, why, now)
                 out += self._changes.try_grant(now)
             else:
-                out += self._drain(member, now)
+                peer = None if request.is_stop else self._roster.of(member)
+                out += self._drain(member, now, peer.hello.drain_grace_s if peer else 0.0)
         return out
 
-    def _drain(self, member: MemberId, now: float) -> list[Effect]:
+    def _drain(self, member: MemberId, now: float, successor_s: float = 0.0) -> list[Effect]:
+        """If `member` is the last one to leave, it waits `successor_s` for a group to take over."""
         state = self._state
-        if not state.is_current(member) or member in state.leaving:
+        if not state.is_current(member):
             return []  # a joiner leaves by itself; one that is being switched in asks again
+        if member in state.leaving:
+            if successor_s or self._changes.stays_until is None:
+                return []
+            # The job is stopped, or the machine is taken back: there is no time to wait.
+            self._changes.stays_until = None
+            return self._changes.propose(now)
         state.leaving[member] = None
+        assert state.current is not None
+        is_last = len(state.leaving) >= len(state.current.members)
+        self._changes.stays_until = now + successor_s if is_last and successor_s else None
         asked = of_member(EventKind.DRAIN_ASKED, member, quorum=state.current)
         # The operator asks once: it must outlive this process, also where a round puts the proposal off.
         return [asked, *(self._changes.propose(now) or [state.persist()])]
@@ -477,6 +491,9 @@ class LighthouseMachine:
             **overview(state, self._roster, self._joiners, self._recoveries, now),
             "pace": self._pace.status(now),
             "slow": self._stragglers.status(),
+            "ledger": self._books.status(),
+            # Release 0.1.0 held groups back that failed again and again. Programs may still look.
+            "held": {},
             "waits": self._waits(now),
             "missed": [
                 {

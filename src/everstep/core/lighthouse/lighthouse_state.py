@@ -57,6 +57,10 @@ class Peer(msgspec.Struct):
     # By its last Hello or Ready, or by a heartbeat that has counted a step since.
     holds_state: bool = False
     unvouched: dict[str, None] = {}  # workers whose agents were asked
+    # What a joiner was told of its release, if that keeps it out (releases.py).
+    kept_out_for: str = ""
+    # It was kept out while the job trained, so newer checkpoints than its own may exist.
+    may_be_outdated: bool = False
 
     @property
     def address(self) -> Member:

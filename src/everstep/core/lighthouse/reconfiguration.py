@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from everstep.core.lighthouse import way_out
+from everstep.core.lighthouse import releases, way_out
 from everstep.core.lighthouse.decision import (
     Lost,
     Pending,
@@ -12,7 +12,7 @@ from everstep.core.lighthouse.decision import (
     count_round,
     resolve,
 )
-from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState, OpenRound
+from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState, OpenRound, Peer
 from everstep.core.lighthouse.progress import is_of_the_script
 from everstep.core.messages import (
     Cause,
@@ -53,6 +53,8 @@ class Reconfigurer:
         # not before: in a very large quorum each proposal costs a good part of a second
         self._propose_at = 0.0
         self._is_put_off = False
+        # Until then the last holder of the state stays, though it is to leave: a successor may come.
+        self.stays_until: float | None = None
 
     # ---- suspicion and rounds (G1, G2)
 
@@ -456,7 +458,7 @@ class Reconfigurer:
 
     def next_deadline(self) -> float | None:
         """When to call `propose` for a proposal that was delayed."""
-        return self._propose_at if self._is_put_off else None
+        return self._propose_at if self._is_put_off else self.stays_until
 
     def propose(self, now: float) -> list[Effect]:
         """Propose a quorum with the joiners and without the leavers, unless it is proposed or current already (G5).
@@ -467,6 +469,8 @@ class Reconfigurer:
         state = self._state
         current = state.current
         self._is_put_off = False
+        if self.stays_until is not None and now >= self.stays_until:
+            self.stays_until = None
         if state.round is not None or current is None or not current.members:
             return []
         if not self._joiners and not state.leaving and state.wanted is None:
@@ -476,7 +480,7 @@ class Reconfigurer:
             return []
         joiners = self._members_to_add(current)
         members = {m.id: m for m in current.members if m.id not in state.leaving}
-        if self._joiners and not members:
+        if not members and self._expects_successor():
             members = {m.id: m for m in current.members}
         members |= joiners
         if len({m.replica_id for m in members}) < len(members):
@@ -502,8 +506,16 @@ class Reconfigurer:
         groups = self._roster.split_by_known(wanted, self._state.current, [member])
         return [Send(Proposal(wanted.id, change), links) for change, links in groups]
 
+    def _expects_successor(self) -> bool:
+        waiting = filter(None, map(self._roster.of, self._joiners))
+        return self.stays_until is not None or any(not peer.kept_out_for for peer in waiting)
+
+    def _runs_release(self, joiner: Peer, of_members: tuple[str, ...] | None) -> bool:
+        return joiner.hello.releases == of_members
+
     def _members_to_add(self, current: Quorum) -> dict[MemberId, Member]:
         added = {}
+        of_members = releases.of_job(self._state)
         for member in self._joiners:
             peer = self._roster.of(member)
             is_out = (
@@ -511,6 +523,8 @@ class Reconfigurer:
                 or self._state.paths.pause_of(member.replica_id) is not None
             )
             if peer is None or peer.link is None or is_out or current.is_member(member):
+                continue
+            if not self._runs_release(peer, of_members):
                 continue
             if not is_of_the_script(peer.heartbeat):  # else it was left out, and has yet to notice
                 added[member] = peer.address

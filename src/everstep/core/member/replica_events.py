@@ -30,8 +30,10 @@ class ReplicaConfig:
     start_step: int = 0
     # its collectives (EVERSTEP_PROACTIVE_RECOVERY); else they fail by themselves
     aborts_on_notice: bool = True
-    workers: tuple[str, ...] = ()  # as in Hello; so is the next
+    workers: tuple[str, ...] = ()  # as in Hello; so are the next three
     script: str = ""
+    releases: tuple[str, ...] = ()
+    drain_grace_s: float = 0.0
     # a collective that takes longer has failed, though nobody said so
     collective_timeout_s: float = 300.0
 

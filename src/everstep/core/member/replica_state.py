@@ -428,6 +428,8 @@ class ReplicaState:
             quorum=self.quorum if self._stranger_because else None,
             gone=tuple(self._gone)[:NAMES_MAX] if self.quorum is not None else (),
             script=config.script,
+            releases=config.releases,
+            drain_grace_s=config.drain_grace_s,
             gaps=self._gaps,
             peers=tuple(member.replica_id for member in peers),
             round=self.round,

@@ -144,6 +144,8 @@ def _row(peer: Peer, standing: str, now: float) -> dict[str, object]:
         "activity": beat.activity.name.lower(),
         "activity_s": round(beat.activity_s, 3),
         "section": beat.section,
+        "releases": list(peer.hello.releases),
+        "kept_out_for": peer.kept_out_for,
         "spent_ms": msgspec.structs.asdict(beat.spent),
     }
 

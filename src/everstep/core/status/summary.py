@@ -45,6 +45,8 @@ def summary(
     for row, record in zip(rows, shown, strict=True):
         if record.name in missed:
             row |= _of_a_missed_group(missed[record.name], record, at)
+        elif why_out := present.get(record.name, {}).get("kept_out_for"):
+            row |= {"why": why_out, "next": "it waits; the job goes on without it"}
     # RUNNING: no replica group
     uncounted = (GroupState.RUNNING, GroupState.LEFT, GroupState.FINISHED)
     wanted = [record for record in records if record.state not in uncounted]

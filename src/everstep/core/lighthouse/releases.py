@@ -1,0 +1,73 @@
+"""All workers of a job run one release of Everstep (rule G13 of docs/protocol.md).
+
+Workers of two releases might reduce, vote or copy state in different ways. So a group of another
+release than the quorum's stays a joiner that is never proposed, and is told why. Nobody is ended
+for it. The job's release is that of its members; no record has it.
+"""
+
+import collections
+from collections.abc import Iterable, Sequence
+
+from everstep.core.lighthouse.lighthouse_state import JobState, Peer
+from everstep.core.messages import Effect, Log, Refused, Waiting
+from everstep.core.types import MemberId, RefusalCode
+
+OUTLIVED = Refused(
+    RefusalCode.JOB_ENDED,
+    "the workers of the other release, for which this group has waited, are gone: start it again, "
+    "so that it goes on from their newest checkpoint",
+)
+
+
+def of_job(state: JobState) -> tuple[str, ...] | None:
+    """Return what the members run, as their Hellos say it. None: no member has been heard."""
+    members = state.current.member_ids if state.current is not None else ()
+    heard = (peer for peer in map(state.roster.of, members) if peer is not None)
+    return next((peer.hello.releases for peer in heard), None)
+
+
+def why_it_waits(peer: Peer, of_members: tuple[str, ...] | None) -> str:
+    """Return why this joiner's release keeps it out, or "" if nothing is known against it."""
+    own = peer.hello.releases
+    if len(own) > 1:
+        return f"the ranks of this group run Everstep {_named(own)}: install one release on all"
+    if of_members is None or own == of_members:
+        return ""
+    return (
+        f"this group runs Everstep {_named(own)}, and the job's workers run {_named(of_members)}. "
+        "Install their release here, or stop the job, upgrade all workers and start it again"
+    )
+
+
+def tell(state: JobState, joiners: Iterable[MemberId]) -> list[Effect]:
+    """Tell each of these joiners, once, if its release keeps it out."""
+    out: list[Effect] = []
+    of_members = of_job(state)
+    for peer in filter(None, map(state.roster.of, joiners)):
+        why = why_it_waits(peer, of_members)
+        if why and why != peer.kept_out_for:
+            peer.kept_out_for = why
+            out += state.roster.send(Waiting(why, is_warning=True), [peer.member])
+            out += state.roster.send(Waiting(why), [peer.member])
+            out.append(Log("another release waits", {"member": str(peer.member), "why": why}))
+        if why and _is_training(state):
+            peer.may_be_outdated = True
+    return out
+
+
+def founders(joiners: Sequence[Peer]) -> list[Peer]:
+    """Return those that begin a history: the joiners of the release that most of them run."""
+    uniform = [peer.hello.releases for peer in joiners if len(peer.hello.releases) <= 1]
+    most = [releases for releases, _ in collections.Counter(uniform).most_common(1)]
+    return [peer for peer in joiners if peer.hello.releases in most]
+
+
+def _is_training(state: JobState) -> bool:
+    members = state.current.member_ids if state.current is not None else ()
+    return any(
+        state.roster.is_connected(member) and member not in state.suspects for member in members
+    )
+
+
+def _named(releases: tuple[str, ...]) -> str:
+    return " and ".join(release or "0.2.0" for release in releases or ("",))

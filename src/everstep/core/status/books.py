@@ -1,0 +1,59 @@
+"""Where each group's time went, over all of its processes that this lighthouse has heard of.
+
+A process reports its own time in its heartbeats (ledger.py). What these leave of the group's wall
+time has passed without a process: the group was absent.
+"""
+
+import dataclasses
+
+import msgspec
+
+from everstep.core.status.ledger import Account, Spent
+from everstep.core.types import Newest
+
+GROUPS_MAX = 10_000
+
+
+@dataclasses.dataclass
+class _Group:
+    began_at: float
+    heard_at: float
+    # It names the process that has reported `current`.
+    nonce: str
+    current: Spent
+    # The milliseconds of the processes before that one, in the order of Account.
+    earlier_ms: tuple[int, ...] = (0,) * len(Account)
+
+    @property
+    def all_ms(self) -> tuple[int, ...]:
+        current_ms = msgspec.structs.astuple(self.current)
+        return tuple(map(sum, zip(self.earlier_ms, current_ms, strict=True)))
+
+
+class Books:
+    """The `ledger` of a job's status."""
+
+    def __init__(self) -> None:
+        self._groups: dict[str, _Group] = Newest(GROUPS_MAX)
+
+    def heard(self, replica_id: str, nonce: str, spent: Spent, now: float) -> None:
+        group = self._groups.get(replica_id)
+        if group is None:
+            # The process has counted its time since before it was heard of.
+            self._groups[replica_id] = _Group(now - spent.total_ms / 1e3, now, nonce, spent)
+            return
+        if group.nonce != nonce:
+            group.earlier_ms, group.nonce = group.all_ms, nonce
+        group.current, group.heard_at = spent, now
+
+    def status(self) -> dict[str, dict[str, float]]:
+        """Return each group's seconds until it was last heard of. `wall_s` is the sum of the rest."""
+        return {name: _seconds(group) for name, group in self._groups.items()}
+
+
+def _seconds(group: _Group) -> dict[str, float]:
+    spent_ms = {account.name.lower(): ms for account, ms in zip(Account, group.all_ms, strict=True)}
+    present_ms = sum(spent_ms.values())
+    wall_ms = max(present_ms, round((group.heard_at - group.began_at) * 1e3))
+    spent_ms |= {"absent": wall_ms - present_ms, "wall": wall_ms}
+    return {f"{name}_s": ms / 1e3 for name, ms in spent_ms.items()}
