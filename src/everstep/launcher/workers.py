@@ -21,6 +21,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from everstep.config import with_nccl_variables
 from everstep.core.hangs.hang import Cleared, Finding, Suspected
 from everstep.core.hangs.stacks import cut
 from everstep.core.lighthouse.agents import worker_name
@@ -295,7 +296,7 @@ class AttemptWorkers:
         }
         # other worlds train alone, unless the user's environment names a lighthouse
         if group := self._start.group:
-            environment |= {
+            environment = with_nccl_variables(environment) | {
                 "EVERSTEP_LIGHTHOUSE": self._agent.lighthouse,
                 "REPLICA_GROUP_ID": group,
             }

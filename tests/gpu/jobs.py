@@ -1,0 +1,129 @@
+"""A job of tests/gpu/worker.py under `everstep run`, and what must be true of every such job."""
+
+import dataclasses
+import itertools
+import json
+import os
+import signal
+import statistics
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.support.processes import Spawned, Spawner
+
+ROOT = Path(__file__).parents[2]
+DEADLINE_S = 240.0
+
+
+def everstep_run(spawn: Spawner, folder: Path, *arguments: str, **environment: str) -> Spawned:
+    """Start `everstep run` with the emulation, which lies on PYTHONPATH, and with these tests."""
+    paths = f"{os.environ['PYTHONPATH']}{os.pathsep}{ROOT}"
+    environment = {"PYTHONPATH": paths, "TMPDIR": str(folder), **environment}
+    return spawn(["-m", "everstep.cli", "run", *arguments], env=environment)
+
+
+@dataclasses.dataclass(frozen=True)
+class Report:
+    """What one worker says of one step."""
+
+    group: int
+    rank: int
+    pid: int
+    at: float
+    step: int
+    committed: bool
+    participants: int
+    probe: float
+    digest: str
+    waits: list[str]
+
+
+class Job:
+    def __init__(
+        self, spawn: Spawner, folder: Path, model: str, groups: int, ranks: int = 1, **environment
+    ) -> None:
+        self.reports: list[Report] = []
+        self._folder = folder
+        self._groups = groups
+        self._ranks = ranks
+        # The processes of the groups that were killed.
+        self._victims: set[int] = set()
+        options = ["--replica-groups", str(groups), "--nproc-per-node", str(ranks)]
+        options += ["--max-restarts", "100", "--no-standby"]
+        worker = [str(ROOT / "tests/gpu/worker.py"), str(folder), model]
+        self._agent = everstep_run(spawn, folder, *options, *worker, **environment)
+
+    def until(self, is_wanted: Callable[[Report], bool]) -> Report:
+        def note(line: str) -> bool:
+            if not line.startswith("{"):
+                return False
+            self.reports.append(Report(**json.loads(line)))
+            return is_wanted(self.reports[-1])
+
+        self._agent.expect_line(note, DEADLINE_S)
+        return self.reports[-1]
+
+    def until_whole(self, steps: int = 3) -> None:
+        """Read on until every rank of every group has made that many more steps with all others."""
+        counts = dict.fromkeys(itertools.product(range(self._groups), range(self._ranks)), 0)
+
+        def is_enough(report: Report) -> bool:
+            if report.participants == self._groups and report.pid not in self._victims:
+                counts[report.group, report.rank] += 1
+            return min(counts.values()) >= steps
+
+        self.until(is_enough)
+
+    def order(self, group: int, rank: int, order: str) -> None:
+        draft = self._folder / "order"
+        draft.write_text(order)
+        draft.rename(self._folder / f"order-{self._pid_of(group, rank)}")
+
+    def kill(self, group: int, rank: int = 0, share_of_step: float = 0.5) -> None:
+        self.order(group, rank, f"die {share_of_step}")
+        self._victims |= {self._pid_of(group, each) for each in range(self._ranks)}
+
+    def __enter__(self) -> "Job":
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._agent.kill(signal.SIGTERM)
+        self._agent.wait(DEADLINE_S)
+        if kind is None:
+            self._check_that_only_victims_died()
+            self._check_that_no_step_was_lost()
+            self._check_that_replicas_are_equal()
+            self._check_the_averages()
+
+    def _pid_of(self, group: int, rank: int) -> int:
+        return next(r.pid for r in reversed(self.reports) if (r.group, r.rank) == (group, rank))
+
+    def _check_that_only_victims_died(self) -> None:
+        survivors = {report.pid for report in self.reports} - self._victims
+        assert len(survivors) == self._groups * self._ranks, self._agent.output()
+
+    def _check_that_no_step_was_lost(self) -> None:
+        for pid in {report.pid for report in self.reports}:
+            steps = [r.step for r in self.reports if r.pid == pid and r.committed]
+            assert steps == list(range(steps[0], steps[-1] + 1))
+        lost = [r for r in self.reports if not r.committed and r.pid not in self._victims]
+        assert lost == [], self._agent.output()
+
+    def _check_that_replicas_are_equal(self) -> None:
+        digests = {}
+        for report in self.reports:
+            if report.committed:
+                first = digests.setdefault((report.step, report.rank), report.digest)
+                assert report.digest == first, report
+
+    def _check_the_averages(self) -> None:
+        """The probe's gradient is the mean over all ranks of some of the groups, and no rubbish."""
+        means = [
+            statistics.mean(10**group + rank for group in some for rank in range(self._ranks))
+            for count in range(1, self._groups + 1)
+            for some in itertools.combinations(range(self._groups), count)
+        ]
+        for report in self.reports:
+            assert not report.committed or pytest.approx(report.probe, rel=1e-5) in means, report

@@ -1,0 +1,68 @@
+"""Whole jobs on emulated GPUs. Each is checked as it ends: see `Job.__exit__`."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.gpu import EMULATED
+from tests.gpu.jobs import Job
+from tests.support.processes import Spawner
+
+pytestmark = EMULATED
+
+
+@pytest.mark.parametrize(
+    ("model", "ranks", "expected"),
+    [
+        ("plain", 1, ["header.py: read"]),
+        ("buffers", 1, ["header.py: read"]),
+        # The step header cannot ride on such small floats. It travels between the hosts.
+        ("bfloat16", 1, []),
+        ("plain", 2, ["header.py: read"]),
+    ],
+)
+def test_in_a_steady_step_the_host_blocks_only_for_the_result_of_the_backward_pass(
+    spawn: Spawner, tmp_path: Path, model: str, ranks: int, expected: list[str]
+) -> None:
+    with Job(spawn, tmp_path, model, groups=2, ranks=ranks) as job:
+        job.until_whole(steps=20)
+    assert [report.waits for report in job.reports[-10:]] == [expected] * 10
+
+
+def test_no_step_is_lost_wherever_in_it_a_group_is_killed(spawn: Spawner, tmp_path: Path) -> None:
+    kills = 12
+    with Job(spawn, tmp_path, "buffers", groups=3) as job:
+        job.until_whole()
+        for number in range(kills):
+            job.kill(group=number % 3, share_of_step=number / kills)
+            job.until_whole()
+
+
+@pytest.mark.parametrize("model", ["plain", "fsdp"])
+def test_groups_of_two_ranks_train_through_the_death_and_the_return_of_each(
+    spawn: Spawner, tmp_path: Path, model: str
+) -> None:
+    with Job(spawn, tmp_path, model, groups=2, ranks=2) as job:
+        job.until_whole()
+        job.kill(group=1, rank=1)
+        job.until_whole()
+        job.kill(group=0, rank=0)
+        job.until_whole()
+    if model == "plain":
+        assert len({(r.step, r.digest) for r in job.reports}) == len({r.step for r in job.reports})
+
+
+def test_torchs_monitor_spares_sharded_groups_after_its_watchdog_has_met_an_error(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    # With its defaults the monitor ends the process after 8 minutes.
+    hurried = {
+        "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "5",
+        "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100",
+    }
+    with Job(spawn, tmp_path, "fsdp", groups=2, ranks=2, **hurried) as job:
+        job.until_whole()
+        job.order(group=0, rank=0, order="break")
+        broken_at = job.reports[-1].at
+        job.until(lambda report: report.at > broken_at + 20.0)
+        job.until_whole()

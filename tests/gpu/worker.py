@@ -1,0 +1,127 @@
+"""The README's loop on a GPU, for `everstep run`. It reports each step as a line of JSON.
+
+A test gives it orders as files in a folder (tests/gpu/jobs.py). It trains until it is stopped.
+"""
+
+import argparse
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import xxhash
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import everstep as es
+from everstep.train.buckets import local_part
+from everstep.train.header import bytes_of
+from tests import fakegpu
+
+GROUP = int(os.environ["REPLICA_GROUP_ID"])
+RANK = int(os.environ["RANK"])
+
+
+class Net(nn.Module):
+    """It fills two buckets. The gradient of `probe` tells whose gradients were averaged."""
+
+    def __init__(self, has_buffers: bool) -> None:
+        super().__init__()
+        self.probe = nn.Parameter(torch.zeros(2))
+        self.layers = nn.Sequential(
+            nn.Linear(64, 512),
+            nn.BatchNorm1d(512) if has_buffers else nn.LayerNorm(512),
+            nn.Tanh(),
+            nn.Linear(512, 512),
+            nn.Linear(512, 1),
+        )
+
+    def forward(self, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+        return nn.functional.mse_loss(self.layers(x), y) + self.probe.sum() * (10**GROUP + RANK)
+
+
+def shard(net: Net) -> None:
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    dist.init_process_group("nccl")
+    dist.barrier()
+    mesh = init_device_mesh("cuda", (dist.get_world_size(),))
+    fully_shard(net.layers[3], mesh=mesh)
+    fully_shard(net, mesh=mesh)
+
+
+def obey(folder: Path, step_s: float) -> None:
+    """Carry out the order that the test has left for this process, at the beginning of a step."""
+    path = folder / f"order-{os.getpid()}"
+    if not path.exists():
+        return
+    order = path.read_text().split()
+    path.unlink()
+    match order:
+        case ["die", share_of_step]:
+            # Nothing handles SIGALRM, so the kernel ends the process as it does for SIGKILL.
+            signal.setitimer(signal.ITIMER_REAL, 1e-6 + float(share_of_step) * step_s)
+        case ["break"]:
+            fakegpu.break_connections()
+
+
+def digest_of(net: Net, optimizer: torch.optim.Optimizer) -> str:
+    moments = [value for state in optimizer.state.values() for value in state.values()]
+    digest = xxhash.xxh3_64()
+    for tensor in (*net.state_dict().values(), *moments):
+        digest.update(bytes_of(local_part(tensor).cpu().contiguous()))
+    return digest.hexdigest()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("model", choices=["plain", "buffers", "bfloat16", "fsdp"])
+    args = parser.parse_args()
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dtype = torch.bfloat16 if args.model == "bfloat16" else torch.float32
+    torch.manual_seed(0)
+    inputs = torch.randn(1024, 64, dtype=dtype)
+    dataset = TensorDataset(inputs, inputs.sum(1, keepdim=True).sin())
+    net = Net(has_buffers=args.model == "buffers").to("cuda", dtype)
+    if args.model == "fsdp":
+        shard(net)
+
+    with es.Manager(backend="nccl") as manager:
+        model = es.DistributedDataParallel(manager, net)
+        optimizer = es.Optimizer(manager, torch.optim.AdamW(model.parameters()))
+        sampler = es.DistributedSampler(manager, dataset, batch_size=8)
+        loader = DataLoader(dataset, batch_sampler=sampler)
+        step_s = 0.0
+        for _ in sampler.epochs(1_000_000):
+            for x, y in sampler.batches(loader):
+                x, y = x.cuda(), y.cuda()
+                obey(args.folder, step_s)
+                began_at = time.monotonic()
+                with fakegpu.host_waits() as waits:
+                    optimizer.zero_grad()
+                    model(x, y).backward()
+                    result = optimizer.step()
+                step_s = time.monotonic() - began_at
+                report = {
+                    "group": GROUP,
+                    "rank": RANK,
+                    "pid": os.getpid(),
+                    "at": began_at,
+                    "step": result.step,
+                    "committed": result.committed,
+                    "participants": result.participants,
+                    "probe": local_part(net.probe.grad)[0].item() if result.committed else 0.0,
+                    "digest": digest_of(net, optimizer),
+                    "waits": [wait.place for wait in waits],
+                }
+                sys.stdout.write(json.dumps(report) + "\n")
+
+
+if __name__ == "__main__":
+    main()
