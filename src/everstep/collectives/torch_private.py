@@ -28,10 +28,8 @@
 - FSDP1's `_handle`, its `flat_param` with `_local_shard`, `uses_sharded_strategy` and `reshard`: a joiner needs the
   local parts. Its `state_dict` gathers the whole model on every rank, or refuses `use_orig_params`.
 - `_register_process_group`: functional collectives look a group up by its name.
-- `__dynamo_disable`, where `torch._disable_dynamo` keeps what it has made of a function, and `_torchdynamo_disable`,
-  which tells the tracer that it is exempt; `_use_grad`, which torch wraps the `step` of its optimizers in, and
-  `_opt_called`, which a scheduler's wrapper around that sets. The first use of an optimizer imports torch._dynamo
-  otherwise, a second of work in every process. Where torch changes, that is what happens again.
+- `_disable_dynamo`: the public `torch.compiler.disable` imports the compiler where it decorates, which
+  takes a second. This one does so at the first call.
 - `numa.binding._get_logical_cpus_to_bind_to`: what torchrun's `--numa-binding` binds a worker to.
 """
 
@@ -54,6 +52,7 @@ import torch.distributed
 from torch import Tensor
 from torch._C import _distributed_c10d as _c10d
 from torch._C._distributed_c10d import Store as Store
+from torch._compile import _disable_dynamo
 from torch.distributed.rendezvous import _rendezvous_handlers
 
 from everstep.collectives.process_group import Membership, ReduceOp
@@ -61,7 +60,6 @@ from everstep.collectives.sockets import OpenSocket, is_open, open_recognised
 from everstep.core.types import Address
 from everstep.errors import ConfigError
 
-_DYNAMO = "torch._dynamo"
 P = ParamSpec("P")
 T = TypeVar("T")
 _LOOK_S = 0.001
@@ -398,91 +396,9 @@ def checkpoint_place(file: str, offset: int, length: int) -> object:
     return filesystem._StorageInfo(file, offset, length)
 
 
-def import_dynamo() -> None:
-    """A second's work, 800 modules."""
-    importlib.import_module(_DYNAMO)
-
-
-def import_for_step(optimizer: torch.optim.Optimizer) -> None:
-    """What its first step would import."""
-    if _DYNAMO not in sys.modules and _untraced_step(optimizer) is None:
-        import_dynamo()
-
-
-def keep_dynamo_out() -> None:
-    """Let optimizers be made and zeroed without an import of torch._dynamo, until something else imports it.
-
-    torch exempts these methods from being traced, which nothing does before that import.
-    """
-    for name in ("add_param_group", "zero_grad", "state_dict", "load_state_dict"):
-        method = getattr(torch.optim.Optimizer, name)
-        plain = getattr(method, "__wrapped__", None)
-        if plain is not None and "__dynamo_disable" not in vars(plain):
-            setattr(plain, "__dynamo_disable", _untraced(method, plain))
-
-
-def _untraced(method: Callable[..., object], plain: Callable[..., object]) -> Callable[..., object]:
-    @functools.wraps(plain)
-    def call(*args: object, **kwargs: object) -> object:
-        if _DYNAMO not in sys.modules:
-            return plain(*args, **kwargs)
-        vars(plain).pop("__dynamo_disable", None)  # from here on torch's own
-        return method(*args, **kwargs)
-
-    vars(call)["_torchdynamo_disable"] = True  # should it be met first while something is traced
-    return call
-
-
 def untraced(function: Callable[P, T]) -> Callable[P, T]:
-    """torch.compile does not look into it: it would take a minute to find nothing. Does not import the compiler."""
-
-    hidden: list[Callable[P, T]] = []
-
-    @functools.wraps(function)
-    def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        if not hidden and _DYNAMO in sys.modules:
-            hidden.append(sys.modules[_DYNAMO].disable(function))
-        return (hidden or [function])[0](*args, **kwargs)
-
-    return call
-
-
-def step_optimizer(optimizer: torch.optim.Optimizer) -> None:
-    """`optimizer.step()`, without its import of torch._dynamo unless something else has imported that."""
-    step = None if _DYNAMO in sys.modules else _untraced_step(optimizer)
-    if step is None:
-        optimizer.step()
-    else:
-        step(optimizer)
-
-
-def _untraced_step(
-    optimizer: torch.optim.Optimizer,
-) -> Callable[[torch.optim.Optimizer], object] | None:
-    """The same but for its graph breaks, which mean nothing where nothing is traced; None where torch differs."""
-    patched = vars(optimizer).get("step")
-    if patched is not None and not hasattr(patched, "_wrapped_by_lr_sched"):
-        return None  # somebody else's wrapper is to be called
-    return _untraced_step_of(type(optimizer).step, patched is not None)
-
-
-@functools.lru_cache(maxsize=32)  # of the optimizers that a script steps in turn
-def _untraced_step_of(
-    hooked: Callable[..., object], is_scheduled: bool
-) -> Callable[[torch.optim.Optimizer], object] | None:
-    traced = getattr(hooked, "__wrapped__", hooked) if getattr(hooked, "hooked", False) else hooked
-    code, plain = getattr(traced, "__code__", None), getattr(traced, "__wrapped__", None)
-    if plain is None or code is None or code.co_name != "_use_grad" or _DYNAMO not in code.co_names:
-        return None
-
-    @functools.wraps(plain)
-    def step(it: torch.optim.Optimizer) -> object:
-        if is_scheduled:
-            it._opt_called = True  # type: ignore[attr-defined]
-        with torch.set_grad_enabled(it.defaults["differentiable"]):
-            return plain(it)
-
-    return torch.optim.Optimizer.profile_hook_step(step)
+    """Keep torch.compile from looking into `function`: it would take a minute to find nothing."""
+    return _disable_dynamo(function)
 
 
 def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:

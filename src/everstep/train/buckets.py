@@ -15,6 +15,7 @@ from everstep.collectives.torch_private import copy_each
 from everstep.core.types import Quorum
 from everstep.recovery.layout import is_sharded
 from everstep.train.header import ROW_NUMBERS, StepHeader
+from everstep.train.upload import upload
 
 FIRST_BUCKET_BYTES = 1 << 20  # small, so that the first reduction starts early
 BUCKET_BYTES = 25 << 20
@@ -141,7 +142,7 @@ class GradientReduction:
             ]
             buffer.gradients.zero_()
             counts = [0.0 if g is None else _SPARSE if g.is_sparse else _DENSE for g in local]
-            buffer.used.copy_(torch.tensor(counts, device="cpu"))
+            upload(buffer.used, torch.tensor(counts, device="cpu"))
         # worth a call each: one way through memory
         if buffer.gradients.numel() >= _LARGE_GRADIENT * len(buffer.views):
             for view, gradient in zip(views, gradients, strict=True):

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from everstep.collectives.torch_private import copy_each, step_optimizer
+from everstep.collectives.torch_private import copy_each
 from everstep.config import check_count
 from everstep.errors import ConfigError
 from everstep.train.buckets import Bucket, GradientReduction, make_buckets
@@ -117,7 +117,7 @@ class DiLoCo:
         One that did not commit changes nothing: the group goes on from its own weights, and the next one includes them.
         """
         self.begin_step()
-        step_optimizer(self._optimizer)
+        self._optimizer.step()
         return self.note_step()
 
     def begin_step(self) -> None:
@@ -152,7 +152,7 @@ class DiLoCo:
         self.made = 0
         decision = self._manager.decide()
         if decision.committed:
-            step_optimizer(self.outer_optimizer)
+            self.outer_optimizer.step()
             fragment.take_over(self._alpha)
         self.outer_optimizer.zero_grad()
         return decision

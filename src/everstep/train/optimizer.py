@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-from everstep.collectives.torch_private import import_for_step, step_optimizer, untraced
+from everstep.collectives.torch_private import untraced
 from everstep.compat.releases import run_before_step
 from everstep.config import check_flag
 from everstep.errors import ConfigError
@@ -80,7 +80,6 @@ class Optimizer(torch.optim.Optimizer):
         self._other = ""  # what the optimizer is whose state this one was to take over
         self._edited = EditedSettings()
         self._turn = manager.add_optimizer(name, self._prepare)
-        import_for_step(optimizer)  # while nobody waits
         manager.register_state_dict_fn(name, self._load_as_joiner, self._state_for_joiners)
         for index, scheduler in enumerate(self._schedulers):
             manager.register(f"{name}.scheduler.{index}", scheduler)
@@ -96,7 +95,7 @@ class Optimizer(torch.optim.Optimizer):
             with torch.enable_grad():
                 loss = closure()
         if self._changes_nothing():
-            step_optimizer(self._optimizer)
+            self._optimizer.step()
             why = "this step changed no weight: it only made the optimizer's state"
             return StepResult(
                 False, self._manager.current_step(), self._manager.num_participants(), why, loss
@@ -120,7 +119,7 @@ class Optimizer(torch.optim.Optimizer):
         self._script_schedulers.before_step()
         decision = self._manager.decide(turn=self._turn)
         if decision.committed:
-            step_optimizer(self._optimizer)
+            self._optimizer.step()
             for scheduler in self._schedulers:
                 scheduler.step()  # type: ignore[attr-defined]
             self._stepped_to = [
