@@ -30,6 +30,7 @@ from everstep.recovery.manifest import (
     dtype_name,
 )
 from everstep.recovery.snapshot import SAMPLE_BYTES, digest_of, memory_of, sample_of
+from everstep.recovery.staging import Staging
 
 _TensorsOfRegion = tuple[TensorNode, ...]
 NAMED_MAX = 3
@@ -56,10 +57,14 @@ class Arrival:
     All chunks' digests must be of the donor whose manifest it is: the states of two donors are not the same in every
     byte (random number generators are each one's own). The bytes may come from any.
 
-    `expected` is this member's own state; None: nothing to compare with. `in_place`: the peer's comes to lie in this
-    member's own tensors, wherever they lie as the peer's do and on the CPU. Until all of it is there they hold neither
-    the old state nor the new one: let nobody train with them, or serve them. `load_state_dict` then finds that there is
-    nothing to copy.
+    `expected` is this member's own state; None: nothing to compare with. `in_place`: the peer's comes
+    to lie in this member's own tensors, wherever they lie as the peer's do, on the CPU or its GPU.
+    Until all of it is there they hold neither the old state nor the new one: let nobody train with
+    them, or serve them. `load_state_dict` then finds that there is nothing to copy.
+
+    What the peer has on its GPU and this member lacks, such as the state of an optimizer that has
+    not stepped yet, comes to lie on this member's GPU. All else lands in host memory: the GPU may
+    have no room for a second copy of anything.
     """
 
     def __init__(
@@ -70,15 +75,25 @@ class Arrival:
         self.report = FetchReport()
         self._in_place = in_place
         self._own: dict[_TensorsOfRegion, torch.Tensor] = {}
+        self._own_paths: set[str] = set()
+        self._staging: Staging | None = None
         if expected is not None:
             manifest, sources = lay_out(expected)
+            self._own_paths = {node.path for node in manifest.tensors}
             for tensors, source in zip(_tensors_by_region(manifest), sources, strict=True):
                 if source.is_contiguous():
                     self._own[tensors] = as_bytes(source)
+                if source.is_cuda and self._staging is None:
+                    self._staging = Staging(source.device)
         self._manifest: Manifest | None = None
         self.chunks = Chunks((), 1)
         self._regions: list[torch.Tensor] = []  # where the payload goes
-        self._memory: list[memoryview] = []  # the same
+        # The same regions as memory, unless one of them lies on the GPU.
+        self._memory: list[memoryview] | None = []
+        # Otherwise the chunks that are being written have buffers on the host,
+        self._buffers: dict[int, list[torch.Tensor]] = {}
+        # and these chunks have had their bytes put into the regions.
+        self._placed: set[int] = set()
         # what this member has in that place of its own state
         self._mine: list[torch.Tensor | None] = []
         self._missing: set[int] = set()
@@ -110,23 +125,45 @@ class Arrival:
         self._missing = set(range(self.chunk_count))
 
     def chunk(self, index: int) -> list[memoryview]:
-        """The writable pieces of memory for a chunk's bytes, in order."""
-        return [self._memory[region][low:high] for region, low, high in self.chunks.pieces(index)]
+        """The writable pieces of memory for a chunk's bytes, in order.
+
+        They are the chunk's until it is `filled`, has `landed` or is `verified`.
+        """
+        if self._memory is not None:
+            pieces = self.chunks.pieces(index)
+            return [self._memory[region][low:high] for region, low, high in pieces]
+        assert self._staging is not None
+        if index not in self._buffers:
+            make = self._staging.download if index in self._placed else self._staging.buffers_for
+            self._buffers[index] = make(self._parts(index))
+        return [memory_of(buffer) for buffer in self._buffers[index]]
+
+    def filled(self, index: int) -> None:
+        """Say that a chunk's bytes are written, where it will be verified only later.
+
+        That is optional. It lets the bytes go on to the GPU, and frees their pinned memory.
+        """
+        buffers = self._buffers.pop(index, None)
+        if buffers is not None and self._staging is not None:
+            self._staging.upload(self._parts(index), buffers)
+            self._placed.add(index)
 
     def may_have(self, index: int) -> bool:
         """Whether this member's own state seems to have the same bytes there: a sample of them is equal."""
         assert self._manifest is not None
         sample = self._manifest.samples[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
-        return (
-            bool(sample)
-            and self._copy_own(index, is_sample=True)
-            and sample_of(self.chunk(index)) == sample
-        )
+        own = self._own_parts(index, SAMPLE_BYTES) if sample else None
+        return own is not None and sample_of(self._readable(own)) == sample
 
     def own_digest(self, index: int) -> bytes:
         """Copy this member's own bytes into a chunk that it `may_have`. They stay if the donor has the same digest."""
-        self._copy_own(index, is_sample=False)
-        return digest_of(self.chunk(index))
+        parts, own = self._parts(index), self._own_parts(index, self.chunks.size(index))
+        self._buffers.pop(index, None)
+        for part, mine in zip(parts, own or parts, strict=True):
+            if part.data_ptr() != mine.data_ptr():
+                part.copy_(mine)
+        self._placed.add(index)
+        return digest_of(self._readable(parts))
 
     def landed(self, index: int, digest: bytes) -> bool:
         """Whether the chunk has the donor's digest (`Snapshot.digest`).
@@ -141,6 +178,7 @@ class Arrival:
 
     def verified(self, index: int) -> None:
         """The caller has compared the digests itself."""
+        self.filled(index)
         self._missing.discard(index)
         if index in self._uncounted:
             self._uncounted.remove(index)
@@ -158,40 +196,61 @@ class Arrival:
         """Release the memory; nothing may write there any more. A state that was taken keeps its own."""
         self._manifest = None
         self._regions, self._memory, self._mine, self._own = [], [], [], {}
+        self._buffers = {}
 
     def _place(self, manifest: Manifest) -> None:
-        for tensors, size in zip(_tensors_by_region(manifest), manifest.region_bytes, strict=True):
-            own = self._own.get(tensors)
+        on_gpu = frozenset(manifest.on_gpu)
+        for number, tensors in enumerate(_tensors_by_region(manifest)):
+            size, own = manifest.region_bytes[number], self._own.get(tensors)
             mine = own if own is not None and own.numel() == size > 0 else None
             self._mine.append(mine)
-            # A view must start at a whole element of its storage.
-            itemsize = max((DTYPES[node.dtype].itemsize for node in tensors), default=1)
-            if (
-                mine is None
-                or not self._in_place
-                or mine.device.type != "cpu"
-                or int(mine.storage_offset()) % itemsize
-            ):
-                mine = torch.empty(size, dtype=torch.uint8, device="cpu")
-            self._regions.append(mine)
-        self._memory = [memory_of(region) for region in self._regions]
+            region = None
+            if mine is not None and self._may_overwrite(mine, tensors):
+                region = mine
+            elif self._staging is not None and number in on_gpu and self._are_new(tensors):
+                region = self._staging.allocate(size)
+            if region is None:
+                region = torch.empty(size, dtype=torch.uint8, device="cpu")
+            self._regions.append(region)
+        is_staged = any(region.is_cuda for region in self._regions)
+        self._memory = None if is_staged else [memory_of(region) for region in self._regions]
 
-    def _copy_own(self, index: int, *, is_sample: bool) -> bool:
-        """Returns False, and copies nothing, if this member's state has nothing with the peer's layout there."""
-        pieces = list(self.chunks.pieces(index))
-        if any(self._mine[region] is None for region, _, _ in pieces):
-            return False
-        left = SAMPLE_BYTES if is_sample else self.chunks.size(index)
-        for region, low, high in pieces:
-            mine, end = self._mine[region], min(high, low + left)
-            if mine is not None and mine is not self._regions[region]:
-                self._regions[region][low:end].copy_(mine[low:end])
-            left -= end - low
-        return True
+    def _may_overwrite(self, mine: torch.Tensor, tensors: _TensorsOfRegion) -> bool:
+        is_on_gpu = self._staging is not None and mine.device == self._staging.device
+        # A view must start at a whole element of its storage.
+        itemsize = max((DTYPES[node.dtype].itemsize for node in tensors), default=1)
+        is_aligned = int(mine.storage_offset()) % itemsize == 0
+        return self._in_place and (is_on_gpu or mine.device.type == "cpu") and is_aligned
+
+    def _are_new(self, tensors: _TensorsOfRegion) -> bool:
+        return not any(node.path in self._own_paths for node in tensors)
+
+    def _parts(self, index: int) -> list[torch.Tensor]:
+        return [self._regions[region][low:high] for region, low, high in self.chunks.pieces(index)]
+
+    def _own_parts(self, index: int, most: int) -> list[torch.Tensor] | None:
+        """Return the first `most` bytes that this member's own state has in the place of a chunk.
+
+        Returns None if it has nothing with the peer's layout in some part of the chunk.
+        """
+        parts = []
+        for region, low, high in self.chunks.pieces(index):
+            mine = self._mine[region]
+            if mine is None:
+                return None
+            if most > 0:
+                parts.append(mine[low : min(high, low + most)])
+                most -= high - low
+        return parts
+
+    def _readable(self, parts: list[torch.Tensor]) -> list[memoryview]:
+        if self._staging is not None and any(part.is_cuda for part in parts):
+            parts = self._staging.download(parts)
+        return [memory_of(part.cpu()) for part in parts]
 
     def _tensor(self, node: TensorNode) -> torch.Tensor:
         region = self._regions[node.region]
-        tensor = torch.empty(0, dtype=DTYPES[node.dtype], device="cpu")
+        tensor = torch.empty(0, dtype=DTYPES[node.dtype], device=region.device)
         offset = int(region.storage_offset()) // tensor.element_size() + node.offset
         return tensor.set_(region.untyped_storage(), offset, node.shape, node.strides)
 

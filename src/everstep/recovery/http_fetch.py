@@ -258,6 +258,8 @@ class Fetch:
                 _fill(answer, piece)
                 computed.update(piece)
             sent, digest = _read(answer, DIGEST_BYTES), computed.digest()
+            if sent == digest:
+                self._arrival.filled(chunk)
             with self._changed:
                 if sent == digest:
                     donor.failures = 0

@@ -89,6 +89,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     """The regions' sizes in the order of the payload, the tensors, and the tree.
 
     `samples`: of each chunk's first bytes the xxh3_64; where it differs, the chunks do. None on disk.
+    `on_gpu`: the numbers of the regions that lie on the donor's GPU. None on disk either.
     """
 
     format: str
@@ -98,6 +99,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     tensors: tuple[TensorNode, ...]
     tree: bytes
     samples: bytes = b""
+    on_gpu: tuple[int, ...] = ()
 
     @property
     def total_bytes(self) -> int:
@@ -105,7 +107,9 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def is_laid_out_as(self, other: "Manifest") -> bool:
         """The same places in the payload; numbers and texts may differ."""
-        mine, theirs = (msgspec.structs.replace(it, tree=b"", samples=b"") for it in (self, other))
+        mine, theirs = (
+            msgspec.structs.replace(it, tree=b"", samples=b"", on_gpu=()) for it in (self, other)
+        )
         return mine == theirs
 
 

@@ -73,7 +73,8 @@ class Snapshot:
             copied = self._copies.in_host_memory([part for head in heads for part in head])
             heads = [[next(copied) for _ in head] for head in heads]
         samples = b"".join(sample_of([memory_of(part) for part in head]) for head in heads)
-        return encode(msgspec.structs.replace(self.manifest, samples=samples))
+        on_gpu = tuple(number for number, region in enumerate(self._regions) if region.is_cuda)
+        return encode(msgspec.structs.replace(self.manifest, samples=samples, on_gpu=on_gpu))
 
     @property
     def total_bytes(self) -> int:

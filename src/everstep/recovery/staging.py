@@ -1,0 +1,73 @@
+"""How a joiner's chunks reach its GPU: through pinned host memory, a few chunks at a time.
+
+A network writes to host memory only, and a GPU reads ordinary host memory several times slower than
+pinned memory. So each chunk gets a pinned buffer, which is copied up while the next ones arrive.
+"""
+
+import threading
+from collections import deque
+from collections.abc import Sequence
+
+import torch
+
+# So many chunks may be on their way up. The next one waits, which bounds the pinned memory.
+UPLOADS_MAX = 4
+
+
+class Staging:
+    """Moves flat uint8 tensors, the parts of a chunk, between a GPU and the host.
+
+    Make it on the training thread; any thread may use it. The copies are queued on that thread's
+    stream, so they come after its earlier work and before its later work.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self.device = device
+        self._stream = torch.cuda.current_stream(device)
+        self._uploads: deque[torch.cuda.Event] = deque()
+        self._lock = threading.Lock()
+
+    def allocate(self, size: int) -> torch.Tensor | None:
+        """Return that many bytes of the GPU's memory, or None if it has no room for them."""
+        try:
+            with torch.cuda.stream(self._stream):
+                return torch.empty(size, dtype=torch.uint8, device=self.device)
+        except torch.OutOfMemoryError:
+            return None
+
+    def buffers_for(self, parts: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Return host memory for each part. One that lies on the host is its own buffer.
+
+        torch uses pinned memory again once it has been dropped and its copy has ended.
+        """
+        sizes = [part.numel() if part.is_cuda else 0 for part in parts]
+        pinned = torch.empty(sum(sizes), dtype=torch.uint8, device="cpu", pin_memory=True)
+        return [
+            buffer if part.is_cuda else part
+            for buffer, part in zip(torch.split(pinned, sizes), parts, strict=True)
+        ]
+
+    def upload(self, parts: Sequence[torch.Tensor], buffers: Sequence[torch.Tensor]) -> None:
+        """Begin to copy the buffers into the parts. Nobody may write to them from now on."""
+        end = self._copy(parts, buffers)
+        with self._lock:
+            self._uploads.append(end)
+            oldest = self._uploads.popleft() if len(self._uploads) > UPLOADS_MAX else None
+        if oldest is not None:
+            oldest.synchronize()
+
+    def download(self, parts: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Return buffers that hold what the parts hold."""
+        buffers = self.buffers_for(parts)
+        self._copy(buffers, parts).synchronize()
+        return buffers
+
+    def _copy(
+        self, targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]
+    ) -> torch.cuda.Event:
+        with torch.cuda.stream(self._stream):
+            for target, source in zip(targets, sources, strict=True):
+                if target is not source:
+                    target.copy_(source, non_blocking=True)
+        end: torch.cuda.Event = self._stream.record_event()
+        return end
