@@ -36,27 +36,21 @@ def main() -> None:
     fully_shard(net, mesh=mesh)
 
     with es.Manager(backend=backend) as manager:
-        model = es.DistributedDataParallel(
-            manager, net
-        )  # averages each rank's shard with the other groups
+        # This averages each rank's shard with the other groups.
+        model = es.DistributedDataParallel(manager, net)
         optimizer = es.Optimizer(manager, torch.optim.AdamW(net.parameters(), lr=1e-3))
         sampler = es.DistributedSampler(manager, dataset, batch_size=32)
-        loader = DataLoader(dataset, batch_sampler=sampler)
-        for epoch in range(STEPS):
-            sampler.set_epoch(epoch)
-            for x, y in sampler.batches(loader):
-                optimizer.zero_grad()
-                loss = torch.nn.functional.mse_loss(model(x.to(device)), y.to(device))
-                loss.backward()
-                torch.nn.utils.clip_grad_norm_(net.parameters(), 1.0)
-                result = optimizer.step()
-                if result.step % 50 == 0 and dist.get_rank() == 0:
-                    print(
-                        f"step {result.step} loss {loss.item():.4f} groups {result.participants}",
-                        flush=True,
-                    )
-                if result.step >= STEPS:
-                    return
+        batches = sampler.batches(DataLoader(dataset, batch_sampler=sampler), endless=True)
+        for _ in manager.steps(STEPS):
+            x, y = next(batches)
+            optimizer.zero_grad()
+            loss = torch.nn.functional.mse_loss(model(x.to(device)), y.to(device))
+            loss.backward()
+            torch.nn.utils.clip_grad_norm_(net.parameters(), 1.0)
+            result = optimizer.step()
+            if result.step % 50 == 0 and dist.get_rank() == 0:
+                what = f"loss {loss.item():.4f} groups {result.participants}"
+                print(f"step {result.step} {what}", flush=True)
 
 
 if __name__ == "__main__":

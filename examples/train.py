@@ -1,11 +1,15 @@
-"""A training script as people have them: epochs, validation, checkpoints, metrics. Kill any part of it, or all of it.
+"""A training script as people have them: a progress bar, a log, validation and checkpoints.
 
-    everstep run --replica-groups 2 --max-restarts 10 examples/train.py --epochs 20
+    everstep run --nproc-per-node 2 examples/train.py --steps 20000
 
-The same command started again goes on from the newest checkpoint. Without `everstep run` the script trains alone.
+Kill any part of it, or all of it: the same command goes on from the newest checkpoint. Without
+`everstep run` the script trains alone. The bar needs tqdm, and the log needs tensorboard.
 """
 
 import argparse
+import atexit
+import functools
+import importlib.util
 import logging
 
 import torch
@@ -13,11 +17,6 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import everstep as es
-
-try:
-    from torch.utils.tensorboard import SummaryWriter
-except ImportError:  # pip install tensorboard
-    SummaryWriter = None
 
 
 def make_dataset(size: int, seed: int) -> TensorDataset:
@@ -38,23 +37,86 @@ def make_model() -> nn.Module:
     )
 
 
-def main() -> None:
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--epochs", type=int, default=20)
-    parser.add_argument("--batch-size", type=int, default=32, help="of each replica group")
+    parser.add_argument("--steps", type=int, help="of the whole job; 2000 by default")
+    parser.add_argument("--epochs", type=int, help="train and validate by epochs instead")
+    parser.add_argument("--batch-size", type=int, default=32, help="of each process")
     parser.add_argument("--lr", type=float, default=0.1)
+    parser.add_argument("--eval-every", type=int, default=250, help="steps")
     parser.add_argument("--save-every", type=int, default=100, help="steps")
     parser.add_argument(
         "--checkpoints", default="checkpoints", help="folder, or URL such as s3://bucket/run"
     )
     args = parser.parse_args()
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
+    if args.steps is None:
+        args.steps = 2000 if args.epochs is None else 10**9
+    return args
 
-    training_set, validation_set = make_dataset(8192, seed=1), make_dataset(1024, seed=2)
-    validation_loader = DataLoader(validation_set, batch_size=256)
-    metrics = SummaryWriter() if SummaryWriter is not None else None
+
+class Progress:
+    """The bar and the log of the main rank.
+
+    Both are made on first use. So the rank that takes over from a dead main rank gets them, too.
+    """
+
+    def __init__(self, steps: int | None) -> None:
+        self._steps = steps
+
+    @functools.cached_property
+    def _bar(self):
+        if importlib.util.find_spec("tqdm") is None:
+            return None
+        from tqdm import tqdm
+
+        # It shows on a terminal only.
+        return tqdm(total=self._steps, unit="step", disable=None)
+
+    @functools.cached_property
+    def _writer(self):
+        if importlib.util.find_spec("tensorboard") is None:
+            return None
+        from torch.utils.tensorboard import SummaryWriter
+
+        writer = SummaryWriter("runs/train")
+        atexit.register(writer.close)
+        return writer
+
+    def show(self, step: int, **numbers: float) -> None:
+        if self._bar is not None:
+            self._bar.set_postfix(numbers, refresh=False)
+            self._bar.update(step - self._bar.n)
+        if self._writer is not None:
+            for name, number in numbers.items():
+                self._writer.add_scalar(name, number, step)
+
+    def say(self, line: str) -> None:
+        if self._bar is not None:
+            self._bar.clear()
+        print(line, flush=True)
+
+
+def validate(manager: es.Manager, model: nn.Module, loader: DataLoader) -> float:
+    """Return the accuracy. All ranks call this, and share the batches out among themselves."""
+
+    def count_correct(batch: list[torch.Tensor]) -> torch.Tensor:
+        x, y = batch
+        return (model(x).argmax(1) == y).sum()
+
+    model.eval()
+    correct = manager.evaluate(loader, count_correct).item()
+    model.train()
+    return correct / len(loader.dataset)
+
+
+def main() -> None:
+    args = parse_arguments()
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
+    training_set = make_dataset(8192, seed=1)
+    validation_loader = DataLoader(make_dataset(1024, seed=2), batch_size=128)
+    progress = Progress(args.steps if args.epochs is None else None)
 
     with es.Manager() as manager:
         model = es.DistributedDataParallel(manager, make_model())
@@ -62,31 +124,28 @@ def main() -> None:
         scheduler = torch.optim.lr_scheduler.ExponentialLR(sgd, gamma=0.9995)
         optimizer = es.Optimizer(manager, sgd)
         sampler = es.DistributedSampler(manager, training_set, batch_size=args.batch_size)
-        loader = DataLoader(training_set, batch_sampler=sampler)
+        batches = sampler.batches(DataLoader(training_set, batch_sampler=sampler), endless=True)
         es.Checkpointer(manager, args.checkpoints, every_steps=args.save_every)
 
-        def count_correct(batch: list[torch.Tensor]) -> torch.Tensor:
-            return (model(batch[0]).argmax(1) == batch[1]).sum()
+        for step in manager.steps(args.steps):
+            epoch = sampler.epoch
+            if args.epochs is not None and epoch >= args.epochs:
+                break
+            x, y = next(batches)
+            optimizer.zero_grad()
+            loss = nn.functional.cross_entropy(model(x), y)
+            loss.backward()
+            optimizer.step()
+            scheduler.step()
+            if manager.is_main:
+                progress.show(step + 1, loss=loss.item())
 
-        for epoch in sampler.epochs(args.epochs):
-            for x, y in sampler.batches(loader):
-                optimizer.zero_grad()
-                loss = nn.functional.cross_entropy(model(x), y)
-                loss.backward()
-                result = optimizer.step()
-                scheduler.step()
-                if metrics and manager.participating_rank() == 0:
-                    metrics.add_scalar("loss", loss.item(), result.step)
-            model.eval()
-            accuracy = manager.evaluate(validation_loader, count_correct).item() / len(
-                validation_set
-            )
-            model.train()
-            if manager.participating_rank() == 0:
-                print(
-                    f"epoch {epoch} step {manager.current_step()} accuracy {accuracy:.3f}",
-                    flush=True,
-                )
+            is_due = (step + 1) % args.eval_every == 0 or step + 1 == args.steps
+            if is_due if args.epochs is None else sampler.epoch > epoch:
+                accuracy = validate(manager, model, validation_loader)
+                if manager.is_main:
+                    progress.show(step + 1, accuracy=accuracy)
+                    progress.say(f"epoch {epoch} step {step + 1} accuracy {accuracy:.3f}")
 
 
 if __name__ == "__main__":

@@ -108,7 +108,7 @@ def test_every_make_target_of_the_readme_exists() -> None:
 def test_the_readme_shows_the_loop_of_the_example() -> None:
     example = _code(ROOT / "examples/train.py")
     (loop,) = [
-        fence for fence in fences(ROOT / "README.md", "python") if "sampler.epochs(" in fence.text
+        fence for fence in fences(ROOT / "README.md", "python") if "manager.steps(" in fence.text
     ]
     shown = [re.sub(r"\s*# (<-|\d).*", "", line).strip() for line in loop.text.splitlines()]
     for line in shown:

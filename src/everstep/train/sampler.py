@@ -187,6 +187,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._stale = 0  # and so many before them, for a step that came otherwise
         self._orders: dict[int, torch.Tensor] = {}
         self._is_wrapped = False
+        self._is_endless = False
         manager.set_samples(self)
         manager.register_state_dict_fn("sampler", self.load_state_dict, self.state_dict)
 
@@ -216,18 +217,22 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         finally:
             self._epochs = 0
 
-    def batches(self, loader: Any) -> Iterator[Any]:
-        """The loader's batches that are this member's to train on, until the epoch ends."""
+    def batches(self, loader: Any, *, endless: bool = False) -> Iterator[Any]:
+        """The loader's batches that are this member's to train on, until the epoch ends.
+
+        `endless`: each epoch is followed by the next, for a loop over `manager.steps()`.
+        """
         if self._global_batch_size is not None:
             raise ConfigError(
                 "with global_batch_size a step has several batches: iterate over sampler.steps(loader)"
             )
-        return self._batches(loader)
+        return self._endless_batches(loader) if endless else self._batches(loader)
 
-    def steps(self, loader: Any) -> Iterator[Iterator[Any]]:
+    def steps(self, loader: Any, *, endless: bool = False) -> Iterator[Iterator[Any]]:
         """For each step until the epoch ends, an iterator over this member's batches: call `backward()` once for each.
 
         The last one's averages the gradients over all batches of the step, whoever had them: do not divide the loss.
+        `endless` is as for `batches`.
         """
         ranks = self._shard[1]
         if self._global_batch_size is not None and self._global_batch_size % (
@@ -239,7 +244,23 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             raise ConfigError(
                 f"global_batch_size={self._global_batch_size} must be a multiple of {each}"
             )
-        return in_steps(self._manager, self._batches(loader), lambda number: number < self._share)
+        batches = self._endless_batches(loader) if endless else self._batches(loader)
+        return in_steps(self._manager, batches, lambda number: number < self._share)
+
+    @property
+    def epoch(self) -> int:
+        """The number of epochs that the job has completed."""
+        return self._job_epoch
+
+    def _endless_batches(self, loader: Any) -> Generator[Any, None, None]:
+        """Iterate until the end of an epoch that never comes, and skip nothing on the way there."""
+        self._is_endless = True
+        self._epoch, self._epochs = EPOCHS_MAX - 1, EPOCHS_MAX
+        try:
+            yield from self._batches(loader)
+        finally:
+            self._is_endless = False
+            self._epoch, self._epochs = self._job_epoch, 0
 
     def _batches(self, loader: Any) -> Generator[Any, None, None]:
         if getattr(loader, "batch_sampler", None) is not self:
@@ -297,7 +318,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if not self._manager.has_begun:
             slot, slots = 0, self._manager.announced_groups * self._shard[1]
         blocks = self._usual_blocks(slots)
-        left = (self._epoch + 1) * self._length - self._reached
+        epoch = self._job_epoch if self._is_endless else self._epoch
+        left = (epoch + 1) * self._length - self._reached
         steps = -(-max(0, left) // (self._batch_size * blocks))
         if steps == 0:
             return 0
@@ -475,7 +497,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _skip_to(self, epoch: int) -> None:
         """Give up what is left of the epochs before this one."""
-        if self._job_epoch < epoch:
+        if self._job_epoch < epoch and not self._is_endless:
             self._owed = 0
             self._stream.skip_to(epoch * self._length)
 
