@@ -22,7 +22,13 @@ def pair(script: Callable[[es.Manager, int], T]) -> tuple[T, T]:
     return first, second
 
 
-def groups_of(count: int, script: Callable[[es.Manager, int], T], min_replicas: int = 1) -> list[T]:
+def groups_of(
+    count: int,
+    script: Callable[[es.Manager, int], T],
+    min_replicas: int = 1,
+    *,
+    init_sync: bool = True,
+) -> list[T]:
     """As `pair`; without the groups that crashed and came back when the others had finished."""
     results: dict[int, T] = {}
     crashed: set[int] = set()
@@ -41,6 +47,7 @@ def groups_of(count: int, script: Callable[[es.Manager, int], T], min_replicas: 
                 replica_group_id=group,
                 replica_groups=count,
                 min_replicas=min_replicas,
+                init_sync=init_sync,
             ) as manager:
                 results[group] = script(manager, group)
         except Crash:

@@ -150,3 +150,27 @@ def test_a_group_that_returns_with_an_edited_learning_rate_is_told(caplog):
 
     pair(script)
     assert "those of the running job count: lr=0.5 (the job has 0.1)" in caplog.text
+
+
+def test_an_optimizer_that_is_registered_by_hand_keeps_its_types_too(tmp_path):
+    for _ in range(2):
+        weight = torch.nn.Parameter(torch.ones(2).bfloat16())
+        weight.grad = torch.ones_like(weight)
+        optimizer = Momentum([weight])
+        with es.Manager() as manager:
+            manager.register("optimizer", optimizer)
+            es.Checkpointer(manager, tmp_path)
+            for _ in manager.steps(1):
+                assert manager.should_commit()
+                optimizer.step()
+    assert optimizer.state[weight]["momentum"].tolist() == (torch.ones(2) / 3).tolist()
+
+
+def test_layers_that_the_script_freezes_and_the_checkpoint_does_not_are_mentioned(tmp_path, caplog):
+    start(tmp_path, 1)
+    start(tmp_path, 2, schedule=lambda sgd: freeze(sgd.param_groups[0]["params"][0]))
+    assert "the checkpoint have different settings: 1 parameters are frozen" in caplog.text
+
+
+def freeze(parameter):
+    parameter.requires_grad_(False)

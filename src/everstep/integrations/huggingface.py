@@ -27,6 +27,7 @@ from everstep.integrations.trainer import (
     make_manager,
     put_before,
 )
+from everstep.train.checkpoints.storage import RETRY_S, Storage
 from everstep.train.manager import Manager
 from everstep.train.recovering import Checkpoints
 
@@ -322,10 +323,11 @@ class _ReplicaGroup(Accelerated, Checkpoints):
 
 
 def _newest_checkpoint(folder: str) -> str | None:
-    complete = [file.parent for file in Path(folder).glob(f"checkpoint-*/{STATE_FILE}")]
-    numbered = {
-        int(it.name.rpartition("-")[2]): it
-        for it in complete
-        if it.name.rpartition("-")[2].isdigit()
-    }
-    return str(numbered[max(numbered)]) if numbered else None
+    """Return the newest complete one. `glob` would take a folder that it cannot read for empty."""
+    storage = Storage(Path(folder), retry_s=RETRY_S)
+    storage.open()
+    numbers = (name.removeprefix("checkpoint-") for name in storage.list())
+    for number in sorted(filter(str.isdecimal, numbers), key=int, reverse=True):
+        if STATE_FILE in storage.list(f"checkpoint-{number}"):
+            return str(Path(folder, f"checkpoint-{number}"))
+    return None

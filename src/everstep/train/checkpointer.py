@@ -23,7 +23,7 @@ from everstep.train.checkpoints.background import BackgroundSave
 from everstep.train.checkpoints.ownership import Ownership
 from everstep.train.checkpoints.pruning import Pruner
 from everstep.train.checkpoints.saving import Writer
-from everstep.train.checkpoints.storage import Storage, StorageFailed, is_full
+from everstep.train.checkpoints.storage import RETRY_S, Storage, StorageFailed, is_full
 from everstep.train.checkpoints.tree import StateCopy
 from everstep.train.manager import Manager, check_manager
 from everstep.train.recovering import WAIT_SLICE_S, Checkpoints
@@ -79,7 +79,7 @@ class Checkpointer(Checkpoints):
         every_minutes: float | None = None,
         keep: int = 3,
         timeout_s: float | None = None,
-        retry_s: float = 4.0,
+        retry_s: float = RETRY_S,
     ) -> None:
         check_manager("Checkpointer", manager)
         check_count("keep", keep, 1, 1 << 20)

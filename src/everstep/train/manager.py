@@ -2,6 +2,7 @@
 
 import atexit
 import contextlib
+import functools
 import secrets
 import sys
 import time
@@ -35,6 +36,7 @@ from everstep.train.header import Contribution
 from everstep.train.holdings import Holdings
 from everstep.train.job_time import JobTimes
 from everstep.train.members_group import MembersGroup
+from everstep.train.optimizer_state import load_exactly
 from everstep.train.own_count import OwnCount
 from everstep.train.presence import DrainOnSigterm, Presence
 from everstep.train.recovering import Checkpoints, LiveState, Recovery, Stateful
@@ -295,9 +297,10 @@ class Manager:
                 "values call manager.register_state_dict_fn(name, load, save) (docs/checkpoints.md)"
             )
         self._comparison.watch(name, stateful)
-        self.live_state.register(
-            name, stateful.state_dict, stateful.load_state_dict, may_replace=self.has_begun
-        )
+        load: Callable[[Any], object] = stateful.load_state_dict
+        if isinstance(stateful, torch.optim.Optimizer):
+            load = functools.partial(load_exactly, stateful)
+        self.live_state.register(name, stateful.state_dict, load, may_replace=self.has_begun)
 
     def register_state_dict_fn(
         self,
@@ -727,7 +730,12 @@ class Manager:
 
     def say_overruled(self, what: str) -> None:
         """What was taken over differs from what this script began with. A job under way may well have changed."""
-        if self._batches_committed == 0:
+        if self.live_state.is_from_checkpoint:
+            text = (
+                "this script and the checkpoint have different settings: %s. The checkpoint's count"
+            )
+            self._here().log.warning(text, what)
+        elif self._batches_committed == 0:
             text = "this group was started with other settings than the first: %s. The first group's count for all"
             self._here().log.warning(text, what)
 

@@ -1,22 +1,21 @@
-"""Lets the ranks of a replica group tell each other a few bytes, without torch.distributed."""
+"""Lets the ranks of a replica group agree on a checkpoint, without torch.distributed."""
 
 import time
-from typing import Any
 
-import msgspec
-import xxhash
-
-from everstep.errors import GroupFailed, StepInterrupted
-from everstep.train.group_presence import RankPresence
+from everstep.errors import GroupDrained, GroupFailed, StepInterrupted
 from everstep.train.presence import Presence
 
 # One rank may read its part of a large checkpoint for much longer than another.
 WAIT_MAX_S = 3600.0
-_LOOK_S = 0.01
+SAY_AFTER_S = 30.0
 
 
 class RankExchange:
-    """The values pass through the store in which the ranks have found their leader."""
+    """Gathers values among siblings, also while the group is on its way into a quorum.
+
+    That is safe where a history begins: no rank gets into the quorum before all have read their
+    checkpoint, and one that waits stops when the group loses its place.
+    """
 
     def __init__(self, presence: Presence) -> None:
         self._presence = presence
@@ -27,28 +26,35 @@ class RankExchange:
         Raises GroupFailed, and StepInterrupted if the group loses its place in the job meanwhile.
         """
         presence = self._presence
-        if not isinstance(presence, RankPresence):
+        if presence.siblings is None:
             return [value]
-        store: Any = presence._store_of_ranks
-        start = xxhash.xxh3_64_hexdigest(store.get(presence._name_there))
-        key = f"{presence._name_there}/{start}/{name}"
-        if presence.group_rank > 0:
-            store.set(f"{key}/{presence.group_rank}", value)
-            self._wait(presence, [key])
-            return msgspec.msgpack.decode(store.get(key), type=list[bytes])
-        keys = [f"{key}/{rank}" for rank in range(1, presence.group_size)]
-        self._wait(presence, keys)
-        values = [value, *map(store.get, keys)]
-        store.set(key, msgspec.msgpack.encode(values))
-        return values
+        began_at = time.monotonic()
+        with presence.changed:
+            evictions = presence.replica.evictions
+        has_said = False
 
-    def _wait(self, presence: RankPresence, keys: list[str]) -> None:
-        began_at, evictions = time.monotonic(), presence.replica.evictions
-        while not presence._store_of_ranks.check(keys):
+        def meanwhile() -> None:
+            nonlocal has_said
             with presence.changed:
-                presence.check()
-                if presence.replica.evictions != evictions or presence.replica.has_left:
-                    raise StepInterrupted("this group has lost its place in the job")
-                presence.changed.wait(_LOOK_S)
-            if time.monotonic() - began_at > WAIT_MAX_S:
+                if presence.replica.has_left:
+                    raise GroupDrained
+                if presence.replica.evictions != evictions:
+                    raise _Interrupted
+            waited_s = time.monotonic() - began_at
+            if waited_s > WAIT_MAX_S:
                 raise GroupFailed("the other ranks of this replica group did not answer")
+            if waited_s > SAY_AFTER_S and not has_said:
+                has_said = True
+                presence.log.warning(
+                    "waiting: the other ranks of this group, to make their Checkpointer or to read "
+                    "their part of a checkpoint"
+                )
+
+        try:
+            return presence.siblings.gather(value, meanwhile, name=name)
+        except _Interrupted:
+            raise StepInterrupted("this group has lost its place in the job") from None
+
+
+class _Interrupted(Exception):
+    """Passes through `Siblings`, which would take StepInterrupted for a rank that is lost."""

@@ -17,6 +17,7 @@ from everstep.core.member.replica_events import (
     Recover,
     StateRecovered,
 )
+from everstep.core.messages import Activity
 from everstep.core.recovery import (
     DETAIL_CHARS_MAX,
     Claim,
@@ -332,6 +333,8 @@ class Recovery:
             self._read_step = None
             with self._presence.section("checkpoint"):
                 self._read_checkpoint(lineage)
+            # Talk among the ranks has ended the Stepper's mark.
+            self._presence.mark(Activity.WAITING)
         self._has_begun = evictions
         if self._is_torn:
             raise RecoveryFailed(

@@ -74,9 +74,14 @@ class Siblings:
         self.is_closed = False
         self._gatherings = itertools.count()
 
-    def gather(self, value: bytes, meanwhile: Callable[[], object] = nothing) -> list[bytes]:
-        """Return every rank's value. `meanwhile` is called again and again while one is missing."""
-        key = f"{_KEYS}{next(self._gatherings)}"
+    def gather(
+        self, value: bytes, meanwhile: Callable[[], object] = nothing, *, name: str = ""
+    ) -> list[bytes]:
+        """Return every rank's value. `meanwhile` is called again and again while one is missing.
+
+        A gathering with a `name` of its own is not counted, so some ranks may never come to it.
+        """
+        key = f"{_KEYS}{name or next(self._gatherings)}"
         me = self._membership
         with self._errors(), self._waiting():
             client = connect_store(

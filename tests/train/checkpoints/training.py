@@ -43,12 +43,29 @@ class Training:
             es.RngState(manager)
             es.Checkpointer(manager, self.folder, **self.options)
             self.began_at = manager.current_step()
-            while manager.current_step() < steps:
+            for _ in manager.steps(steps):
                 optimizer.zero_grad()
                 model(torch.randn(6, 4)).square().mean().backward()
                 result = optimizer.step()
                 self.seen.append((result.step, next(net.parameters()).detach().clone()))
                 after_step(result.step)
+        return net
+
+
+class Drifting(Training):
+    """A script without an optimizer, for tests that start it a hundred times."""
+
+    def run(self, steps, net=None, after_step=lambda step: None):
+        net = net or torch.nn.Linear(4, 1)
+        with es.Manager() as manager:
+            manager.register("model", net)
+            es.Checkpointer(manager, self.folder, **self.options)
+            manager.start_step()
+            self.began_at = manager.current_step()
+            for step in manager.steps(steps):
+                assert manager.should_commit()
+                torch.nn.init.normal_(net.weight)
+                after_step(step + 1)
         return net
 
 

@@ -23,6 +23,7 @@ from everstep.errors import ConfigError
 
 # A call is made this often before it has failed. Each pause is twice as long as the one before.
 ATTEMPTS = 8
+RETRY_S = 4.0
 # S3 lists 1,000 entries a request, and the folder is listed for each checkpoint.
 S3_ENTRIES_MAX = 20_000
 # A file has this behind its name until it is complete.

@@ -1,0 +1,125 @@
+"""A folder has one owner: the job that was started last. A job says what it begins with."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+
+import everstep as es
+from everstep.train.checkpoints.ownership import CLAIMS_KEPT
+from tests.train.checkpoints.training import Drifting, contents, same, saved, wait_for_saves
+from tests.train.pair import pair
+
+
+def elsewhere(run):
+    """Run another job to its end, on a thread, since a thread has one Manager."""
+    with ThreadPoolExecutor(1) as threads:
+        return threads.submit(run).result()
+
+
+def test_a_job_that_begins_at_step_0_says_why(tmp_path, caplog):
+    Drifting(tmp_path).run(1)
+    assert f"the job begins at step 0: {tmp_path} has no checkpoint" in caplog.text
+    assert "another job" not in caplog.text
+
+
+def test_a_later_start_takes_the_folder_over_at_once_and_says_when_it_was_used(tmp_path, caplog):
+    (tmp_path / ".owner-7-abc-86400").touch()
+    Drifting(tmp_path).run(1)
+    assert f"has written to {tmp_path} (since 1970-01-02 00:00:00 UTC)" in caplog.text
+    assert saved(tmp_path) == [1]
+
+
+def test_the_earlier_job_moves_to_a_subfolder_and_touches_nothing_of_the_later(tmp_path, caplog):
+    later = {}
+
+    def start_later_job(step):
+        wait_for_saves()
+        if step == 3:
+            later["net"] = elsewhere(lambda: Drifting(tmp_path).run(4))
+            later["files"] = contents(tmp_path)
+
+    earlier = Drifting(tmp_path, every_steps=2, keep=1).run(6, after_step=start_later_job)
+    (subfolder,) = tmp_path.glob("job-*")
+    assert f"another job has taken {tmp_path} over" in caplog.text
+    assert f"This job saves into {subfolder} from now on" in caplog.text
+    assert later["files"].items() <= contents(tmp_path).items()
+    assert (saved(tmp_path), saved(subfolder)) == ([2, 4], [6])
+    assert same(Drifting(tmp_path).run(0), later["net"])
+    assert f"{subfolder} has a checkpoint of step 6" in caplog.text
+    assert same(Drifting(subfolder).run(0), earlier)
+
+
+def test_two_jobs_that_write_the_same_step_at_once_do_not_mix(tmp_path, faulty):
+    later = []
+
+    def start_later_job(call, path):
+        if call == "write" and path.endswith(".distcp") and not later:
+            later.append(None)
+            later[0] = elsewhere(lambda: Drifting(tmp_path).run(1))
+
+    faulty.before = start_later_job
+    earlier = Drifting(faulty.url(tmp_path)).run(1)
+    (subfolder,) = tmp_path.glob("job-*")
+    assert not same(earlier, later[0])
+    assert same(Drifting(tmp_path).run(0), later[0])
+    assert same(Drifting(subfolder).run(0), earlier)
+
+
+def test_a_job_that_loses_the_folder_after_a_save_deletes_nothing(tmp_path, faulty):
+    Drifting(tmp_path).run(1)
+
+    def take_over(call, path):
+        if call == "mv" and path.endswith(".metadata.tmp"):
+            (tmp_path / ".owner-9-abc-0").touch()
+
+    faulty.after = take_over
+    Drifting(faulty.url(tmp_path), keep=1).run(2)
+    assert saved(tmp_path) == [1, 2]
+
+
+def test_a_script_that_does_not_fit_the_checkpoint_takes_nothing_over(tmp_path):
+    Drifting(tmp_path).run(1)
+    before = contents(tmp_path)
+    with pytest.raises(es.ConfigError, match="saved by another script"):
+        Drifting(tmp_path).run(2, torch.nn.Linear(4, 2))
+    assert contents(tmp_path) == before
+
+
+def test_old_claims_do_not_pile_up(tmp_path):
+    for number in range(30):
+        (tmp_path / f".owner-{number}-abc-0").touch()
+    Drifting(tmp_path).run(1)
+    assert len([*tmp_path.glob(".owner-*")]) == CLAIMS_KEPT + 1
+
+
+def make_job(manager, folder):
+    net = torch.nn.Linear(4, 1)
+    model = es.DistributedDataParallel(manager, net)
+    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+    es.Checkpointer(manager, folder, every_steps=1, keep=1)
+
+    def train(steps):
+        for _ in manager.steps(steps):
+            wait_for_saves()
+            optimizer.zero_grad()
+            model(torch.randn(6, 4)).square().mean().backward()
+            optimizer.step()
+
+    return train
+
+
+def test_groups_that_name_different_folders_are_told(tmp_path, caplog):
+    pair(lambda manager, group: make_job(manager, tmp_path / f"12-00-0{group}")(1))
+    said = f"name different folders for checkpoints: {tmp_path}/12-00-00 here, {tmp_path}/12-00-01"
+    assert said in caplog.text
+
+
+def test_a_group_that_writes_in_place_of_another_is_the_same_job(tmp_path, caplog):
+    def script(manager, group):
+        make_job(manager, tmp_path)(4 if group else 2)
+        wait_for_saves()
+
+    pair(script)
+    assert saved(tmp_path) == [4]
+    assert "another job" not in caplog.text
