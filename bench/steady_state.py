@@ -1,9 +1,13 @@
 """Cost of a step over plain torch DDP: two processes, all ways in the same processes, alternating blocks of steps.
 
     python bench/steady_state.py [--blocks 20] [--steps 50] [--device cuda] [--with torchft] [--json]
+    python bench/steady_state.py --ranks 2
 
 Prints milliseconds a step (min / median / max over blocks), and of each block the difference from the plain DDP block
 beside it and the ratio to it, for 1.2 k and 1 M parameters.
+
+With `--ranks 2` each of the two replica groups has two ranks that hold copies, torch's DDP has all
+four processes, and the models are small transformers.
 """
 
 import argparse
@@ -26,6 +30,7 @@ import devices
 
 GROUPS = 2
 SIZES = {"1.2 k": 32, "1 M": 1000}  # name: width of a square hidden layer
+TRANSFORMER_SIZES = {"0.1 M": 64, "1.6 M": 256}  # name: width of its two layers
 
 
 def make_model(width: int) -> Any:
@@ -37,16 +42,27 @@ def make_model(width: int) -> Any:
     )
 
 
-def everstep_loop(width: int, manager: Any, name: str, device: str) -> Callable[[], None]:
+def make_task(width: int, options: argparse.Namespace) -> tuple[Any, Any]:
+    """Return a model and a batch for it."""
+    import torch
+
+    if options.ranks == 1:
+        model, shape = make_model(width), (8, 4)
+    else:
+        torch.manual_seed(0)
+        layer = torch.nn.TransformerEncoderLayer(width, 4, 4 * width, dropout=0.0, batch_first=True)
+        model, shape = torch.nn.TransformerEncoder(layer, 2), (4, 32, width)
+    torch.seed()  # each process has a batch of its own
+    return model.to(options.device), torch.randn(shape, device=options.device)
+
+
+def everstep_loop(net: Any, inputs: Any, manager: Any) -> Callable[[], None]:
     import torch
 
     import everstep as es
 
-    model = es.DistributedDataParallel(manager, make_model(width).to(device), name=f"model {name}")
-    optimizer = es.Optimizer(
-        manager, torch.optim.SGD(model.parameters(), lr=1e-3), name=f"optimizer {name}"
-    )
-    inputs = torch.randn(8, 4, device=device)
+    model = es.DistributedDataParallel(manager, net, ranks="copies")
+    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=1e-3))
 
     def step() -> None:
         optimizer.zero_grad()
@@ -57,13 +73,12 @@ def everstep_loop(width: int, manager: Any, name: str, device: str) -> Callable[
     return step
 
 
-def ddp_loop(width: int, device: str) -> Callable[[], None]:
+def ddp_loop(net: Any, inputs: Any) -> Callable[[], None]:
     import torch
     from torch.nn.parallel import DistributedDataParallel
 
-    model = DistributedDataParallel(make_model(width).to(device))
+    model = DistributedDataParallel(net)
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
-    inputs = torch.randn(8, 4, device=device)
 
     def step() -> None:
         optimizer.zero_grad()
@@ -99,21 +114,22 @@ def worker(
     import everstep as es
 
     torch.set_num_threads(1)
-    store = dist.TCPStore("127.0.0.1", store_port, GROUPS, rank == 0)
+    store = dist.TCPStore("127.0.0.1", store_port, GROUPS * options.ranks, rank == 0)
     backend = devices.backend(options.device)
-    dist.init_process_group(backend, store=store, rank=rank, world_size=GROUPS)
+    dist.init_process_group(backend, store=store, rank=rank, world_size=GROUPS * options.ranks)
     found = {}
-    for name, width in SIZES.items():
+    for name, width in (SIZES if options.ranks == 1 else TRANSFORMER_SIZES).items():
         place = {
             "job_id": f"bench-{width}",
-            "replica_group_id": str(rank),
+            "replica_group_id": str(rank // options.ranks),
             "replica_groups": GROUPS,
+            "group_rank": rank % options.ranks,
+            "group_size": options.ranks,
         }
         with es.Manager(lighthouse=lighthouse, backend=backend, **place) as manager:
-            device = options.device
             loops = {
-                "everstep": everstep_loop(width, manager, name, device),
-                "ddp": ddp_loop(width, device),
+                "everstep": everstep_loop(*make_task(width, options), manager),
+                "ddp": ddp_loop(*make_task(width, options)),
             }
             stack = contextlib.ExitStack()
             if rival:
@@ -146,12 +162,15 @@ def main() -> None:
     )
     parser.add_argument("--blocks", type=int, default=20)
     parser.add_argument("--steps", type=int, default=50)
+    parser.add_argument("--ranks", type=int, default=1, help="of each replica group")
     devices.add_option(parser)
     parser.add_argument(
         "--with", dest="rival", choices=["torchft"], help="measure it in the same run"
     )
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
+    if options.rival and options.ranks > 1:
+        parser.error("torchft averages nothing within a group: leave out --with or --ranks")
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 
     from everstep.config import LighthouseSettings
@@ -176,7 +195,7 @@ def main() -> None:
             context.Process(
                 target=worker, args=(rank, port, lighthouse.address, rival, options, results)
             )
-            for rank in range(GROUPS)
+            for rank in range(GROUPS * options.ranks)
         ]
         for process in processes:
             process.start()

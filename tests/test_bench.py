@@ -48,9 +48,10 @@ def test_benchmarks_and_examples_import_only_what_there_is() -> None:
 
 
 @pytest.mark.soak
-def test_steady_state_pairs_plain_ddp_and_everstep(run: Run) -> None:
-    rows = run("bench/steady_state.py", "--blocks", "2", "--steps", "5")["rows"]
-    assert [row["parameters"] for row in rows] == ["1.2 k", "1 M"]
+@pytest.mark.parametrize(("ranks", "sizes"), [("1", ["1.2 k", "1 M"]), ("2", ["0.1 M", "1.6 M"])])
+def test_steady_state_pairs_plain_ddp_and_everstep(run: Run, ranks: str, sizes: list[str]) -> None:
+    rows = run("bench/steady_state.py", "--blocks", "2", "--steps", "5", "--ranks", ranks)["rows"]
+    assert [row["parameters"] for row in rows] == sizes
     assert all(
         len(row[key]) == 3
         for row in rows
