@@ -261,10 +261,11 @@ class GlooGroup(QuorumGroup[GlooWork]):
             if is_idle:
                 self._let_go()
             elif self._kept and self._linger is None:
-                self._linger = threading.Timer(LINGER_S, self._let_go)
-                self._linger.daemon = True
-                self._linger.name = HELPER_NAME
-                self._linger.start()
+                linger = threading.Timer(LINGER_S, self._let_go)
+                linger.daemon = True
+                linger.name = HELPER_NAME
+                linger.start()
+                self._linger = linger
 
     def _let_go(self) -> None:
         while self._kept:

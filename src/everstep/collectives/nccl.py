@@ -421,10 +421,11 @@ class NcclGroup(QuorumGroup[NcclWork]):
         if me.size > 1:
             self._meet_at_store()
         if me.size > 1 and me.rank == 0:  # it makes the id while it connects
-            self._telling = threading.Thread(
+            telling = threading.Thread(
                 target=self._tell_id, args=(store,), name=HELPER_NAME, daemon=True
             )
-            self._telling.start()
+            telling.start()
+            self._telling = telling
         elif me.size > 1:
             torch_private.put_nccl_id(store, self._gather("nccl", b"")[0])
         self._raise_if_severed()

@@ -306,8 +306,8 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
     def _start(self, run: Callable[[], None]) -> None:
         self._helpers = [helper for helper in self._helpers if helper.is_alive()]
         helper = threading.Thread(target=run, name=self._helper_name, daemon=True)
-        self._helpers.append(helper)
         helper.start()
+        self._helpers.append(helper)
 
     def _fds_in_child(self) -> Iterable[int]:
         groups = [g for g in (self._building, self._current, *self._previous) if g is not None]

@@ -7,6 +7,7 @@ or the death that was seen first.
 import contextlib
 import dataclasses
 import datetime
+import itertools
 import json
 import os
 import re
@@ -25,6 +26,8 @@ CAUSE_CHARS_MAX = 600
 NOT_AVAILABLE = "<N/A>"
 WIDTH = 60
 FRAME = re.compile(r'^[ |]*File "(.+)", line (\d+).*\n', re.MULTILINE)
+TRACEBACK = re.compile(r"Traceback \(most recent call last\):.*")
+RELAYED = re.compile(r"\W*Caught \w+ in ")  # torch's words for an exception of a worker
 MODULE = re.compile(r"^(\w+\.)+(?=[A-Z]\w*(:|$))")  # before the name of an exception
 # of a command line that the script does not understand, and of an interpreter without its script
 CODE_USAGE = 2
@@ -120,13 +123,32 @@ def read_error(path: str) -> Raised | None:
             at = os.fstat(file.fileno()).st_mtime
             content: Any = json.loads(file.read(ERROR_BYTES_MAX))
         message = content["message"]
+        text = ""
         if isinstance(message, dict):
+            text = str(message.get("message")).partition(": ")[2]
             extra = message.get("extraInfo")
             stack = extra.get("py_callstack") if isinstance(extra, dict) else None
             message = stack or message.get("message") or NOT_AVAILABLE
-        return Raised(cause=_cause_in(str(message)), stack=str(message), at=at)
+        cause = _cause_in(_without_quoted_frames(str(message), text))
+        return Raised(cause=cause, stack=str(message), at=at)
     except (OSError, ValueError, KeyError, TypeError):
         return None
+
+
+def _without_quoted_frames(stack: str, text: str) -> str:
+    """Return the stack without the frames that the exception's own `text` quotes.
+
+    Such frames would make the quoted exception look like the last one, and what the script's
+    exception says before them (which file it could not read, say) would be lost. Only a
+    DataLoader's exception says nothing of its own.
+    """
+    stack, text = stack.rstrip(), text.rstrip()
+    frames = [*FRAME.finditer(text)]
+    if not frames or not stack.endswith(text) or RELAYED.match(text):
+        return stack
+    before = TRACEBACK.sub("", text[: frames[0].start()])
+    lines = itertools.dropwhile(lambda line: line[:1] == " ", text[frames[-1].end() :].splitlines())
+    return stack.removesuffix(text) + " ".join([before, *lines])
 
 
 def _cause_in(stack: str) -> str:

@@ -161,10 +161,9 @@ class AttemptLogs:
         self._ours.append(theirs)
         found = self._filter(name) if is_tee else None
         shown = console if is_shown else None
-        self._streams.append(
-            _Stream(ours, _File(path), shown, self._prefix(local_rank, is_tee), found)
-        )
-        self._streams[-1].start()
+        stream = _Stream(ours, _File(path), shown, self._prefix(local_rank, is_tee), found)
+        stream.start()
+        self._streams.append(stream)
         return theirs, path, is_shown
 
     def _open_terminal(self, local_rank: int, console: int) -> int | None:
@@ -184,8 +183,9 @@ class AttemptLogs:
             prefix = (
                 self._prefix(local_rank, False) if len(self._settings.replica_groups) > 1 else b""
             )
-            self._streams.append(_Stream(ours, _File(os.devnull), console, prefix, None))
-            self._streams[-1].start()
+            stream = _Stream(ours, _File(os.devnull), console, prefix, None)
+            stream.start()
+            self._streams.append(stream)
         return self._terminals[where]
 
     def started(self) -> None:

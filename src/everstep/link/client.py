@@ -111,8 +111,9 @@ class LinkClient(Generic[MessageT]):
         # A selector of our own lists every socket, also one that is still connecting, for the fork guard.
         self._selector = selectors.DefaultSelector()
         self._loop = asyncio.SelectorEventLoop(self._selector)
-        self._thread = threading.Thread(target=self._thread_main, name="everstep-link", daemon=True)
-        self._thread.start()
+        thread = threading.Thread(target=self._thread_main, name="everstep-link", daemon=True)
+        thread.start()
+        self._thread = thread
 
     def wait_open(self, timeout_s: float) -> bool:
         """Whether it connected within `timeout_s`. Raises the error if it failed for good."""

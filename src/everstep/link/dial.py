@@ -120,6 +120,8 @@ async def _dial(
     except aiohttp.WSServerHandshakeError as error:
         if error.status == HTTPStatus.OK and addresses.as_page(url) is not None:
             raise LighthouseRefused(RefusalCode.BAD_CONFIG, page_instead(url)) from error
+        if error.status == HTTPStatus.FORBIDDEN:
+            raise LighthouseRefused(RefusalCode.BAD_CONFIG, _forbidden(url)) from error
         raise
     try:
         await _shake_hands(websocket, target.credentials)
@@ -127,6 +129,16 @@ async def _dial(
         await websocket.close()
         raise
     return websocket
+
+
+def _forbidden(url: str) -> str:
+    """Return the reasons for HTTP 403. aiohttp does not hand on the text of the answer."""
+    return (
+        f"{url} answers, but forbids this connection (HTTP 403). A lighthouse without a job token "
+        "does so when it is called by another name than localhost or its machine's own: give its "
+        "IP address, or give it and this process a token (EVERSTEP_TOKEN_FILE). Otherwise a proxy "
+        "in between forbids it"
+    )
 
 
 async def _shake_hands(

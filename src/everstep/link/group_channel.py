@@ -108,8 +108,9 @@ class _Channel(Generic[_MessageT]):
 
     def _start(self, run: Callable[[], None]) -> None:
         self._unguard = fork_guard.guard(self._fds)
-        self._thread = threading.Thread(target=run, name="everstep-group", daemon=True)
-        self._thread.start()
+        thread = threading.Thread(target=run, name="everstep-group", daemon=True)
+        thread.start()
+        self._thread = thread
 
     def _fds(self) -> list[int]:
         """For the fork guard; takes no lock."""

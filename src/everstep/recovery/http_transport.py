@@ -96,7 +96,9 @@ class HttpTransport:
             return
         with contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)  # wakes the acceptor
-        self._acceptor.join(_JOIN_S)
+        # `open` may have failed to start it.
+        if self._acceptor.is_alive():
+            self._acceptor.join(_JOIN_S)
         self._gate.close()
         with self._changed:
             threads = [thread for _, thread in self._joiners.values()]
@@ -152,8 +154,15 @@ class HttpTransport:
             if len(self._joiners) >= JOINERS_MAX or self._is_closed:
                 sock.close()
                 return
+            try:
+                thread.start()
+            except RuntimeError as error:
+                # The process is at its limit of threads. The joiner asks again, or asks another.
+                log.warning("a joiner cannot be given the live state: %s", error)
+                sock.close()
+                return
+            # The thread needs this lock before it takes itself out again.
             self._joiners[sock] = key, thread
-        thread.start()
 
     def _serve(self, sock: socket.socket, key: str) -> None:
         """A joiner's thread."""

@@ -68,8 +68,8 @@ class GroupTransport:
                 thread = threading.Thread(
                     target=_give, args=arguments, name="everstep-recovery-group", daemon=True
                 )
-                self._giving[pair] = thread
                 thread.start()
+                self._giving[pair] = thread
 
     def withdraw(self, key: str) -> None:
         for pair in self._giving:
