@@ -1,7 +1,7 @@
 """The seeds of `make soak`, at the lowest priority.
 
 Replica groups of one rank, and a part as many of what is simpler, or costs more: nodes of a rendezvous, groups with
-agents, groups of several ranks.
+agents, outages of the lighthouse's machine, groups of several ranks.
 """
 
 import contextlib
@@ -14,6 +14,7 @@ from tests.simulator.__main__ import main
 LOWEST_PRIORITY = 19
 RENDEZVOUS_PART = 5
 AGENTS_PART = 20
+OUTAGES_PART = 20
 RANKED_PART = 60
 
 
@@ -32,6 +33,8 @@ def run(seeds: str, jobs: str) -> int:
         [*of(1), "--groups", "3:9"],
         [*of(RENDEZVOUS_PART), "--rendezvous"],
         [*of(AGENTS_PART), "--agents"],
+        [*of(OUTAGES_PART), "--outages"],
+        [*of(RANKED_PART), "--outages", "--agents"],
         [*of(RANKED_PART), *ranked],
         [*of(RANKED_PART), *ranked, "--agents"],
     )

@@ -284,6 +284,12 @@ def stop(said: Said) -> None:
     _ask(said, "stop")
 
 
+@command(GROUP, *OF_A_JOB)
+def keep(said: Said) -> None:
+    """Where a job has rival states, keep the one that this group holds; the others take it over."""
+    _ask(said, "keep", group=said.group)
+
+
 @command(*OF_A_JOB)
 def new_history(said: Said) -> None:
     """Give up the state that a job's groups hold in memory: they end, and those started next begin a new history."""

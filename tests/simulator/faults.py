@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from tests.simulator.world import World
 
 CRASH_LOOP_S = 3.0
+RERUN_AFTER_S = 1.5
 # Shorter and longer than the time for which a lighthouse waits for its members to come back.
 AWAY_S = (0.5, 3.0, 8.0, 15.0, 25.0)
 
@@ -137,6 +138,12 @@ class Injector:
         elif kind == "new_history":
             self.done.append(kind)
             self._world.operator.start_new_history()
+            self._world.after(RERUN_AFTER_S, self._start_all_again)
+        elif kind == "rerun":
+            self.done.append(kind)
+            for process in self._living():
+                process.leave()
+            self._world.after(RERUN_AFTER_S, self._start_all_again)
         elif kind == "lighthouse_deposed":
             if self._world.lighthouse.is_up:
                 self.done.append("lighthouse_deposed")
@@ -177,6 +184,10 @@ class Injector:
             self._world.lighthouse.crash(arrives=arrives)
             self._world.after(self._or(seconds, (0.01, 0.5, 3.0)), self._world.lighthouse.start)
 
+    def _start_all_again(self) -> None:
+        for replica_id in list(self._world.processes):
+            self._world.restart(replica_id)
+
     def _blackout(self) -> None:
         world = self._world
         if not world.lighthouse.is_up:
@@ -186,6 +197,8 @@ class Injector:
         self.done[-1] = f"lighthouse with {journal} journal"
         if journal == "old":
             world.lighthouse.put_back(self._rng)
+        elif journal == "behind":
+            world.lighthouse.lose_last_record()
         elif journal != "whole":
             world.lighthouse.lose_journal(is_damaged=journal == "damaged")
         for process in self._living():

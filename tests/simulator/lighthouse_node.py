@@ -79,6 +79,12 @@ class LighthouseNode:
             self.disk, self._is_damaged = rng.choice(self._records[:-1]), False
             self._world.checkers.may_fork = True
 
+    def lose_last_record(self) -> None:
+        """While it is down: the disk had not really written it."""
+        if len(self._records) > 1:
+            self.disk, self._is_damaged = self._records[-2], False
+            self._world.checkers.may_fork = True
+
     def lose_journal(self, *, is_damaged: bool) -> None:
         """While it is down: the file is gone, or cannot be read. The next life draws new names."""
         self.disk, self._is_damaged = None, is_damaged

@@ -6,15 +6,30 @@ has finished with it, or the operator has said so.
 I9: no history is founded while a living process holds trained state, if the lighthouse's record or
 a Hello has named that process.
 
-Both are judged at the instant of the decision, from the processes themselves and the messages. They
+I10: a joiner is let into a quorum only when the record has that quorum as the current one.
+
+I11: no Grant lets a group go on from a state that a later quorum has trained further, if a member
+of that quorum has said Hello.
+
+All are judged at the instant of the decision, from the processes themselves and the messages. They
 read nothing of the lighthouse's state machine.
 """
 
 from typing import TYPE_CHECKING
 
-from everstep.core.messages import Effect, Grant, Hello, JournalRecord, Publish, Refused, Send
+from everstep.core.messages import (
+    Effect,
+    Grant,
+    Hello,
+    JournalRecord,
+    Persist,
+    Publish,
+    Refused,
+    Send,
+    Switch,
+)
 from everstep.core.status.events import EventKind
-from everstep.core.types import Lineage, MemberId, RefusalCode
+from everstep.core.types import Lineage, MemberId, RefusalCode, Report
 from tests.simulator.checkers import Violation
 
 if TYPE_CHECKING:
@@ -35,6 +50,8 @@ class LossWatch:
         self.linked: dict[int, Party] = {}
         # By the lighthouse that gave the ids.
         self._named: dict[tuple[str, MemberId], None] = {}
+        self._record = record
+        self._said: dict[Party, Report] = {}
         if record is not None:
             for quorum in filter(None, (record.current, *record.proposals)):
                 self._name(record.lighthouse, quorum.member_ids)
@@ -43,6 +60,7 @@ class LossWatch:
         sender = self.linked.get(link)
         if sender is None or not hello.report.has_state:
             return
+        self._said[sender] = hello.report
         quorum = sender.replica.quorum
         if quorum is not None and quorum.id == hello.report.quorum_id:
             self._name(hello.lighthouse, quorum.member_ids)
@@ -54,7 +72,15 @@ class LossWatch:
                     for process in filter(None, map(self.linked.get, links)):
                         if member in (None, process.replica.member):
                             self._check_giving_way(process)
-                case Send(Grant()):
+                case Persist(record):
+                    self._record = record
+                case Send(Switch(quorum_id)):
+                    current = self._record.current if self._record is not None else None
+                    if current is None or current.id != quorum_id:
+                        raise Violation(f"I10 joiners enter {quorum_id}, which is not on record")
+                case Send(Grant(), links):
+                    for survivor in filter(None, map(self.linked.get, links)):
+                        self._check_grant(survivor)
                     self._named.clear()
                 case Publish(event) if event.kind in SETTLING:
                     if event.kind is EventKind.JOB_FOUNDED:
@@ -71,6 +97,19 @@ class LossWatch:
         others = [q for q in (*self._world.living(), *self.linked.values()) if q is not process]
         if not any(self._carries_on(other, lineage) for other in others):
             raise Violation(f"I8 {process.name} must give up {lineage}, which nobody carries on")
+
+    def _check_grant(self, survivor: "Party") -> None:
+        lineage, quorum = survivor.replica.lineage, survivor.replica.quorum
+        if lineage is None or quorum is None:
+            return
+        for process, said in self._said.items():
+            is_further = said.quorum_id > quorum.id and said.step > lineage.step + 1
+            if not is_further or not self._world.checkers.is_ancestor(lineage, said.lineage):
+                continue
+            if self._has_something_to_lose(process):
+                raise Violation(
+                    f"I11 {survivor.name} goes on from {lineage}, behind {said.lineage}"
+                )
 
     def _check_founding(self) -> None:
         for process in self._world.living():

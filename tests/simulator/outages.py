@@ -1,6 +1,6 @@
 """Schedules in which the lighthouse's machine fails, after groups have joined, died and returned.
 
-The lighthouse comes back on a journal that is whole, old, gone or damaged. The groups die with it,
+The lighthouse comes back on a journal that is whole, old, one record behind, gone or damaged. The groups die with it,
 or are heard before or long after it has begun to decide.
 """
 
@@ -11,7 +11,7 @@ from tests.simulator.budgets import Climate, Faults
 from tests.simulator.network import Delays
 from tests.simulator.world import World
 
-JOURNALS = ("whole", "whole", "old", "old", "empty", "damaged")
+JOURNALS = ("whole", "whole", "old", "old", "behind", "empty", "damaged")
 # Steps are slow, so that a minute in which groups are away costs few events.
 UNHURRIED = Climate(
     name="unhurried", delays=Delays(compute=(0.3, 0.6), transfer=(0.01, 1.0)), patience=3.0
@@ -35,6 +35,7 @@ class OutageWorld(World):
             cut_off=rng.choice((0, 1, 2)),
             blackout=rng.choice((1, 1, 2, 3)),
             new_history=rng.choice((0,) * 9 + (1,)),
+            rerun=rng.choice((0, 0, 0, 1)),
             journals=journals,
         )
         super().__init__(

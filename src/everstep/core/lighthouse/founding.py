@@ -48,6 +48,8 @@ class Founding:
         if state.current is not None or (state.history and not state.ended):
             self._deadline = None
             return []
+        if state.is_clueless and self._has_everybody_begun_anew():
+            state.is_clueless = False
         if self._joiners and self._may_be_held():
             self._deadline = None
             return self._say(self.why_nothing_begins(now), now)
@@ -78,6 +80,11 @@ class Founding:
             then = f"training begins without the others {begins}"
         return self._say(f"{here} of {wanted} replica groups are here; {then}", now)
 
+    def _has_everybody_begun_anew(self) -> bool:
+        """Return whether as many groups wait without state as the job has, by their own word."""
+        newest = self._roster.of(next(reversed(self._joiners))) if self._joiners else None
+        return newest is not None and 0 < newest.hello.expected_replicas <= len(self._joiners)
+
     def _may_be_held(self) -> bool:
         """Return whether a group may hold state of this job that is not known to be outdated."""
         return bool(self._state.missed) or self._state.is_clueless
@@ -93,7 +100,7 @@ class Founding:
             return "the lighthouse learns of the job from the groups that hold its state"
         return (
             "the lighthouse's journal could not be read, so nobody knows who holds the job's "
-            f"state. Nothing begins beside them. {way_out.how_to_begin_anew(state.config)}"
+            f"state. Nothing begins beside them before all groups are here. {way_out.how_to_begin_anew(state.config)}"
         )
 
     def abandon_lost_history(self) -> list[Effect]:
