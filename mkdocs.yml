@@ -43,6 +43,7 @@ nav:
   - Run a job:
       - docs/deploy.md
       - docs/launcher.md
+      - docs/values.md
       - docs/groups.md
       - docs/clusters.md
       - docs/scale.md

@@ -95,9 +95,12 @@ def test_a_script_reads_its_variables_as_the_launcher_does(
     assert (found.proactive_recovery, found.lighthouse, found.replica_groups) == (False, None, 2)
 
 
-def test_a_name_loses_the_line_end_and_keeps_its_quotes() -> None:
+def test_a_name_loses_the_line_end_and_keeps_its_quotes_with_a_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     found = manager_settings(environ={"EVERSTEP_JOB_ID": '"Night"\r', "REPLICA_GROUP_ID": "a\r"})
     assert (found.job_id, found.replica_group_id) == ('"Night"', "a")
+    assert 'the quotes of "Night" are part of that name' in caplog.text
 
 
 def test_the_lighthouse_and_the_rendezvous_share_the_readers(

@@ -8,6 +8,7 @@ Addresses are read in addresses.py.
 
 import codecs
 import dataclasses
+import logging
 import math
 import os
 import re
@@ -43,6 +44,8 @@ UNITS = {
 # A last number without a unit has the next smaller one: 1m30 is 1m30s, and 1h30 is 1h30m.
 NEXT_SMALLER = {86400.0: 3600.0, 3600.0: 60.0, 60.0: 1.0}
 HOW_TO_WRITE_A_TIME = "write a time as 90, 0.5, 10s, 1m30s or 2h"
+
+log = logging.getLogger("everstep")
 
 
 class Misspelled(ValueError):
@@ -96,6 +99,16 @@ def bare(text: str) -> str:
     return text
 
 
+def name(text: str) -> str:
+    """Return a name. It keeps its quotes, since a job that is stored under them must be found."""
+    found = trimmed(text)
+    if bare(found) != found:
+        log.warning(
+            "the quotes of %s are part of that name; remove them if they should not be", found
+        )
+    return found
+
+
 def word(text: str) -> str:
     """Return a word whose letter case does not matter, in lower case."""
     return bare(text).lower()
@@ -106,9 +119,9 @@ def key(text: str) -> str:
     return word(text).lstrip("-").replace("-", "_")
 
 
-def variable(environ: Mapping[str, str], name: str) -> str:
+def variable(environ: Mapping[str, str], called: str) -> str:
     """Return a variable's text as it stands, or "" if it is missing, blank or a pair of quotes."""
-    text = environ.get(name, "")
+    text = environ.get(called, "")
     return text if bare(text) else ""
 
 
@@ -192,7 +205,7 @@ def _with_units(text: str) -> float:
     part = re.compile(r"([\d.,]+)\s*([a-z]*)\s*")
     if part.sub("", text):
         raise ValueError(text)
-    sizes = {name: size for size, names in UNITS.items() for name in names}
+    sizes = {unit: size for size, units in UNITS.items() for unit in units}
     total = 0.0
     last_size = math.inf
     for digits, unit in part.findall(text):
@@ -232,11 +245,11 @@ def pairs(text: str, sign: str) -> dict[str, str]:
     found: dict[str, str] = {}
     for part in filter(str.strip, parts):
         # A value may contain an equals sign, and a name may contain a colon.
-        name, has_sign, value = part.partition(sign) if sign == "=" else part.rpartition(sign)
-        name = name.strip()
-        if not has_sign or not name or name in found:
+        first, has_sign, value = part.partition(sign) if sign == "=" else part.rpartition(sign)
+        first = first.strip()
+        if not has_sign or not first or first in found:
             raise ValueError(text)
-        found[name] = value.strip()
+        found[first] = value.strip()
     return found
 
 
@@ -246,8 +259,7 @@ def listed(said: str, read: Callable[[str], T]) -> Kind[T]:
 
 
 VERBATIM = Kind("one text", str)
-# A name keeps its quotes: jobs that are known under such a name must be found again.
-NAME = Kind("one text", trimmed)
+NAME = Kind("one text", name)
 BARE = Kind("one text", bare)
 WORD = Kind("one word", word)
 PATH = Kind("a path", path)

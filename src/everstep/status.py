@@ -6,8 +6,8 @@ import sys
 import time
 from collections.abc import Mapping
 from typing import Any
-from urllib.parse import urlsplit
 
+from everstep.core.commands import option_words
 from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
@@ -98,11 +98,10 @@ def why(summary: Summary, name: str, target: LinkTarget) -> str:
     lines = [f"group {name}{where}: {group['state']} for {span(summary['at'] - group['since'])}"]
     log = f" (log: {group['host']}:{group['log']})" if group["log"] and not group["is_well"] else ""
     lines += [f"why:  {group['why']}{log}"] if group["why"] or log else []
-    lines += (
-        [f"next: {group['next']}".replace("HOST:PORT", urlsplit(target.urls[0]).netloc)]
-        if group["next"]
-        else []
-    )
+    if group["next"]:
+        # Only the one who asks knows how the lighthouse is reached from here.
+        from_here = option_words(**target.options)
+        lines.append(f"next: {group['next']}".replace("--lighthouse HOST:PORT", from_here, 1))
     return "\n".join(lines)
 
 

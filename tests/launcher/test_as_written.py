@@ -209,3 +209,11 @@ def test_a_file_means_the_same_whoever_saved_it(tmp_path: Path, editor: str) -> 
         "ft_rank_termination_signal": 15,
         "ft_rank_section_timeouts": {"Step": 90, "save": None},
     }
+
+
+@pytest.mark.parametrize("editor", SAVED)
+def test_a_toml_file_means_the_same_whoever_saved_it(tmp_path: Path, editor: str) -> None:
+    path = tmp_path / "JOB.TOML"
+    path.write_bytes(SAVED[editor]('NNodes = "1:4"\ntraining-script-args = "--lr 3e-4"\n'))
+    found = read(["--config", str(path)], {})
+    assert (found.nnodes, found.script_args) == ((1, 4), ("--lr", "3e-4"))

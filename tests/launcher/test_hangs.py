@@ -137,7 +137,8 @@ def test_an_excluded_node_is_turned_away_until_the_operator_admits_it(
         path = script(tmp_path, "print('runs', flush=True)")
         again = start_agent(spawn, tmp_path, *meet, path)
         assert again.wait() == 92
-        assert f"`everstep nodes admit {node}`" in stderr_of(again)
+        admit = f"everstep nodes admit {node} --lighthouse {lighthouse.address} --job job"
+        assert f"`{admit}`" in stderr_of(again)
         ask(where, "admit-node", node=node)
         with pytest.raises(es.ConfigError, match="is not excluded; excluded are: none"):
             ask(where, "admit-node", node=node)

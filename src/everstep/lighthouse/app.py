@@ -48,7 +48,7 @@ from everstep.lighthouse.journal import StateDir
 from everstep.lighthouse.listener import listen, look_after, refuse_foreign_pages, trust
 from everstep.lighthouse.same_user import is_of_this_user
 from everstep.lighthouse.site import Site
-from everstep.link import auth
+from everstep.link import auth, pem_files
 from everstep.link.server import LinkServer
 
 START_S = 30.0
@@ -380,7 +380,7 @@ def _tls(settings: LighthouseSettings) -> ssl.SSLContext | None:
         return None
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
-        context.load_cert_chain(settings.tls_cert, settings.tls_key)
+        pem_files.present(context, settings.tls_cert, settings.tls_key)
     except OSError as error:  # ssl.SSLError is one
         raise ConfigError(
             f"--tls-cert {settings.tls_cert} and --tls-key {settings.tls_key} are no usable pair of PEM files: {error}"

@@ -382,7 +382,8 @@ class NodeClient:
             return
         match refusal.code:
             case NodeRefusal.EXCLUDED:
-                raise NodeExcluded(refusal.detail)
+                admit = self.target.command("nodes", "admit", self._machine.spec.excluded_as)
+                raise NodeExcluded(f"{refusal.detail}. Mend it, then `{admit}`")
             case NodeRefusal.NEEDED_ELSEWHERE:
                 raise NodeNeededElsewhere(refusal.detail)
             case NodeRefusal.TIMEOUT:

@@ -87,7 +87,7 @@ class Exclusions:
         """What its agent is told; "" if it is not excluded."""
         if name not in self._reasons:
             return ""
-        return f"node {name} is excluded: {self._reasons[name]}. Mend it, then `everstep nodes admit {name}`"
+        return f"node {name} is excluded: {self._reasons[name]}"
 
     @property
     def nodes(self) -> tuple[ExcludedNode, ...]:

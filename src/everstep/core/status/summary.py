@@ -3,10 +3,10 @@
 The page, `everstep status`, `top` and `why` show this and nothing else, so that they never disagree.
 """
 
-import shlex
 from collections.abc import Mapping
 from typing import Any
 
+from everstep.core.commands import everstep_command
 from everstep.core.status.chronicle import WELL, Chronicle, GroupRecord, GroupState
 from everstep.core.status.ledger import JobTime
 from everstep.core.types import natural_key
@@ -209,11 +209,15 @@ def _why(record: GroupRecord, job: Job) -> str:
 
 def _next(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> str:
     """What happens by itself, or what to do."""
-    job_name, group = shlex.quote(job_id), shlex.quote(record.name)
-    again = f"`everstep run --lighthouse HOST:PORT --rdzv-id {job_name} --replica-group-id {group} SCRIPT`"
+    # The page and the command line put the address that they use in the place of HOST:PORT.
+    again = everstep_command(
+        "run", "SCRIPT", lighthouse="HOST:PORT", rdzv_id=job_id, replica_group_id=record.name
+    )
     match record.state:
         case GroupState.FAILED if record.then:
-            mend = f"Mend the cause. Then, a minute after the failure or later, run there: {again}"
+            mend = (
+                f"Mend the cause. Then, a minute after the failure or later, run there: `{again}`"
+            )
             return f"`everstep run` does not start it again ({record.then}). {mend}"
         case GroupState.FAILED if _has_agent(record, job):
             return "`everstep run` cleans up, and says then whether it starts it again"
