@@ -18,8 +18,10 @@ COMPAT_PYTHONS ?= 3.10 3.11 3.12 3.13
 COMPAT_TORCH ?=
 COMPAT_TESTS ?=
 GPU_PYTHON ?= python3
+# `make gpu-emulated EMULATED_TORCHES=2.15.0` tries another release.
+EMULATED_TORCHES ?= 2.14.1 2.16.0
 
-.PHONY: help venv demo test tests-alone test-extra lint sim soak bench bench-venv bench-rival gpu gpu-wheels docs site dist compat clean distclean FORCE
+.PHONY: help venv demo test tests-alone test-extra lint sim soak bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -64,12 +66,13 @@ tests-alone: $(STAMP)
 	$(PY) -m pytest -n 2 --dist worksteal
 
 # Debian's packages; elsewhere the tests say what is missing.
-test-extra: $(TRAINERS)/.installed $(TRAINERS)/torch-tests ## the tests that need more than Python: a browser, a terminal, trainers, etcd, Slurm (and root for its cluster)
+test-extra: $(TRAINERS)/.installed $(TRAINERS)/torch-tests ## the tests that need more than Python: a browser, a terminal, trainers, etcd, Slurm (and root for its cluster), emulated GPUs
 	@for program in chromium:chromium slurmctld:slurm-wlm munged:munge etcd:etcd-server kubectl:kubernetes-client tmux:tmux; do \
 	  command -v $${program%:*} >/dev/null || apt-get install -y $${program#*:} || \
 	    { echo "error: $${program%:*} is missing: install it, and run make again" >&2; exit 1; }; \
 	done
 	$(TRAINERS)/bin/python -m pytest -m extra -o faulthandler_timeout=600
+	$(MAKE) --no-print-directory gpu-emulated
 
 # An environment of its own: a trainer or a loader must never become a dependency. It sees what .venv has, since torch is large.
 $(TRAINERS)/.installed: $(STAMP) bench/constraints.txt
@@ -153,8 +156,23 @@ bench-rival: bench-venv ## the benchmarks that have a rival, beside it in the sa
 	@for bench in steady_state recovery live_recovery; do echo "== bench/$$bench.py"; .venv-bench/bin/python bench/$$bench.py --with torchft; done
 
 # The machine's own Python: it has the torch with CUDA, and may have no network to make a venv from.
-gpu: ## what works on this machine's NVIDIA GPUs: a table, and gpu-report.json; under 8 minutes, without a network
+gpu: ## what works on this machine's NVIDIA GPUs: a table, and gpu-report.json; at most 15 minutes, without a network
 	$(GPU_PYTHON) bench/gpu.py
+
+gpu-emulated: $(EMULATED_TORCHES:%=.venv-gpu/%/.installed) ## the GPU tests and the checks of `make gpu`, on GPUs that the CPU emulates; 6 GB for each torch
+	for version in $(EMULATED_TORCHES); do \
+	  emulated=".venv-gpu/$$version/bin/python -m tests.fakegpu"; \
+	  $$emulated -m pytest -m gpu -o faulthandler_timeout=900 tests/gpu tests/collectives/test_nccl.py; \
+	  $$emulated bench/gpu.py --slow --report build/gpu-report-$$version.json; \
+	done
+
+# A CUDA build of torch, and those of CUDA's headers that it does not bring.
+.venv-gpu/%/.installed: pyproject.toml constraints.txt
+	python3 -m venv $(@D)
+	sed 's/^torch==.*/torch==$*/' constraints.txt >$(@D)/constraints.txt
+	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check -c $(@D)/constraints.txt -e . \
+	  'nvidia-cuda-crt==13.*' 'nvidia-cuda-cccl==13.*' pytest hypothesis numpy transformers accelerate datasets lightning
+	touch $@
 
 gpu-wheels: $(STAMP) ## fill wheels/ with what `make gpu` may miss on a machine without a network
 	$(PY) bench/gpu.py --fetch-wheels
@@ -193,4 +211,4 @@ clean: ## remove caches and build output, keep .venv
 	find src tests examples bench docs -name __pycache__ -type d -prune -exec rm -rf {} +
 
 distclean: clean ## clean, and remove the environments
-	rm -rf $(VENV) $(TRAINERS) .venv-bench .venv-site .compat
+	rm -rf $(VENV) $(TRAINERS) .venv-bench .venv-site .venv-gpu .compat

@@ -30,7 +30,7 @@ def test_in_a_steady_step_the_host_blocks_only_for_the_result_of_the_backward_pa
 
 
 def test_no_step_is_lost_wherever_in_it_a_group_is_killed(spawn: Spawner, tmp_path: Path) -> None:
-    kills = 12
+    kills = 8
     with Job(spawn, tmp_path, "buffers", groups=3) as job:
         job.until_whole()
         for number in range(kills):

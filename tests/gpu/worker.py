@@ -8,6 +8,7 @@ import json
 import os
 import signal
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -23,7 +24,9 @@ from everstep.train.header import bytes_of
 from tests import fakegpu
 
 GROUP = int(os.environ["REPLICA_GROUP_ID"])
+GROUPS = int(os.environ["NUM_REPLICA_GROUPS"])
 RANK = int(os.environ["RANK"])
+PAUSE_S = 0.5
 
 
 class Net(nn.Module):
@@ -121,6 +124,9 @@ def main() -> None:
                     "waits": [wait.place for wait in waits],
                 }
                 sys.stdout.write(json.dumps(report) + "\n")
+                # A group that starts again needs the cores more than these steps do.
+                if result.participants < GROUPS:
+                    threading.Event().wait(PAUSE_S)
 
 
 if __name__ == "__main__":
