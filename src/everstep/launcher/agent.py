@@ -55,7 +55,7 @@ from everstep.core.restarts.restart_policy import (
 )
 from everstep.errors import ConfigError, RendezvousEnded
 from everstep.launcher import automatic_groups
-from everstep.launcher.embedded import lighthouse_of, with_token
+from everstep.launcher.embedded import lighthouse_of, url_for_workers, with_token
 from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
 from everstep.launcher.machine import cpus_near_gpus, cuda_devices, torch_accelerator
 from everstep.launcher.option_table import OPTIONS
@@ -72,6 +72,7 @@ from everstep.launcher.starter import Standbys, Starter
 from everstep.launcher.store_host import StoreHost
 from everstep.launcher.worker_logs import make_log_folder
 from everstep.launcher.workers import AttemptWorkers, common_environment, shares_store
+from everstep.lighthouse.app import Lighthouse
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.seat import SeatClient
@@ -98,8 +99,8 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     if settings.run_as is RunAs.SCRIPT:
         _check_script(settings.said.script)
     settings = with_token(settings)
-    with lighthouse_of(settings) as (lighthouse, is_in_this_agent):
-        meeting = dataclasses.replace(settings.meeting, hosts_lighthouse=is_in_this_agent)
+    with lighthouse_of(settings) as (lighthouse, hosted):
+        meeting = dataclasses.replace(settings.meeting, hosts_lighthouse=hosted is not None)
         settings = dataclasses.replace(settings, meeting=meeting)
         why = "--replica-groups auto"
         if not settings.has_automatic_groups:
@@ -109,14 +110,16 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
             why = "this script trains copies of one model, so its workers start as with " + why
         log.info("%s: %s", why, automatic_groups.described(settings))
         if automatic_groups.has_several_nodes(settings):
-            code = _run_as_group(settings, budget, lighthouse)
+            code = _run_as_group(settings, budget, lighthouse, hosted)
         else:
             code = _run_agent(automatic_groups.groups_of_workers(settings), budget, lighthouse)
         assert code is not None, "only a world is regrouped"
         return code
 
 
-def _run_as_group(world: JobSettings, budget: BudgetPolicy | None, lighthouse: str) -> int | None:
+def _run_as_group(
+    world: JobSettings, budget: BudgetPolicy | None, lighthouse: str, hosted: Lighthouse | None
+) -> int | None:
     """Get this node's number among the nodes, and run the replica group of that name."""
     seats = automatic_groups.seat_client(world, _link_target(world, lighthouse))
     with seats:
@@ -127,6 +130,8 @@ def _run_as_group(world: JobSettings, budget: BudgetPolicy | None, lighthouse: s
             log.info("this node was not needed: %s", ended)
             return CODE_OK
         log.info("this node is replica group %d; the job has %d", seat.number, seat.groups)
+        if hosted is not None:
+            lighthouse = url_for_workers(lighthouse, hosted, world.said.local_addr)
         return _run_agent(automatic_groups.group_of_node(world, seat), budget, lighthouse, seats)
 
 

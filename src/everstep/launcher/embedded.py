@@ -8,10 +8,11 @@ import dataclasses
 import logging
 import time
 from collections.abc import Iterator
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 from everstep import local_lighthouses
 from everstep.config import LighthouseSettings, is_loopback
+from everstep.core.types import joined
 from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.launcher.settings import JobSettings
 from everstep.lighthouse.app import Lighthouse
@@ -42,15 +43,15 @@ def with_token(settings: JobSettings) -> JobSettings:
 
 
 @contextlib.contextmanager
-def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, bool]]:
-    """The URL of the lighthouse to connect to, and whether it is in this agent.
+def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | None]]:
+    """The URL of the lighthouse to connect to, and the lighthouse itself if it is in this agent.
 
     Raises ConfigError where one is to run here, and cannot.
     """
     meeting = settings.meeting
     if not meeting.hosts_lighthouse:
         assert meeting.lighthouse is not None
-        yield meeting.lighthouse, False
+        yield meeting.lighthouse, None
         return
     with contextlib.ExitStack() as stack:
         bind, port = meeting.lighthouse_bind, meeting.lighthouse_port
@@ -71,7 +72,7 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, bool]]:
                     f"{why}: give another --master-port or --rdzv-endpoint"
                 ) from error
             log.info("another process has the lighthouse: %s", meeting.lighthouse)
-            yield meeting.lighthouse, False
+            yield meeting.lighthouse, None
             return
         if settings.token is not None and is_loopback(meeting.lighthouse_bind):
             local = LocalLighthouse(url=lighthouse.url, job_id=settings.job_id)
@@ -90,7 +91,7 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, bool]]:
             log.info("web page of this job: %s/jobs/%s", lighthouse.url, quote(job, safe=""))
         else:
             log.info("web page of this job, for you alone: %s", shown.command("page"))
-        yield meeting.lighthouse or lighthouse.url, True
+        yield meeting.lighthouse or lighthouse.url, lighthouse
         deadline = time.monotonic() + OTHERS_S
         while lighthouse.links > 0 and time.monotonic() < deadline:
             time.sleep(LOOK_S)
@@ -101,3 +102,18 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, bool]]:
                 local_lighthouses.keep_report(job, report)
             except ConfigError as error:  # the job has ended, and may have ended well
                 log.warning("how this job went is not kept for `everstep report`: %s", error)
+
+
+def url_for_workers(url: str, hosted: Lighthouse, local_addr: str | None) -> str:
+    """Return the URL by which this node's workers reach the lighthouse that is in its agent.
+
+    Workers listen at the address by which they reach the lighthouse. On Debian and Ubuntu a
+    machine's own name stands for a loopback address, at which no other node would reach them. So
+    they get `--local-addr`, or the address at which other nodes have arrived here.
+    """
+    from_outside = (host for host in hosted.own_hosts if host and not is_loopback(host))
+    host = local_addr or next(from_outside, None)
+    port = urlsplit(url).port
+    if host is None or port is None or is_loopback(urlsplit(url).hostname or ""):
+        return url
+    return f"http://{joined((host, port))}"

@@ -81,6 +81,11 @@ class Lighthouse:
         return self._server.links if self._server is not None else 0
 
     @property
+    def own_hosts(self) -> list[str]:
+        """The addresses of this machine at which members and nodes have arrived. Any thread."""
+        return self._server.own_hosts if self._server is not None else []
+
+    @property
     def url(self) -> str:
         return f"{'https' if self._settings.tls_cert else 'http'}://{self.address}"
 

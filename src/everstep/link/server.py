@@ -88,6 +88,11 @@ class LinkServer:
         """The number of authenticated connections. Any thread."""
         return len(self._links)
 
+    @property
+    def own_hosts(self) -> list[str]:
+        """The addresses of this machine at which the authenticated connections arrived. Any thread."""
+        return [link.own_host for link in list(self._links.values())]
+
     async def handle(self, request: web.Request) -> web.StreamResponse:
         if "Origin" in request.headers:
             # A web page somewhere would use its reader's access to this port; trainers send no Origin.
@@ -299,6 +304,7 @@ class _Link:
         # who hears of it, once it is authenticated, and in which messages
         self.listener: Any = None
         self.decode: Callable[[bytes], Any] = codec.decode_to_lighthouse
+        self.own_host: str = (transport.get_extra_info("sockname") or ("",))[0]
         self.fd = tune(transport.get_extra_info("socket"))
 
     def write(self, frame: bytes) -> bool:

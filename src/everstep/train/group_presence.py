@@ -94,7 +94,11 @@ class RankPresence(Presence):
             timeout = datetime.timedelta(seconds=ASK_S)
             if group.hosts_store and group.rank == 0:
                 return leaders_store(*group.store, timeout)
-            return TCPStore(*group.store, timeout=timeout, wait_for_workers=False)
+            # The agent's store answers once its process has imported torch, and asked the DNS.
+            patience = datetime.timedelta(seconds=MEET_S)
+            store = TCPStore(*group.store, timeout=patience, wait_for_workers=False)
+            store.set_timeout(timeout)
+            return store
         if torch.distributed.is_initialized():
             return default_store()
         raise ConfigError(
