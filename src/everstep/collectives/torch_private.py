@@ -25,6 +25,8 @@
 - `_foreach_copy_`: torch's optimizers call it; copying 300 gradients one by one takes twice as long.
 - `Module._parameters` and `_modules`: whether a model still has the same parameters is asked in each step, and
   `parameters()` takes ten times as long to tell.
+- `Module._load_from_state_dict` and `_load_state_dict_post_hooks`: `load_state_dict` looks through all keys for each
+  child of a module. With 10,000 children that takes half a minute, in which the other groups wait for a joiner.
 - FSDP1's `_handle`, its `flat_param` with `_local_shard`, `uses_sharded_strategy` and `reshard`: a joiner needs the
   local parts. Its `state_dict` gathers the whole model on every rank, or refuses `use_orig_params`.
 - `_register_process_group`: functional collectives look a group up by its name.
@@ -64,6 +66,9 @@ P = ParamSpec("P")
 T = TypeVar("T")
 _LOOK_S = 0.001
 _LOOK_MAX_S = 0.5
+
+# Up to so many children of one module, torch's own `load_state_dict` is quick enough.
+CHILDREN_MANY = 128
 
 
 class TorchWork(Protocol):
@@ -410,6 +415,44 @@ def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
 def tables_of(module: torch.nn.Module) -> list[Mapping[str, object]]:
     """Where `module`, and each one within it, keeps its parameters and its children: live, by name."""
     return [table for each in module.modules() for table in (each._parameters, each._modules)]
+
+
+def load_module_state(module: torch.nn.Module, state: dict[str, Any]) -> None:
+    """Do what `module.load_state_dict(state)` does, in linear time also for very many children."""
+    parts = list(module.modules())
+    is_wide = any(len(part._modules) > CHILDREN_MANY for part in parts)
+    has_own_way = getattr(
+        module.load_state_dict, "__func__", None
+    ) is not torch.nn.Module.load_state_dict or any(
+        part._load_state_dict_post_hooks for part in parts
+    )
+    if not is_wide or has_own_way:
+        module.load_state_dict(state)
+        return
+    metadata = getattr(state, "_metadata", {})
+    missing: list[str] = []
+    unexpected: list[str] = []
+    errors: list[str] = []
+
+    def load(part: torch.nn.Module, own: dict[str, Any], prefix: str) -> None:
+        about = metadata.get(prefix[:-1], {})
+        part._load_from_state_dict(own, prefix, about, True, missing, unexpected, errors)
+        by_child: dict[str, dict[str, Any]] = {}
+        for key, value in own.items():
+            name, dot, _ = key.removeprefix(prefix).partition(".")
+            if dot and key.startswith(prefix):
+                by_child.setdefault(name, {})[key] = value
+        for name, child in part._modules.items():
+            if child is not None:
+                load(child, by_child.get(name, {}), f"{prefix}{name}.")
+
+    load(module, dict(state), "")
+    errors += [f"Missing key in state_dict: {key}" for key in missing]
+    errors += [f"Unexpected key in state_dict: {key}" for key in unexpected]
+    if errors:
+        raise RuntimeError(
+            f"Error(s) in loading state_dict for {type(module).__name__}: {'; '.join(errors)}"
+        )
 
 
 def flat_parameters(module: torch.nn.Module) -> list[Tensor]:

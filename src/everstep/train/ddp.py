@@ -5,6 +5,7 @@ import logging
 import operator
 import weakref
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ from everstep.collectives.torch_private import (
     backward_pass_id,
     enclosing_backward_node,
     flat_parameters,
+    load_module_state,
     queue_backward_callback,
 )
 from everstep.errors import ConfigError
@@ -110,8 +112,11 @@ class DistributedDataParallel(torch.nn.Module):
         manager.holdings.add(name, module, ranks)
         self.module = module
         self._reducer = Reducer(manager, module, name)
-        state = FlatState(module) if flat_parameters(module) else module
-        self._save_state, self._load_state = state.state_dict, state.load_state_dict
+        self._save_state: Callable[[], dict[str, Any]] = module.state_dict
+        self._load_state: Callable[[dict[str, Any]], None] = partial(load_module_state, module)
+        if flat_parameters(module):
+            flat = FlatState(module)
+            self._save_state, self._load_state = flat.state_dict, flat.load_state_dict
         manager.register_state_dict_fn(name, self._load, self._save_state)
         manager.register(f"{name}.buffers", self._reducer.buffers)
         manager.register(f"{name}.trained", self._reducer)
