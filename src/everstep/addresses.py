@@ -13,7 +13,7 @@ import unicodedata
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
-from everstep.spelling import Kind, Misspelled, bare, count
+from everstep.spelling import SHOWN_CHARS_MAX, Kind, Misspelled, bare, count
 
 THIS_MACHINE = "127.0.0.1"
 PORT_MAX = 65535
@@ -101,8 +101,8 @@ def shortest(url: str) -> str:
 
 
 def without_secrets(text: str) -> str:
-    """Return an address that may be shown: without a page's key, and without a password."""
-    return re.sub(r"(?<=#key=)[^,]*|(?<=://)[^/@]*(?=@)", "...", text)
+    """Return an address that may be shown: short, and without a page's key or a password."""
+    return re.sub(r"(?<=#key=)[^,]*|(?<=://)[^/@]*(?=@)", "...", text)[:SHOWN_CHARS_MAX]
 
 
 def _lighthouse_url(text: str, default_port: int) -> str:
@@ -115,7 +115,8 @@ def _lighthouse_url(text: str, default_port: int) -> str:
         raise ValueError(text)
     if has_scheme and parts.netloc.isdecimal():
         raise Misspelled(f"on this machine it is {parts.scheme}://{THIS_MACHINE}:{parts.netloc}")
-    if not parts.netloc.startswith("[") and re.fullmatch(r".*:.*:\d{4,}", parts.netloc):
+    before, _, last = parts.netloc.rpartition(":")
+    if ":" in before and not before.startswith("[") and last.isdecimal() and len(last) >= 4:
         raise Misspelled("an IPv6 address needs brackets, as in [::1]:29520")
     name, port = address(parts.netloc)
     if port == 0:

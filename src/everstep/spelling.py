@@ -203,7 +203,7 @@ def seconds(text: str) -> float:
 def _with_units(text: str) -> float:
     """Add up parts such as `1h`, `30 min` and a last bare number. Larger units come first."""
     part = re.compile(r"([\d.,]+)\s*([a-z]*)\s*")
-    if part.sub("", text):
+    if len(text) > SHOWN_CHARS_MAX or part.sub("", text):
         raise ValueError(text)
     sizes = {unit: size for size, units in UNITS.items() for unit in units}
     total = 0.0

@@ -99,7 +99,8 @@ def test_a_token_file_of_any_content_is_a_token_or_a_config_error_without_it(
         path.write_bytes(content)
         complaint = ""
         try:
-            assert read_token_file(path) in content
+            token = read_token_file(path)
+            assert token in content or token in content.replace(b"\r\n", b"\n")
         except ConfigError as error:
             complaint = str(error)
         assert len(content) < 20 or content[:20].decode("latin-1") not in complaint

@@ -23,8 +23,10 @@ from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachabl
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
-from everstep.link.operate import Subscription, job_status
+from everstep.link.operate import Subscription, job_status, lighthouse_status
+from everstep.subscribe import target
 from tests.link.parties import TOKEN, Member, Party, Seen, hello
+from tests.support.editors import SAVED
 from tests.support.ports import reserved_port
 
 
@@ -255,6 +257,17 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     command += ["-addext", "subjectAltName=IP:127.0.0.1,DNS:localhost"]
     subprocess.run(command, check=True, capture_output=True, timeout=30.0)
     return cert, key
+
+
+@pytest.mark.parametrize("editor", SAVED)
+def test_pem_files_are_read_whoever_saved_them(
+    certificate: tuple[Path, Path], tmp_path: Path, editor: str
+) -> None:
+    cert, key = (tmp_path / path.name for path in certificate)
+    for original, copy in zip(certificate, (cert, key), strict=True):
+        copy.write_bytes(SAVED[editor](original.read_text()))
+    with lighthouse(tls_cert=cert, tls_key=key) as running:
+        assert lighthouse_status(target(lighthouse=running.url, tls_ca=cert))["jobs"] == {}
 
 
 def test_a_link_over_tls_wants_a_trusted_certificate(certificate: tuple[Path, Path]) -> None:

@@ -83,7 +83,7 @@ def _settings(table: Mapping[str, str]) -> Mapping[str, str]:
 
 
 def _sections(text: str) -> Mapping[str, float | None]:
-    if clock := re.search(r"([^,]+):(\d+):([0-5]\d)\s*(?:,|$)", spelling.bare(text)):
+    if clock := re.search(r"(?:^|,)([^,]+):(\d+):([0-5]\d)\s*(?:,|$)", spelling.bare(text)):
         name, first, second = clock.groups()
         raise Misspelled(
             f"write {name}:{first}m{second}s, or {name}:{first}:{second}s if the section is "

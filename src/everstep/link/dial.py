@@ -14,7 +14,7 @@ from everstep.core.commands import everstep_command, option_words
 from everstep.core.messages import Refused
 from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.errors import ConfigError, LighthouseRefused
-from everstep.link import auth, codec
+from everstep.link import auth, codec, pem_files
 
 CONNECT_S = 5.0  # for one attempt: TCP, TLS and the WebSocket handshake
 # a lighthouse that does not answer within half of it has stopped: another one may lead
@@ -170,7 +170,7 @@ def trust(target: LinkTarget) -> ssl.SSLContext | None:
     if target.tls_ca is None:
         return None
     try:
-        return ssl.create_default_context(cafile=str(target.tls_ca))
+        return pem_files.trusting(target.tls_ca)
     except OSError as error:  # ssl.SSLError is one
         raise ConfigError(
             f"tls_ca {target.tls_ca} is no readable file of PEM certificates: {error}"
