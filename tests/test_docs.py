@@ -220,7 +220,7 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
         r"everstep demo( --json)?",  # tests of the demo
         r"everstep lighthouse( --[\w-]+ \S+)*",  # the flags: below
         r"everstep run .*train\.py( --lr \S+)?",  # launcher/test_launcher_documents
-        r"everstep run .*examples/train\.py --epochs \d+",  # launcher/test_training
+        r"everstep run .*examples/train\.py --(epochs|steps) \d+",  # launcher/test_training
         # the title: launcher/test_script
         r"kill -9 \$\(pgrep -n -f -- '-u examples/train_ddp\.py'\)",
         r"export( [A-Z_]+=\S+)+",  # test_examples, and the next

@@ -193,7 +193,7 @@ def test_the_one_command_of_the_readme_trains_two_groups_through_a_kill(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     lines = (ROOT / "README.md").read_text().splitlines()
-    (command,) = [line for line in lines if line.startswith("everstep run --replica-groups 2")]
+    (command,) = [line for line in lines if line.startswith("everstep run --nproc-per-node 2")]
     arguments = (
         command.removeprefix("everstep run ").replace("examples/", f"{ROOT}/examples/").split()
     )

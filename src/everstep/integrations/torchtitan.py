@@ -133,7 +133,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             if type(it).__name__.endswith("RoPE")
         ]
         part._ddp_params_and_buffers_to_ignore = tables  # type: ignore[assignment]
-        return DistributedDataParallel(self._manager, part, name=name)
+        return DistributedDataParallel(self._manager, part, name=name, ranks="parts")
 
     def _train_apart(self, config: Any) -> DiLoCo:
         find, named = self.model_parts[0].get_submodule, config.module_fqns_per_model_fragment
