@@ -85,7 +85,7 @@ $(TRAINERS)/.installed: $(STAMP) bench/constraints.txt
 	chmod +x $(TRAINERS)/bin/everstep  # it starts scripts with the trainers
 	$(TRAINERS)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt \
 	  transformers accelerate peft lightning torchdata datasets webdataset tyro einops tensorboard triton wandb \
-	  kubernetes-validate expecttest
+	  kubernetes-validate expecttest s3fs 'moto[s3]' flask flask-cors
 	$(TRAINERS)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -c bench/constraints.txt \
 	  --no-deps torchtitan spmd_types torch_checkpointing torchft  # by what they declare they do not go with the others
 	touch $@
@@ -137,7 +137,7 @@ compat: ## the tests on each of COMPAT_PYTHONS that is installed (pythonX.Y, or 
 	if [ -n "$$failed" ]; then echo "error: the tests failed on Python$$failed" >&2; exit 1; fi; \
 	echo "== the tests pass on Python$$ran"
 
-BENCHES := steady_state comparison sharded recovery live_recovery failures lighthouse rendezvous restart monitor inprocess
+BENCHES := steady_state checkpoints comparison sharded recovery live_recovery failures lighthouse rendezvous restart monitor inprocess
 bench: $(STAMP) ## print the README's tables again; `make bench-rival` beside torchft
 	@for bench in $(BENCHES); do echo "== bench/$$bench.py"; $(PY) bench/$$bench.py; done
 	@echo "== python -m tests.simulator --groups 100000"; $(PY) -m tests.simulator --groups 100000

@@ -226,3 +226,10 @@ def test_the_run_on_a_gpu_works_on_the_processor(tmp_path: Path, spawn: Spawner)
         tmp_path, spawn, "step", "hang", "fsdp", "overhead", "restart", deadline_s=400.0
     )
     assert found == dict.fromkeys(("step", "hang", "fsdp", "overhead", "restart"), "works")
+
+
+@pytest.mark.soak
+def test_checkpoints_are_compared_with_torchs_own(run: Run) -> None:
+    ratios = run("bench/checkpoints.py", "--megabytes", "1", "--repeats", "1")
+    assert ratios["save"] > 0
+    assert ratios["load"] > 0

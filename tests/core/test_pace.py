@@ -45,3 +45,11 @@ def test_the_loss_is_the_one_of_the_latest_step_whoever_told_it_and_also_when_it
     status: Any = pace.status(4.0)
     assert status["loss"] == "nan"
     assert [loss for _, _, loss in status["history"]] == [2.5, 2.5, 2.5, "nan"]
+
+
+def test_a_history_that_begins_before_a_damaged_checkpoint_is_seen_to_move_at_once() -> None:
+    pace = Pace()
+    for now, step in enumerate([-1, 2000, 2000, 1000, 1004, -1, 1008, 1007]):
+        pace.heard(Heartbeat(step=step), float(now))
+    status = pace.status(7.0)
+    assert (status["step"], status["steps_per_s"]) == (1008, 2.0)

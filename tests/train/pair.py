@@ -26,8 +26,7 @@ def groups_of(
     count: int,
     script: Callable[[es.Manager, int], T],
     min_replicas: int = 1,
-    *,
-    init_sync: bool = True,
+    **options: object,
 ) -> list[T]:
     """As `pair`; without the groups that crashed and came back when the others had finished."""
     results: dict[int, T] = {}
@@ -47,7 +46,7 @@ def groups_of(
                 replica_group_id=group,
                 replica_groups=count,
                 min_replicas=min_replicas,
-                init_sync=init_sync,
+                **options,
             ) as manager:
                 results[group] = script(manager, group)
         except Crash:

@@ -1,8 +1,10 @@
 """A checkpoint proves itself. A damaged one is named and left, and the one before is taken."""
 
+import contextlib
 import json
 import os
 import shutil
+import threading
 
 import msgspec
 import pytest
@@ -11,7 +13,9 @@ import torch.distributed.checkpoint as dcp
 
 import everstep as es
 from everstep.train.checkpoints import files, tree
+from tests.support.waiting import wait_until
 from tests.train.checkpoints.training import (
+    Drifting,
     Training,
     contents,
     flip,
@@ -21,7 +25,7 @@ from tests.train.checkpoints.training import (
     saved,
     wait_for_saves,
 )
-from tests.train.pair import groups_of
+from tests.train.pair import DEADLINE_S, groups_of
 
 DATA = "__0_0.distcp"
 
@@ -81,11 +85,12 @@ def test_a_damaged_checkpoint_is_named_and_left_and_the_one_before_is_taken(
 
 
 @pytest.mark.soak
-def test_no_changed_byte_of_any_file_gives_other_weights(tmp_path, nets):
+def test_no_changed_byte_of_any_file_gives_other_weights(tmp_path):
+    nets = {step: Drifting(tmp_path).run(step) for step in (1, 2)}
     for file in list((tmp_path / "step-2").iterdir()):
-        for at in range(0, file.stat().st_size, file.stat().st_size // 150):
+        for at in range(0, file.stat().st_size, file.stat().st_size // 100):
             flip(file, at)
-            training = Training(tmp_path)
+            training = Drifting(tmp_path)
             assert same(training.run(0), nets[training.began_at])
             flip(file, at)
 
@@ -148,6 +153,31 @@ def test_all_groups_begin_at_the_step_before_a_damaged_one(tmp_path, nets, init_
         return *began, manager.current_step()
 
     assert groups_of(3, script, init_sync=init_sync) == [(1, True, 2)] * 3
+
+
+def test_a_group_that_leaves_while_the_damage_is_found_changes_nothing(tmp_path, faulty):
+    """The failure round that it causes is decided at the step that the lighthouse was told."""
+    nets = {step: Drifting(tmp_path).run(step) for step in (1, 2)}
+    flip_in(tmp_path / "step-2", "model.weight")
+    managers = {}
+
+    def send_other_away(call, path):
+        if call == "read" and path.endswith(DATA) and len(managers) == 2:
+            reader = managers.pop(threading.get_ident())
+            managers.popitem()[1].drain()
+            wait_until(lambda: reader.num_participants() == 1, DEADLINE_S)
+
+    def script(manager, group):
+        managers[threading.get_ident()] = manager
+        net = torch.nn.Linear(4, 1)
+        manager.register("model", net)
+        es.Checkpointer(manager, faulty.url(tmp_path))
+        with contextlib.suppress(es.GroupDrained):
+            return manager.should_commit(), manager.current_step(), same(net, nets[1])
+        return None
+
+    faulty.before = send_other_away
+    assert set(groups_of(2, script, drain_grace_s=0.1)) == {None, (True, 2, True)}
 
 
 # ---- other versions

@@ -4,6 +4,7 @@ import errno
 import itertools
 import shutil
 import threading
+from pathlib import Path
 
 import pytest
 import torch
@@ -134,6 +135,18 @@ def test_whichever_call_fails_in_a_save_the_newest_two_checkpoints_stay(
         if not hook.has_struck:
             break
     assert first > 20
+
+
+def test_a_storage_that_has_no_empty_folders_will_do(tmp_path, faulty):
+    def hide_empty_folders(call, path):
+        if call == "ls" and not contents(Path(path)):
+            raise FileNotFoundError(path)
+
+    faulty.before = hide_empty_folders
+    for steps in (1, 2):
+        net = Drifting(faulty.url(tmp_path / "run"), keep=1).run(steps)
+    assert same(Drifting(faulty.url(tmp_path / "run")).run(0), net)
+    assert not contents(tmp_path / "run" / "step-1")
 
 
 def test_files_that_a_user_has_put_into_a_checkpoint_are_not_deleted_with_it(tmp_path):

@@ -30,6 +30,8 @@ class Pace:
     def __init__(self, history: str = "") -> None:
         self.history = history
         self._step = -1
+        # The step that was heard first. It is that of a checkpoint, where the history has one.
+        self._first_step = -1
         self._stepped_at = 0.0
         self._time = JobTime()
         self._saved_at: float | None = None
@@ -42,6 +44,13 @@ class Pace:
 
     def heard(self, beat: Heartbeat, now: float) -> None:
         """Of a member of the quorum."""
+        if self._first_step < 0:
+            self._first_step = beat.step
+        if 0 <= beat.step < self._step == self._first_step:
+            # That checkpoint has proved damaged, and the history begins with an older one.
+            self._step, self._first_step = -1, beat.step
+            self._recent.clear()
+            self._points.clear()
         if beat.step > self._step:
             self._step, self._stepped_at = beat.step, now
         if beat.step == self._step:

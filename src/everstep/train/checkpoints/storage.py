@@ -25,12 +25,14 @@ from everstep.errors import ConfigError
 ATTEMPTS = 8
 RETRY_S = 4.0
 # S3 lists 1,000 entries a request, and the folder is listed for each checkpoint.
-S3_ENTRIES_MAX = 20_000
+S3_ENTRIES_MAX = 10_000
 # A file has this behind its name until it is complete.
 UNFINISHED = ".tmp"
 
 # These have no folders, and an object appears in one piece when its upload ends.
 _OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "abfs", "az"})
+# It keeps a folder from being empty where an empty one is not found.
+_PLACEHOLDER = ".everstep"
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 
 _Result = TypeVar("_Result")
@@ -109,14 +111,15 @@ class Storage:
                 raise
             return {}
         except FileNotFoundError:
-            # The folder above has the last word. Listing it also makes NFS forget what it cached.
-            if folder and not self._is_listed(folder):
-                return {}
-            if not folder and self._is_object_store:
-                return {}
             if not folder:
-                self._files.makedirs(self._root, exist_ok=True)
-            return self._ls(folder)
+                return self._list_missing_root()
+            # The folder above has the last word. Listing it also makes NFS forget what it cached.
+            return self._ls(folder) if self._is_listed(folder) else {}
+
+    def _list_missing_root(self) -> dict[str, int]:
+        """Tell an empty folder on a storage that has no such thing from a look-up that failed."""
+        self._write(_PLACEHOLDER, lambda _: None)
+        return self._ls("")
 
     def _ls(self, folder: str) -> dict[str, int]:
         path = self._path(folder)
