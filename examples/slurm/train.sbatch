@@ -65,7 +65,7 @@ lighthouse() { # started again if it is killed
 
 mkdir -p "$folder" && rm -f "$folder/unfinished"
 [ -s "$EVERSTEP_TOKEN_FILE" ] || (umask 077 && head -c 32 /dev/urandom | base64 >"$EVERSTEP_TOKEN_FILE")
-echo "everstep status --lighthouse $EVERSTEP_LIGHTHOUSE --job $SLURM_JOB_ID --token-file $EVERSTEP_TOKEN_FILE"
+echo "everstep status --lighthouse $EVERSTEP_LIGHTHOUSE --job $SLURM_JOB_ID --token-file $(printf %q "$EVERSTEP_TOKEN_FILE")"
 
 set -m # the lighthouse gets a process group, to be ended with it
 lighthouse &

@@ -58,7 +58,7 @@ def host(text: str) -> str:
 
 
 def address(text: str) -> Address:
-    """Read HOST:PORT, a host alone, or a port alone, which is on this machine. Raises ValueError."""
+    """Read HOST:PORT, a host alone, or a port of this machine. Raises ValueError."""
     said = _plain(text)
     if said.isdecimal():
         return Address(THIS_MACHINE, _port(said))

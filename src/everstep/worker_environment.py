@@ -56,7 +56,9 @@ def local_rank() -> int:
 
 def has_lighthouse() -> bool:
     """Return whether the environment names a lighthouse."""
-    return bool(os.environ.get("EVERSTEP_LIGHTHOUSE"))
+    from everstep.spelling import variable  # most workers never ask
+
+    return bool(variable(os.environ, "EVERSTEP_LIGHTHOUSE"))
 
 
 # What an agent tells its workers, and what says where the nodes of their job meet.

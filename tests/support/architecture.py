@@ -36,7 +36,7 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "spelling": frozenset({"errors"}),
     "addresses": frozenset({"spelling"}),
     "local_lighthouses": frozenset({"errors", "config"}),
-    "worker_environment": frozenset(),
+    "worker_environment": frozenset({"spelling"}),
     "torch_version": frozenset({"errors"}),
     "config": frozenset({"core", "errors", "spelling", "addresses"}),
     "logs": frozenset({"core", "errors"}),

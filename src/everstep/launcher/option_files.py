@@ -160,7 +160,7 @@ def _text(path: str, where: str) -> str:
 
 
 def _yaml(text: str, where: str) -> object:
-    """Parse YAML, and leave every value as text: YAML 1.1 takes `1:4` for 64, and `no` for false."""
+    """Parse YAML, and leave values as text: YAML 1.1 takes `1:4` for 64, and `no` for false."""
     import yaml
 
     class Loader(yaml.BaseLoader):

@@ -1,4 +1,4 @@
-"""The kinds of values that only options of `everstep run` have. The usual ones are in spelling.py."""
+"""The kinds of values that only `everstep run` has. The usual ones are in spelling.py."""
 
 import collections
 import logging
@@ -18,7 +18,8 @@ STREAMS_MAX = 3  # both
 # In a shell's words: what is quoted, a line that is continued, an escaped character, a comment.
 # YAML may have folded the line break behind a backslash into a blank.
 SHELL_PARTS = re.compile(
-    r"""'[^']*'|"(?:\\.|[^"\\])*"|(?P<continued>\\\n|(?<= )\\ (?= *-))|\\.|(?P<comment>(?<!\S)#.*)"""
+    r"""'[^']*'|"(?:\\.|[^"\\])*"|"""
+    r"(?P<continued>\\\n|(?<= )\\ (?= *-))|\\.|(?P<comment>(?<!\S)#.*)"
 )
 
 log = logging.getLogger("everstep.launcher")

@@ -195,7 +195,8 @@ class EverstepOptions:
     log_level: str = option(
         choice("debug", "info", "warning", "error"),
         "debug, info, warning or error.",
-        more="It is the agent's; debug adds what groups, nodes and the lighthouse say to each other.",
+        more="It is the agent's; debug adds what groups, nodes and the lighthouse say to each "
+        "other.",
         value="LEVEL",
         default="info",
     )
@@ -291,7 +292,8 @@ class TorchrunOptions:
     )
     shutdown_timeout: float | None = option(
         SECONDS,
-        "Seconds from the first signal to SIGKILL. Default: TORCH_ELASTIC_SHUTDOWN_TIMEOUT, else 30.",
+        "Seconds from the first signal to SIGKILL. Default: TORCH_ELASTIC_SHUTDOWN_TIMEOUT, "
+        "else 30.",
     )
     log_dir: str | None = option(PATH, "Folder of the workers' logs.")
     redirects: Mapping[int, int] = option(

@@ -76,7 +76,7 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
         return self._origins.get(name, "default")
 
     def named(self, name: str) -> str:
-        """Return what an error calls the option: its flag, and the variable or file that gave it."""
+        """Return what an error calls the option: its flag, and its variable or file."""
         flag = BY_NAME[name].flag
         if not self.is_given(name) or self.said(name).origin == COMMAND_LINE:
             return flag

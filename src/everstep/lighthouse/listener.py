@@ -80,7 +80,7 @@ class Connection(web.RequestHandler):
         elif self._timer is not None:
             self.refuse_as_too_large()
         elif self.transport is not None:
-            # Without a timer it is a link or an event stream, and no further answer fits into those.
+            # Without a timer it is a link or an event stream, and those take no further answer.
             self.transport.abort()
 
     def refuse_as_too_large(self) -> None:
