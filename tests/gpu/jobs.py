@@ -37,6 +37,8 @@ class Report:
     participants: int
     probe: float
     digest: str
+    # How many of NCCL's algorithms were connected between `zero_grad()` and the end of `step()`.
+    connections: int
     waits: list[str]
 
 

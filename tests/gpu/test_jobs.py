@@ -18,7 +18,7 @@ pytestmark = EMULATED
         ("buffers", 1, ["header.py: read"]),
         # The step header cannot ride on such small floats. It travels between the hosts.
         ("bfloat16", 1, []),
-        ("plain", 2, ["header.py: read"]),
+        ("buffers", 2, ["header.py: read"]),
     ],
 )
 def test_in_a_steady_step_the_host_blocks_only_for_the_result_of_the_backward_pass(
@@ -27,6 +27,8 @@ def test_in_a_steady_step_the_host_blocks_only_for_the_result_of_the_backward_pa
     with Job(spawn, tmp_path, model, groups=2, ranks=ranks) as job:
         job.until_whole(steps=20)
     assert [report.waits for report in job.reports[-10:]] == [expected] * 10
+    # Not even the first step of a quorum has had connections to make between the groups.
+    assert ranks > 1 or not any(report.connections for report in job.reports)
 
 
 def test_no_step_is_lost_wherever_in_it_a_group_is_killed(spawn: Spawner, tmp_path: Path) -> None:

@@ -105,7 +105,7 @@ def main() -> None:
             for x, y in sampler.batches(loader):
                 x, y = x.cuda(), y.cuda()
                 obey(args.folder, step_s)
-                began_at = time.monotonic()
+                began_at, connected = time.monotonic(), fakegpu.algorithms_connected()
                 with fakegpu.host_waits() as waits:
                     optimizer.zero_grad()
                     model(x, y).backward()
@@ -121,6 +121,7 @@ def main() -> None:
                     "participants": result.participants,
                     "probe": local_part(net.probe.grad)[0].item() if result.committed else 0.0,
                     "digest": digest_of(net, optimizer),
+                    "connections": fakegpu.algorithms_connected() - connected,
                     "waits": [wait.place for wait in waits],
                 }
                 sys.stdout.write(json.dumps(report) + "\n")

@@ -19,6 +19,7 @@ from everstep.collectives.process_group import Work
 from everstep.collectives.torch_private import copy_each
 from everstep.train.buckets import Bucket
 from everstep.train.siblings import Siblings
+from everstep.train.upload import upload
 
 
 class CopiedGradients:
@@ -122,7 +123,7 @@ class _Rows:
                 view.copy_(gradient.to_dense())
         is_dense = [it is not None and not it.is_sparse for it in gradients]
         is_sparse = [it is not None and it.is_sparse for it in gradients]
-        self._marks.copy_(torch.tensor([is_dense, is_sparse], device="cpu"))
+        upload(self._marks, torch.tensor([is_dense, is_sparse], device="cpu"))
 
     def take_own(self) -> None:
         """Put the average over all groups into this rank's row, unless it has arrived there.

@@ -263,6 +263,8 @@ class RankClaim(msgspec.Struct, frozen=True, array_like=True):
     transport: str = "http"
     saves_to: str = ""
     saved_job: str = ""
+    # Release 0.2 does not warm its process group up. All members do so, or none.
+    warms_up: bool = False
 
 
 _pack = msgspec.msgpack.Encoder().encode
@@ -404,6 +406,7 @@ class Recovery:
             transport=presence.transport.name,
             saves_to=self.checkpoints.saves_to,
             saved_job=self.checkpoints.saved_job,
+            warms_up=True,
         )
         claims = tuple(map(_unpack, group.configure(membership, _pack(own))))
         _check_alike(claims, rank)
@@ -412,6 +415,8 @@ class Recovery:
         self._addresses = [
             c.recovery or m.recovery for c, m in zip(claims, quorum.members, strict=True)
         ]
+        if all(c.warms_up for c in claims):
+            group.warm_up()
         units = [c.claim.units for c in claims]
         if min(units) < max(units):
             journal.level(group, claim.units, min(units), max(units))
