@@ -2,9 +2,9 @@
 
     python3 bench/gpu.py [--device cpu] [--only NAME ...] [--report gpu-report.json] [--list]
 
-Needs a torch with CUDA, and nothing from a network: packages that are missing come from wheels/, which
-`make gpu-wheels` fills on another machine. One GPU is enough for several groups (see devices.py). Each check has a time
-limit of its own, so one that hangs costs a minute and not the whole run; what does not exist yet is named as missing.
+Needs a torch with CUDA, and nothing from a network: packages that are missing come from wheels/,
+which `make gpu-wheels` fills on another machine. One GPU is enough for several groups (see
+devices.py). Each check has a time limit of its own, and the whole run has one of 15 minutes.
 `--device cpu` runs the same checks without a GPU. The exit code is 1 if a check failed.
 """
 
@@ -29,6 +29,10 @@ WHEELS = ROOT / "wheels"
 PYTHONS = ("3.10", "3.11", "3.12", "3.13")
 TAIL_LINES = 40
 CLEAN_UP_S = 10.0
+TOTAL_S = 15 * 60.0
+# With --slow every time limit is so many times as long.
+SLOW_FACTOR = 10
+FAILURES = ("fails", "too slow", "no time left")
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -42,6 +46,8 @@ class Check:
     takes_device: bool = True
     needs_gpu: bool = False
     package: str = ""  # without it the check is left out
+    # With --slow these arguments follow the command.
+    smaller: tuple[str, ...] = ()
 
     @property
     def script(self) -> Path:
@@ -50,6 +56,20 @@ class Check:
 
 # In the order of what is wanted most, should the machine go away.
 CHECKS = (
+    Check(
+        name="throughput",
+        claim="tokens a second of torch's DDP and of Everstep, and through a kill and the return",
+        limit_s=360,
+        command=("bench/throughput.py",),
+        smaller=("--size", "small", "--seconds", "5"),
+    ),
+    Check(
+        name="neighbours",
+        claim="kill -9 of one group after another leaves the others on this machine alive and right",
+        limit_s=240,
+        command=("bench/throughput.py", "--kills", "6"),
+        smaller=("--size", "small", "--kills", "2"),
+    ),
     Check(
         name="step",
         claim="two groups train; a group killed in a reduction, and in the vote, returns, and nobody loses a step",
@@ -104,9 +124,10 @@ CHECKS = (
     ),
     Check(
         name="restart",
-        claim="a function starts again in its process, 50 times, with flat memory",
+        claim="a function starts again in its process, many times, with flat memory",
         limit_s=60,
         command=("bench/inprocess.py", "--ranks", "2", "--times", "50", "--json"),
+        smaller=("--times", "5"),
     ),
     *(
         Check(
@@ -190,7 +211,7 @@ def install_missing(folder: Path) -> None:
         subprocess.run([*pip, "--no-deps", "--target", str(folder), *names], check=True)
 
 
-def run(check: Check, device: str, environment: dict[str, str]) -> dict[str, Any]:
+def run(check: Check, device: str, environment: dict[str, str], left_s: float) -> dict[str, Any]:
     row: dict[str, Any] = {
         "name": check.name,
         "claim": check.claim,
@@ -204,6 +225,8 @@ def run(check: Check, device: str, environment: dict[str, str]) -> dict[str, Any
         return row | {"result": "needs a GPU"}
     if check.package and importlib.util.find_spec(check.package) is None:
         return row | {"result": f"needs {check.package}"}
+    if left_s <= 0:
+        return row | {"result": "no time left"}
     command = [
         sys.executable,
         *(LAUNCHED if check.script.name == "devices.py" else ()),
@@ -221,7 +244,7 @@ def run(check: Check, device: str, environment: dict[str, str]) -> dict[str, Any
             start_new_session=True,
         )
         try:
-            code: int | None = process.wait(check.limit_s)
+            code: int | None = process.wait(min(check.limit_s, left_s))
         except subprocess.TimeoutExpired:
             code = None
             process.send_signal(signal.SIGINT)  # it removes its files and semaphores
@@ -234,9 +257,37 @@ def run(check: Check, device: str, environment: dict[str, str]) -> dict[str, Any
     row["seconds"] = round(time.monotonic() - began_at, 1)
     row["result"] = "works" if code == 0 else "too slow" if code is None else "fails"
     row["found"] = next((line for line in reversed(lines) if line.strip()), "")
+    with contextlib.suppress(ValueError):
+        row["found"] = json.loads(row["found"])
     if code != 0:
         row["output"] = lines[-TAIL_LINES:]
     return row
+
+
+def for_slow_machine(check: Check) -> Check:
+    command = (*check.command, *check.smaller)
+    return dataclasses.replace(check, command=command, limit_s=SLOW_FACTOR * check.limit_s)
+
+
+def show(row: dict[str, Any]) -> None:
+    print(f"{row['name']:>12}  {row['result']:<18} {row['seconds']:>5} s  {row['claim']}")
+    found = row["found"]
+    if row["name"] == "throughput" and isinstance(found, dict):
+        print(f"{'':>12}  {'':<26}{'DDP, restarted':>16}{'Everstep':>12}")
+        for figure, of_ddp in found["ddp"].items():
+            print(f"{'':>12}  {figure:<26}{of_ddp:>16}{found['everstep'][figure]:>12}")
+    else:
+        print(f"{'':>12}  {str(found)[:300]}")
+    sys.stdout.flush()
+
+
+def output_of(*command: str) -> list[str]:
+    """Return the lines that a program prints, or one that says why it did not run."""
+    try:
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=20)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return [str(error)]
+    return (done.stdout or done.stderr).splitlines()
 
 
 def end_session(process: subprocess.Popen[Any]) -> None:
@@ -284,6 +335,9 @@ def main() -> None:
     parser.add_argument("--device", choices=["cpu", "cuda"], default="cuda")
     parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="NAME")
     parser.add_argument("--report", type=Path, default=Path("gpu-report.json"))
+    parser.add_argument(
+        "--slow", action="store_true", help="small models and long time limits, for emulated GPUs"
+    )
     parser.add_argument("--list", action="store_true", help="print the checks and end")
     parser.add_argument(
         "--fetch-wheels", action="store_true", help="fill wheels/ from the network, and end"
@@ -306,19 +360,23 @@ def main() -> None:
         }
         report: dict[str, Any] = {"machine": machine(options.device), "checks": []}
         print(" ".join(f"{key} {value}" for key, value in report["machine"].items()), flush=True)
-        for check in CHECKS:
+        report["commit"] = output_of("git", "describe", "--always", "--dirty")
+        if options.device == "cuda":
+            report["driver"] = output_of(
+                "nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader"
+            )[:1]
+            report["topology"] = output_of("nvidia-smi", "topo", "-m")
+        ends_at = time.monotonic() + TOTAL_S * (SLOW_FACTOR if options.slow else 1)
+        for check in map(for_slow_machine, CHECKS) if options.slow else CHECKS:
             if check.name not in options.only:
                 continue
-            row = run(check, options.device, environment)
+            row = run(check, options.device, environment, ends_at - time.monotonic())
             report["checks"].append(row)
-            print(
-                f"{row['name']:>12}  {row['result']:<18} {row['seconds']:>5} s  {row['claim']}",
-                flush=True,
-            )
-            print(f"{'':>12}  {row['found'][:300]}", flush=True)
+            show(row)
             # after each: the machine may go away
             options.report.write_text(json.dumps(report, indent=1) + "\n")
-    sys.exit(any(row["result"] in ("fails", "too slow") for row in report["checks"]))
+    print(f"All of this is in {options.report}.")
+    sys.exit(any(row["result"] in FAILURES for row in report["checks"]))
 
 
 if __name__ == "__main__":
