@@ -1,0 +1,121 @@
+"""Records what a release offers and stores, in a folder of its name. Run it once for each release.
+
+    PYTHON tests/releases/record.py CHECKOUT VERSION
+
+PYTHON has the release of CHECKOUT installed, and the trainers too where that release knows them.
+The folder gets:
+
+    surface.txt     a line for each name, argument, option, variable, route, key and message
+    programs/       the examples, and the Python blocks of the manual that run alone
+    stored/         what the jobs of stored_jobs.py left half way, and what they came to in the end
+"""
+
+import dataclasses
+import json
+import os
+import pickle
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import offered_answers
+import offered_commands
+import offered_messages
+import offered_names
+import stored_jobs
+
+HERE = Path(__file__).resolve().parent
+# Each block of these pages runs after the first block of rules.md.
+PAGES_THAT_RUN = ("rules", "data", "checkpoints", "validation", "migrating-from-torchft")
+NEEDS_MORE = r"(from|import) (webdataset|datasets|streaming)"
+# The links of 0.1.0 are of no later release's concern.
+HAS_ITS_OWN_PROTOCOL = "0.1.0"
+
+
+def write_surface(checkout: Path, folder: Path) -> None:
+    files = [checkout / "README.md", *checkout.glob("docs/*.md")]
+    files += [*checkout.glob("examples/**/*.md"), *checkout.glob("examples/**/*.py")]
+    pages = "\n".join(file.read_text("utf-8") for file in sorted(files))
+    lines = offered_names.offered(pages) | offered_commands.offered(pages)
+    lines |= offered_answers.offered(possible_routes(checkout))
+    if folder.name != HAS_ITS_OWN_PROTOCOL:
+        lines |= offered_messages.offered()
+    (folder / "surface.txt").write_text("".join(f"{line}\n" for line in sorted(lines)))
+
+
+def possible_routes(checkout: Path) -> set[str]:
+    files = (checkout / "src/everstep/lighthouse").glob("*.py")
+    source = "\n".join(file.read_text("utf-8") for file in files)
+    paths = {"/", "/jobs/NAME", *re.findall(r'"(/[\w/-]+)"', source)} - {"/link"}
+    for words in re.findall(r"/api/v1/\{\w+:([\w|-]+)\}", source):
+        paths.update(f"/api/v1/{word}" for word in words.split("|"))
+    return paths
+
+
+def write_programs(checkout: Path, folder: Path) -> None:
+    """They end in .txt, so that no formatter takes them for ours."""
+    folder.mkdir()
+    for example in checkout.glob("examples/**/*.py"):
+        shutil.copyfile(example, folder / f"example-{example.name}.txt")
+    frame = python_blocks(checkout / "docs/rules.md")[0]
+    for name in PAGES_THAT_RUN:
+        page = checkout / f"docs/{name}.md"
+        blocks = python_blocks(page) if page.exists() else []
+        alone = [block for block in blocks if not re.search(NEEDS_MORE, block)]
+        for number, block in enumerate(alone):
+            if block != frame:
+                (folder / f"{name}-{number:02}.py.txt").write_text(f"{frame}\n{block}")
+    (transport,) = [it for it in python_blocks(checkout / "docs/recovery.md") if "def offer" in it]
+    (folder / "transport.py.txt").write_text(transport)
+
+
+def python_blocks(page: Path) -> list[str]:
+    return re.findall(r"^```python\n(.*?)^```", page.read_text("utf-8"), re.DOTALL | re.MULTILINE)
+
+
+def write_stored(folder: Path) -> None:
+    """The outcome is that of a job that was never stopped."""
+    folder.mkdir()
+    kinds = [
+        *stored_jobs.OWN_LOOPS,
+        *(stored_jobs.TRAINERS if stored_jobs.HAS_CHECKPOINTER else ()),
+    ]
+    for kind in kinds:
+        run_job(kind, folder, stored_jobs.STOPPED_AT)
+        with tempfile.TemporaryDirectory() as elsewhere:
+            outcome = run_job(kind, Path(elsewhere), stored_jobs.ENDS_AT)
+        outcome["first_step"] = stored_jobs.STOPPED_AT
+        (folder / f"{kind}.json").write_text(json.dumps(outcome) + "\n")
+    for file in folder.rglob(".metadata"):
+        forget_where_it_was_written(file)
+
+
+def run_job(kind: str, folder: Path, steps: int) -> dict[str, object]:
+    command = [sys.executable, str(HERE / "stored_jobs.py"), kind, kind, str(steps)]
+    done = subprocess.run(command, cwd=folder, stdout=subprocess.PIPE, text=True, check=True)
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+def forget_where_it_was_written(file: Path) -> None:
+    """torch notes the absolute path of a checkpoint in it, and never reads that."""
+    metadata = pickle.loads(file.read_bytes())
+    if metadata.storage_meta is not None:
+        storage = dataclasses.replace(metadata.storage_meta, checkpoint_id=file.parent.name)
+        metadata.storage_meta = storage
+        file.write_bytes(pickle.dumps(metadata))
+
+
+def main() -> None:
+    checkout, folder = Path(sys.argv[1]), HERE / sys.argv[2]
+    os.environ["OMP_NUM_THREADS"] = "1"
+    folder.mkdir()
+    write_surface(checkout, folder)
+    write_programs(checkout, folder / "programs")
+    write_stored(folder / "stored")
+
+
+if __name__ == "__main__":
+    main()

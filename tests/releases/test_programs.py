@@ -1,0 +1,131 @@
+"""The programs in the manual and the examples of each release run today, as they were."""
+
+import json
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import torch
+
+import everstep as es
+from everstep.config import LighthouseSettings
+from tests.releases import recorded
+from tests.support.processes import Spawned, Spawner
+from tests.test_docs import RUN_SNIPPETS
+
+DEADLINE_S = 240.0
+ALONE = {"EVERSTEP_LIGHTHOUSE": None, "OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
+# This is the one line that is changed: a stored dictionary may gain keys.
+EXACT_KEYS = 'assert manager.state_dict() == {"step": 101, "batches_committed": 301}'
+MORE_KEYS = 'assert manager.state_dict().items() >= {"step": 101, "batches_committed": 301}.items()'
+
+
+def blocks_of_the_manuals() -> dict[str, str]:
+    """Return each text once, with the place of one file that has it."""
+    found = {}
+    for file in sorted(recorded.HERE.glob("*/programs/*-[0-9][0-9].py.txt")):
+        text = file.read_text("utf-8").replace(EXACT_KEYS, MORE_KEYS)
+        # The manual says to change this import, and nothing else.
+        text = text.replace("from torchft", "from everstep.compat.torchft")
+        found[text] = file.relative_to(recorded.HERE).as_posix()
+    return found
+
+
+def test_every_block_of_each_manual_runs_and_the_first_example_trains(spawn: Spawner) -> None:
+    programs = blocks_of_the_manuals()
+    assert len(programs) > 30
+    for release in recorded.RELEASES:
+        example = recorded.program(release, "example-train_ddp")
+        run = "import runpy, sys; sys.argv[1:] = ['--steps', '20']\n"
+        programs[f"{run}runpy.run_path({str(example)!r}, run_name='__main__')"] = release
+    runner = spawn(["-c", RUN_SNIPPETS], env=ALONE)
+    for text, name in programs.items():
+        runner.send(json.dumps([name, text]))
+        assert json.loads(runner.expect_line(f'["{name}"', DEADLINE_S)) == [name, "ok"]
+    assert runner.process.stdin is not None
+    runner.process.stdin.close()
+    assert runner.wait() == 0
+
+
+@pytest.mark.parametrize("release", recorded.RELEASES)
+def test_the_transport_in_each_manual_carries_the_state(release: str, tmp_path: Path) -> None:
+    program: dict[str, type] = {}
+    exec(recorded.program(release, "transport").read_text("utf-8"), program)
+
+    def first_weights(group: int) -> torch.Tensor:
+        net = torch.nn.Linear(4, 1)
+        torch.nn.init.constant_(net.weight, group + 1.0)
+        transport = program["SharedDirectory"](tmp_path)
+        place = {"lighthouse": lighthouse.address, "replica_group_id": group, "replica_groups": 2}
+        with es.Manager(recovery_transport=transport, min_replicas=2, **place) as manager:
+            es.DistributedDataParallel(manager, net)
+            assert manager.should_commit()
+        return net.weight
+
+    with es.Lighthouse.in_thread(
+        LighthouseSettings(port=0, heartbeat_timeout_s=30.0)
+    ) as lighthouse:
+        with ThreadPoolExecutor(2) as threads:
+            first, second = threads.map(first_weights, range(2), timeout=DEADLINE_S)
+    assert torch.equal(first, second)
+
+
+# ---- whole jobs
+
+
+def group(spawn: Spawner, address: str, number: int, groups: int, *arguments: object) -> Spawned:
+    place = {"REPLICA_GROUP_ID": str(number), "NUM_REPLICA_GROUPS": str(groups)}
+    return spawn([*map(str, arguments)], env=ALONE | place | {"EVERSTEP_LIGHTHOUSE": address})
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("release", recorded.RELEASES)
+def test_the_command_of_each_readme_trains_two_groups(release: str, spawn: Spawner) -> None:
+    example = str(recorded.program(release, "example-train_ddp"))
+    run = ["-m", "everstep.cli", "run", "--replica-groups", "2", "--max-restarts", "10"]
+    job = spawn([*run, example, "--steps", "200"], env=ALONE)
+    job.expect_line("participants 2", DEADLINE_S)
+    assert job.wait(DEADLINE_S) == 0, job.output()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("release", recorded.RELEASES)
+def test_a_group_joins_later_in_each_example_of_a_live_recovery(
+    release: str, spawn: Spawner
+) -> None:
+    example = recorded.program(release, "example-train_ddp_lcr")
+    with es.Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
+        first = group(spawn, lighthouse.address, 0, 1, example, "--steps-together", 20)
+        first.expect_line("step", DEADLINE_S)
+        second = group(spawn, lighthouse.address, 1, 1, example, "--steps-together", 20)
+        assert (second.wait(DEADLINE_S), first.wait(DEADLINE_S)) == (0, 0), second.output()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("release", recorded.RELEASES)
+def test_the_survivor_finishes_in_each_example_of_a_failure(release: str, spawn: Spawner) -> None:
+    example = recorded.program(release, "example-train_ddp_proactive")
+    with es.Lighthouse.in_thread(
+        LighthouseSettings(port=0, join_timeout_s=DEADLINE_S)
+    ) as lighthouse:
+        victim = group(spawn, lighthouse.address, 1, 2, example, "--fail", "die")
+        survivor = group(spawn, lighthouse.address, 0, 2, example)
+        assert survivor.wait(DEADLINE_S) == 0, survivor.output()
+        assert victim.wait() != 0
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [("train", ["--epochs", "2"]), ("stream", ["--files", "4"]), ("fsdp", [])],
+)
+def test_the_other_examples_of_the_second_release_train(
+    name: str, arguments: list[str], tmp_path: Path
+) -> None:
+    ranks = "2" if name == "fsdp" else "1"
+    run = ["-m", "everstep.cli", "run", "--replica-groups", "2", "--nproc-per-node", ranks]
+    command = [sys.executable, *run, recorded.program("0.2.0", f"example-{name}"), *arguments]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr[-4000:]

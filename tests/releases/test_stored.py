@@ -1,0 +1,136 @@
+"""A job that a release has stopped half way goes on today, and ends as if it had never stopped."""
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+
+import everstep as es
+from everstep.monitor import RankMonitorClient, RankMonitorClientError
+from everstep.monitor.beats import Beats
+from everstep.train import formats
+from tests.releases import recorded, stored_jobs
+from tests.support.processes import Spawner
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is (disabled|unavailable)")
+TRAINER_S = 300.0
+
+
+def stored(kinds: Any) -> list[tuple[str, str]]:
+    return [
+        (release, kind)
+        for release in recorded.RELEASES
+        for kind in kinds
+        if (recorded.HERE / release / "stored" / kind).is_dir()
+    ]
+
+
+def copy_of(release: str, kind: str, tmp_path: Path) -> Path:
+    return Path(shutil.copytree(recorded.HERE / release / "stored" / kind, tmp_path / kind))
+
+
+def assert_as_recorded(outcome: dict[str, Any], release: str, kind: str) -> None:
+    expected = json.loads((recorded.HERE / release / "stored" / f"{kind}.json").read_text())
+    assert outcome == expected | {"weights": pytest.approx(expected["weights"], abs=1e-4)}
+
+
+@pytest.mark.parametrize(("release", "kind"), stored(stored_jobs.OWN_LOOPS))
+def test_a_loop_goes_on_from_what_a_release_saved(release: str, kind: str, tmp_path: Path) -> None:
+    outcome = stored_jobs.OWN_LOOPS[kind](copy_of(release, kind, tmp_path), stored_jobs.ENDS_AT)
+    assert_as_recorded(outcome, release, kind)
+
+
+@pytest.mark.parametrize("kind", stored_jobs.OWN_LOOPS)
+def test_a_loop_goes_on_from_what_this_version_saves(kind: str, tmp_path: Path) -> None:
+    stored_jobs.OWN_LOOPS[kind](tmp_path, stored_jobs.STOPPED_AT)
+    assert_as_recorded(stored_jobs.OWN_LOOPS[kind](tmp_path, stored_jobs.ENDS_AT), "0.2.0", kind)
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(("release", "kind"), stored(stored_jobs.TRAINERS))
+def test_a_trainer_goes_on_from_what_a_release_saved(
+    release: str, kind: str, tmp_path: Path, spawn: Spawner
+) -> None:
+    folder = copy_of(release, kind, tmp_path)
+    job = spawn([stored_jobs.__file__, kind, str(folder), str(stored_jobs.ENDS_AT)])
+    outcome = json.loads(job.expect_line('{"weights"', TRAINER_S))
+    assert job.wait() == 0
+    assert_as_recorded(outcome, release, kind)
+
+
+def test_the_goodput_of_a_release_opens_with_its_checkpoint() -> None:
+    state = {"manager": es.Manager().state_dict()}
+    dcp.load(state, checkpoint_id=recorded.HERE / "0.2.0/stored/dcp")
+    began_at, _, training_s, *_ = state["manager"]["time"]
+    assert began_at > 0
+    assert training_s > 0
+
+
+# ---- formats
+
+
+def part(name: str) -> Any:
+    manager = es.Manager()
+    makers = {
+        "manager": lambda: manager,
+        "sampler": lambda: es.DistributedSampler(manager, range(8), batch_size=2),
+        "loader": lambda: es.ShardedLoader(manager, [[1], [2]], list),
+        "rng": lambda: es.RngState(manager),
+    }
+    return makers[name]()
+
+
+PARTS = ("manager", "sampler", "loader", "rng")
+
+
+@pytest.mark.parametrize("name", PARTS)
+def test_a_state_of_a_newer_release_is_refused_with_that_reason(name: str, tmp_path: Path) -> None:
+    newer = part(name).state_dict()
+    newer[formats.KEY] += 1
+    with pytest.raises(es.ConfigError, match="a newer release of Everstep wrote it"):
+        part(name).load_state_dict(newer)
+    dcp.save({name: newer}, checkpoint_id=tmp_path)
+    with pytest.raises(es.ConfigError, match="a newer release of Everstep wrote it"):
+        dcp.load({name: part(name)}, checkpoint_id=tmp_path)
+
+
+def test_the_timeouts_of_a_newer_release_are_refused_with_that_reason() -> None:
+    client = RankMonitorClient(beats=Beats())
+    state = client.state_dict()
+    with pytest.raises(RankMonitorClientError, match="a newer release of Everstep wrote it"):
+        client.load_state_dict(state | {"version": state["version"] + 1})
+
+
+@pytest.mark.parametrize("name", PARTS)
+@pytest.mark.parametrize("other", [{}, {"weight": 1}, None])
+def test_something_else_is_not_taken_for_an_old_state(name: str, other: object) -> None:
+    with pytest.raises(es.ConfigError, match=r"state_dict\(\) has returned"):
+        part(name).load_state_dict(other)
+
+
+def test_a_key_that_is_missing_has_its_default() -> None:
+    manager = es.Manager()
+    manager.load_state_dict({"step": 7})
+    assert (manager.current_step(), manager.batches_committed()) == (7, 0)
+
+
+@pytest.mark.parametrize("missing", ["manager", "model"])
+def test_torch_still_refuses_a_checkpoint_that_lacks_a_part(missing: str, tmp_path: Path) -> None:
+    def state() -> dict[str, Any]:
+        return {"manager": es.Manager().state_dict(), "model": {"weight": torch.ones(1)}}
+
+    dcp.save({name: it for name, it in state().items() if name != missing}, checkpoint_id=tmp_path)
+    with pytest.raises(dcp.CheckpointException, match=f"Missing key.*{missing}"):
+        dcp.load(state(), checkpoint_id=tmp_path)
+
+
+def test_a_state_with_its_version_opens_with_torchs_safe_load(tmp_path: Path) -> None:
+    torch.save({name: part(name).state_dict() for name in PARTS[:3]}, tmp_path / "state.pt")
+    for name, state in torch.load(tmp_path / "state.pt", weights_only=True).items():
+        assert state == part(name).state_dict() | {
+            key: state[key] for key in state.keys() & {"time"}
+        }

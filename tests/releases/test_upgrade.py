@@ -1,0 +1,168 @@
+"""Real jobs are upgraded. The earlier releases come from the repository's history."""
+
+import io
+import re
+import signal
+import subprocess
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from tests.releases import recorded
+from tests.support.processes import Spawned, Spawner
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.soak
+COMMITS = {"0.1.0": "78a73c2", "0.2.0": "fa0a5b4"}
+DEADLINE_S = 240.0
+
+# The command line of 0.1.0 needs packages that are no longer installed.
+LIGHTHOUSE = """
+import sys
+from pathlib import Path
+from everstep.config import LighthouseSettings
+from everstep.lighthouse.app import serve
+settings = LighthouseSettings(port=0, state_dir=Path(sys.argv[1]), heartbeat_timeout_s=20.0)
+serve(settings, lambda ready: print(ready.address))
+"""
+# It saves as the manual of 0.1.0 says, and runs in every release.
+WORKER = """
+import os, sys
+import torch
+import everstep as es
+es.__version__ = os.environ.get("PRETENDS_TO_BE", es.__version__)
+
+torch.manual_seed(0)
+net, path = torch.nn.Linear(4, 1), sys.argv[1]
+manager = es.Manager(min_replicas=int(os.environ["NUM_REPLICA_GROUPS"]))
+model = es.DistributedDataParallel(manager, net)
+optimizer = es.Optimizer(manager, torch.optim.AdamW(net.parameters(), lr=1e-3))
+parts = {"manager": manager, "model": model, "optimizer": optimizer}
+if os.path.exists(path):
+    for name, saved in torch.load(path).items():
+        parts[name].load_state_dict(saved)
+with manager:
+    while True:
+        optimizer.zero_grad()
+        before = net.bias.item()
+        model(torch.ones(2, 4)).sum().backward()
+        result = optimizer.step()
+        if result and manager.participating_rank() == 0:
+            torch.save({name: part.state_dict() for name, part in parts.items()}, path + ".new")
+            os.replace(path + ".new", path)
+        if result:
+            print(f"step {result.step} groups {result.participants} from {before}")
+"""
+
+
+class Cluster:
+    def __init__(self, spawn: Spawner, folder: Path) -> None:
+        self._spawn = spawn
+        self._folder = folder
+        self.address = ""
+
+    def _of(self, release: str) -> dict[str, str]:
+        """Return the environment in which `import everstep` finds this release; "": today's."""
+        if not release:
+            return {}
+        folder = self._folder / release
+        if not folder.exists():
+            command = ["git", "archive", COMMITS[release], "src"]
+            found = subprocess.run(command, cwd=recorded.HERE.parents[1], capture_output=True)
+            if found.returncode != 0:
+                pytest.skip("this checkout has not the history of the repository")
+            with tarfile.open(fileobj=io.BytesIO(found.stdout)) as archive:
+                archive.extractall(folder, filter="data")
+        return {"PYTHONPATH": str(folder / "src")}
+
+    def lighthouse(self, release: str = "") -> Spawned:
+        arguments = ["-c", LIGHTHOUSE, str(self._folder / "state")]
+        process = self._spawn(arguments, env=self._of(release), until_teardown=True)
+        self.address = process.read_line(DEADLINE_S)
+        return process
+
+    def worker(self, group: int, groups: int, release: str = "", **more: str) -> Spawned:
+        env = {"EVERSTEP_LIGHTHOUSE": self.address, "OMP_NUM_THREADS": "1"}
+        env |= {"REPLICA_GROUP_ID": str(group), "NUM_REPLICA_GROUPS": str(groups)}
+        arguments = ["-c", WORKER, str(self._folder / "checkpoint.pt")]
+        return self._spawn(arguments, env=env | self._of(release) | more, until_teardown=True)
+
+
+def is_told(process: Spawned, text: str) -> None:
+    wait_until(lambda: text in process.stderr_path.read_text(), DEADLINE_S, what=text)
+
+
+def steps_of(worker: Spawned) -> list[int]:
+    return [int(step) for step in re.findall(r"step (\d+)", worker.stdout_path.read_text())]
+
+
+def trains_on(worker: Spawned) -> None:
+    worker.expect_line(f"step {max(steps_of(worker)) + 20} groups 1", DEADLINE_S)
+
+
+@pytest.mark.parametrize("release", COMMITS)
+def test_a_job_of_a_release_is_stopped_and_goes_on_today_with_its_journal_and_checkpoint(
+    release: str, spawn: Spawner, tmp_path: Path
+) -> None:
+    cluster = Cluster(spawn, tmp_path)
+    lighthouse = cluster.lighthouse(release)
+    workers = [cluster.worker(group, 2, release) for group in range(2)]
+    for worker in workers:
+        worker.expect_line("step 10 groups 2", DEADLINE_S)
+    for worker in workers:
+        worker.kill(signal.SIGTERM)
+    assert [worker.wait(DEADLINE_S) for worker in workers] == [0, 0]
+    lighthouse.kill(signal.SIGTERM)
+    assert lighthouse.wait() == 0
+    last_step = max(steps_of(workers[0]))
+
+    cluster.lighthouse()
+    first, second = [cluster.worker(group, 2) for group in range(2)]
+    resumed = first.expect_line("groups 2", DEADLINE_S)
+    assert resumed == second.expect_line("groups 2", DEADLINE_S)
+    _, step, _, _, _, bias = resumed.split()
+    # The last step's checkpoint may be missing, since its writer has left with it.
+    assert int(step) in (last_step, last_step + 1)
+    # Each step of AdamW has moved the bias by about its learning rate.
+    initial = float(workers[0].stdout_path.read_text().splitlines()[0].split()[-1])
+    assert initial - float(bias) == pytest.approx(1e-3 * (int(step) - 1), rel=0.1)
+
+
+def test_a_worker_of_a_newer_release_waits_beside_a_job_that_trains_on(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    cluster = Cluster(spawn, tmp_path)
+    cluster.lighthouse()
+    member = cluster.worker(0, 1)
+    member.expect_line("step 1 ", DEADLINE_S)
+    newer = cluster.worker(1, 1, PRETENDS_TO_BE="9.9.9")
+    is_told(newer, "this group runs Everstep 9.9.9")
+    why = spawn(["-m", "everstep.cli", "why", "1", "--lighthouse", cluster.address])
+    why.expect_line("9.9.9")
+    assert why.wait() == 0
+    trains_on(member)
+    assert newer.is_alive()
+    assert steps_of(newer) == []
+
+
+@pytest.mark.parametrize(
+    ("of_lighthouse", "of_job", "why"),
+    [
+        ("0.1.0", "0.1.0", "the lighthouse speaks protocol version"),
+        ("0.2.0", "0.2.0", "the lighthouse speaks protocol version 4"),
+        ("", "0.2.0", "the job's workers run 0.2.0"),
+    ],
+)
+def test_a_worker_of_today_waits_beside_the_job_of_a_release(
+    of_lighthouse: str, of_job: str, why: str, spawn: Spawner, tmp_path: Path
+) -> None:
+    cluster = Cluster(spawn, tmp_path)
+    cluster.lighthouse(of_lighthouse)
+    member = cluster.worker(0, 1, of_job)
+    member.expect_line("step 1 ", DEADLINE_S)
+    newer = cluster.worker(1, 1)
+    is_told(newer, why)
+    trains_on(member)
+    assert newer.is_alive()
+    assert steps_of(newer) == []
