@@ -41,7 +41,9 @@ class Size:
         ranks = few + seed // span % (many - few + 1)
         groups = fewest + seed % span
         if self.outages:
-            return OutageWorld(seed, groups=groups, replica_type=replica_type, agents=self.agents)
+            return OutageWorld(
+                seed, groups=groups, ranks=ranks, replica_type=replica_type, agents=self.agents
+            )
         return World(
             seed,
             groups=groups,

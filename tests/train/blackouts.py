@@ -30,9 +30,9 @@ from tests.train.outage import OutageJob
 
 GROUPS = 3
 PACE_S = 0.25
-JOURNALS = ("whole", "whole", "touched", "old", "old", "gone", "damaged")
+JOURNALS = ("whole", "whole", "touched", "old", "old", "gone", "gone", "damaged")
 # Shorter and longer than the ten seconds after which the lighthouse begins to decide.
-AWAY_S = (1.0, 5.0, 15.0, 25.0)
+AWAY_S = (1.0, 5.0, 18.0, 25.0)
 LOOK_S = 0.5
 HEAL_S = 300.0
 
@@ -139,12 +139,17 @@ class Blackouts:
         """Wait until all have made some steps together. Keep the holders' state if asked to."""
         until = time.monotonic() + HEAL_S
         seen = [len(member.steps) for member in self._members]
-        while not all(map(_trains_with_all, self._members, seen)):
+        while not (all(map(_trains_with_all, self._members, seen)) and self._are_all_served()):
             assert time.monotonic() < until, f"{self._job.status()}\n{self._job.describe()}"
             assert not any(member.has_ended for member in self._members), self._job.describe()
             self._pass(LOOK_S)
             if rivals := self._job.status().get("rivals"):
                 self._choose(rivals, holders)
+
+    def _are_all_served(self) -> bool:
+        """Groups train without a lighthouse, too, so their steps do not show that it has them."""
+        rows = self._job.status().get("members", [])
+        return sum(row["connected"] and row["state"] == "member" for row in rows) == GROUPS
 
     def _choose(self, rivals: list[dict], holders: list[Running]) -> None:
         names = {str(member.plan.group) for member in holders if not member.has_ended}

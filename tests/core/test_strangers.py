@@ -1,0 +1,390 @@
+"""A record never beats a living group that knows more. Members and lighthouse are real machines."""
+
+import dataclasses
+from typing import Any
+
+import msgspec
+import pytest
+
+from everstep.core.lighthouse.lighthouse import (
+    DrainGroup,
+    KeepState,
+    LighthouseMachine,
+    LinkMessage,
+)
+from everstep.core.member.replica_events import ReadyToJoin
+from everstep.core.messages import JournalRecord
+from everstep.core.rendezvous.node_messages import WorkerEnded
+from everstep.core.types import Lineage, RefusalCode
+from tests.core.stage import Stage
+
+WHOLE, GONE, DAMAGED = "whole", "gone", "damaged"
+
+
+class Job(Stage):
+    """A job whose groups have made their first step together."""
+
+    def __init__(self, *names: str) -> None:
+        super().__init__()
+        self._config = dataclasses.replace(self._config, address="host:1", unix_time_at_zero=3600.0)
+        self._clock = 0
+        self.do(f"groups {len(names)}", "lighthouse start", f"start {' '.join(names)}")
+        self.train(*names)
+
+    def do(self, *lines: str) -> None:
+        for line in lines:
+            self.run(line)
+
+    def train(self, *names: str, steps: int = 1) -> None:
+        """These settle in their quorum if they have not, and commit so many steps."""
+        everyone = " ".join(names)
+        for _ in range(steps):
+            unsettled = [name for name in names if not self.actors[name].replica.is_settled]
+            self.do(f"build {' '.join(unsettled)}", f"recover {everyone}", f"step {everyone}")
+
+    def join(self, newcomer: str, *members: str) -> None:
+        self.do(f"start {newcomer}")
+        self.train(*members)
+        self.train(*members, newcomer)
+
+    def blackout(self, journal: JournalRecord | str | None = WHOLE, dead: str = "") -> None:
+        """The lighthouse dies with these groups, and starts again a while later."""
+        self.do("lighthouse crash", *(f"kill {name}" for name in dead.split()))
+        for name in dead.split():
+            del self.actors[name]
+        self._clock += 100
+        self._config = dataclasses.replace(self._config, ids_above=self._clock)
+        if journal in (GONE, DAMAGED):
+            name = f"another{self._clock}"
+            self._config = dataclasses.replace(self._config, lighthouse=name, history=name)
+            self._disk = None
+        elif journal != WHOLE:
+            self._disk = journal
+        self.lighthouse = LighthouseMachine(
+            self._config, self._disk, is_doubtful=journal == DAMAGED
+        )
+        self._lighthouse_did(self.lighthouse.start(self.now))
+
+    def ask(self, *names: str) -> None:
+        """These connect again and again while they are refused, as their links would."""
+        for _ in range(4):
+            self.do(*(f"connect {name}" for name in names if not self.actors[name].link))
+
+    def operator(self, request: DrainGroup | KeepState) -> None:
+        self._feed_lighthouse(request)
+        self._deliver()
+
+    def _workers_of(self, process: str) -> tuple[str, ...]:
+        return (process,)
+
+    def held(self, name: str) -> Lineage | None:
+        return self.actors[name].replica.lineage
+
+    def is_let_in(self, name: str) -> bool:
+        return self.actors[name].replica.quorum is not None
+
+    @property
+    def record(self) -> JournalRecord:
+        return self._disk
+
+    @property
+    def status(self) -> Any:
+        return self.lighthouse.status(self.now)
+
+
+def after_a_return() -> tuple[Job, JournalRecord]:
+    """Return a job of a and b', and the record in which the return of b is only proposed."""
+    job = Job("a", "b")
+    job.do("kill b", "wait 1", "start b'")
+    proposed = job.record
+    job.train("a")
+    job.train("a", "b'", steps=5)
+    return job, proposed
+
+
+def assert_takes_over(job: Job, taker: str, holder: str, trained: Lineage | None) -> None:
+    job.ask(holder, taker)
+    job.do("wait 3")
+    assert job.held(holder) == trained
+    assert job.held(taker) is None
+    job.train(holder)
+    job.train(holder, taker)
+    assert job.held(taker) == job.held(holder)
+    assert (job.held(taker).history, job.held(taker).step) == (trained.history, trained.step + 2)
+
+
+# ---- a record never beats a living group that knows more
+
+
+def test_a_quorum_that_grew_is_written_as_real() -> None:
+    job, proposed = after_a_return()
+    assert job.record.current == proposed.proposals[-1]
+    assert job.record.proposals == ()
+
+
+@pytest.mark.parametrize("journal", ["whole", "only proposed", "from the first day", "damaged"])
+def test_the_only_holder_is_waited_for_however_late_it_is_heard(journal: str) -> None:
+    first_day = Job("a", "b").record
+    job, proposed = after_a_return()
+    trained = job.held("b'")
+    records = {"only proposed": proposed, "from the first day": first_day}
+    job.blackout(records.get(journal, journal), dead="a")
+    job.do("start a'", "wait 600")
+    assert not job.is_let_in("a'")
+    assert_takes_over(job, "a'", "b'", trained)
+
+
+def test_a_restart_makes_an_old_record_no_newer() -> None:
+    job = Job("a", "b", "c")
+    old = job.record
+    job.do("disconnect c", "wait 1")
+    job.train("a", "b", steps=5)
+    trained = job.held("a")
+    job.blackout(old)
+    job.do("connect c", "wait 11")
+    job.train("c", steps=9)
+    job.blackout()
+    job.ask("c", "a", "b")
+    assert job.record.newest > job.actors["a"].replica.quorum.id
+    assert job.held("a") == job.held("b") == trained
+    assert [rival["groups"] for rival in job.status["rivals"]] == [["c"], ["a", "b"]]
+
+
+@pytest.mark.parametrize("end", [("leave a", "wait 1"), ("new_history",)], ids=lambda end: end[0])
+def test_the_record_of_an_earlier_jobs_end_does_not_end_a_healthy_job(end: tuple[str, ...]) -> None:
+    job = Job("a")
+    job.do(*end, "kill a")
+    restored = job.record
+    assert restored.ended or restored.gives_up
+    job.do("groups 2", "start a' b")
+    job.train("a'", "b", steps=3)
+    job.blackout(restored)
+    job.ask("a'", "b")
+    assert [job.actors[name].replica.refusal for name in ("a'", "b")] == [None, None]
+    assert job.status["history"] == job.held("b").history
+    assert not job.status["ended"]
+
+
+@pytest.mark.parametrize("journal", [WHOLE, GONE])
+def test_a_group_that_was_cut_off_while_the_others_trained_on_gives_way(journal: str) -> None:
+    job = Job("a", "b")
+    job.do("disconnect b", "wait 1")
+    job.train("a", steps=5)
+    job.blackout(journal)
+    job.ask("b")
+    assert job.held("b") is not None, "not before a is heard"
+    assert_takes_over(job, "b", "a", job.held("a"))
+
+
+def test_a_group_that_was_cut_off_while_the_others_finished_is_told_so() -> None:
+    job = Job("a", "b")
+    job.do("disconnect b", "wait 1")
+    job.train("a")
+    job.do("leave a", "wait 1")
+    job.blackout(dead="a")
+    job.do("connect b")
+    assert job.actors["b"].replica.refusal.code is RefusalCode.JOB_ENDED
+
+
+def left_out_and_the_other_dies() -> Job:
+    job = Job("a", "b")
+    job.train("a", "b", steps=4)
+    job.do("disconnect b", "fail b", "wait 1")
+    job.train("a", steps=5)
+    job.blackout(dead="a")
+    job.ask("b")
+    return job
+
+
+def test_a_group_that_was_left_out_is_gone_on_from_when_all_that_went_on_are_dead() -> None:
+    job = left_out_and_the_other_dies()
+    trained = job.held("b")
+    job.do("start a'")
+    assert_takes_over(job, "a'", "b", trained)
+
+
+def test_a_checkpoint_with_more_steps_wins_over_a_group_that_was_left_out() -> None:
+    job = left_out_and_the_other_dies()
+    job.do("hold b")
+    job.do_start("a'")
+    job.actors["a'"].up.clear()
+    job._tell(job.actors["a'"], ReadyToJoin(start_step=8))
+    job.do("connect a'", "release b")
+    job.ask("b")
+    job.train("a'", "b")
+    assert job.held("b").step == 9
+
+
+def test_a_member_that_has_answered_a_round_of_a_later_epoch_is_not_deaf_to_the_next() -> None:
+    job = Job("a", "b")
+    old = job.record
+    job.blackout()
+    job.do("connect a", "fail a")
+    # The next lighthouse has an old record, and a clock that is behind.
+    job._clock = -100
+    job.blackout(old, dead="b")
+    job.do("start b'", "connect a")
+    assert_takes_over(job, "b'", "a", job.held("a"))
+
+
+# ---- nothing begins anew while somebody may hold the state
+
+
+def test_a_group_that_a_living_member_has_named_is_waited_for_over_a_restart() -> None:
+    job = Job("a", "b")
+    trained = job.held("b")
+    job.blackout(GONE)
+    job.do("connect a")
+    job.blackout(dead="a")
+    job.do("start a'", "wait 600")
+    assert not job.is_let_in("a'")
+    assert_takes_over(job, "a'", "b", trained)
+
+
+def test_a_process_without_state_names_the_groups_that_it_was_to_get_it_from() -> None:
+    job = Job("a")
+    job.do("start b")
+    job.train("a")
+    job.blackout(GONE)
+    job.do("connect b", "wait 600")
+    assert not job.is_let_in("b")
+    assert [missed["group"] for missed in job.status["missed"]] == ["a"]
+
+
+def test_a_death_that_an_agent_reports_ends_the_wait() -> None:
+    job = Job("a", "b")
+    job.blackout(dead="a b")
+    job.do("start a'", "wait 60")
+    assert not job.is_let_in("a'")
+    job._feed_lighthouse(LinkMessage(999, WorkerEnded("b/2", "SIGKILL")))
+    job.do("wait 6")
+    assert job.is_let_in("a'")
+
+
+def test_the_operator_gives_a_missed_group_up_by_drain_and_not_by_stop() -> None:
+    job = Job("a", "b")
+    job.blackout(dead="a b")
+    job.do("start a'", "wait 60")
+    job.operator(DrainGroup("b", is_stop=True))
+    job.do("wait 60")
+    assert not job.is_let_in("a'")
+    job.operator(DrainGroup("b"))
+    job.do("wait 6")
+    assert job.is_let_in("a'")
+
+
+def test_after_a_damaged_journal_a_history_begins_only_when_all_groups_have_started_anew() -> None:
+    job = Job("a", "b")
+    job.blackout(DAMAGED, dead="a b")
+    job.do("start a'", "wait 600")
+    assert not job.is_let_in("a'")
+    assert "`everstep new-history --job job --lighthouse host:1`" in job.status["waits"]
+    job.do("start b'")
+    assert job.is_let_in("a'")
+
+
+def test_people_are_told_who_is_missed_since_when_and_the_command_that_gives_it_up() -> None:
+    job = Job("a", "b")
+    job.do("wait 65")
+    job.blackout(dead="a")
+    job.do("start a'", "wait 30")
+    told = job.actors["a'"].replica.waiting_for
+    assert told == job.status["waits"]
+    assert "group b may hold the job's state, and has been missed since 01:01:05 UTC" in told
+    assert "`everstep drain b --job job --lighthouse host:1`" in told
+    assert [(missed["group"], missed["for_s"]) for missed in job.status["missed"]] == [("b", 30.0)]
+
+
+# ---- rivals
+
+
+def a_new_history_beside_trained_state() -> Job:
+    """The lighthouse knew of nobody, so a' has begun anew before b was heard."""
+    job = Job("a", "b")
+    job.train("a", "b", steps=9)
+    job.blackout(GONE, dead="a")
+    job.do("start a'", "wait 6")
+    job.train("a'", steps=2)
+    job.do("wait 1", "fail b")
+    job.ask("b")
+    return job
+
+
+def a_fork() -> Job:
+    """An old record has let a' go on alone, although b had done so."""
+    job = Job("a'", "b")
+    old = job.record
+    job.do("disconnect a'", "wait 1")
+    job.train("b", steps=9)
+    job.blackout(old)
+    job.do("connect a'", "wait 11")
+    job.train("a'", steps=2)
+    job.do("wait 1")
+    job.ask("b")
+    return job
+
+
+RIVALS = pytest.mark.parametrize("rivals", [a_new_history_beside_trained_state, a_fork])
+
+
+@RIVALS
+def test_rival_states_are_both_named_and_neither_is_overwritten(rivals: Any) -> None:
+    job = rivals()
+    held = job.held("a'"), job.held("b")
+    assert job.status["rivals"] == [
+        {"groups": ["a"], "step": held[0].step},
+        {"groups": ["b"], "step": 10},
+    ]
+    for group in "ab":
+        assert f"`everstep keep {group} --job job --lighthouse host:1`" in job.status["choice"]
+    for journal in (WHOLE, GONE):
+        job.blackout(journal)
+        job.ask("a'", "b")
+        job.do("wait 3")
+        assert (job.held("a'"), job.held("b")) == held
+
+
+@RIVALS
+@pytest.mark.parametrize(("kept", "other"), [("a'", "b"), ("b", "a'")])
+def test_the_state_that_the_operator_keeps_is_taken_over_by_the_others(
+    rivals: Any, kept: str, other: str
+) -> None:
+    job = rivals()
+    trained = job.held(kept)
+    job.operator(KeepState(kept.rstrip("'")))
+    job.blackout()
+    assert_takes_over(job, other, kept, trained)
+
+
+@RIVALS
+def test_a_rival_is_gone_on_from_when_the_served_state_dies(rivals: Any) -> None:
+    job = rivals()
+    job.do("kill a'", "wait 1", "start a''")
+    assert_takes_over(job, "a''", "b", job.held("b"))
+
+
+@RIVALS
+def test_new_history_wins_over_both(rivals: Any) -> None:
+    job = rivals()
+    job.do("new_history")
+    job.blackout()
+    job.ask("b")
+    for name in ("a'", "b"):
+        assert job.actors[name].replica.refusal.code is RefusalCode.JOB_ENDED
+
+
+@pytest.mark.parametrize("journal", [WHOLE, DAMAGED])
+def test_new_history_wins_over_a_group_that_is_heard_only_later(journal: str) -> None:
+    job = Job("a", "b")
+    job.blackout(journal, dead="a")
+    job.do("start a'", "wait 30", "new_history", "wait 6")
+    job.train("a'")
+    assert_takes_over(job, "b", "a'", job.held("a'"))
+
+
+def test_an_epoch_that_no_vote_could_carry_closes_the_link_and_changes_nothing() -> None:
+    job = Job("a")
+    hello = job.actors["a"].replica.hello()
+    beyond = msgspec.structs.replace(hello.round, epoch=1 << 40)
+    job._feed_lighthouse(LinkMessage(999, msgspec.structs.replace(hello, round=beyond)))
+    assert job.status["epoch"] == 1
