@@ -1,5 +1,6 @@
 """The lighthouse dies, is stopped, or loses its memory, while real groups train."""
 
+import os
 import resource
 import signal
 import time
@@ -200,6 +201,49 @@ def test_a_journal_that_cannot_be_written_holds_the_round_back_until_it_can(
         assert not job.violations()
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("journal", ["whole", "touched", "gone"])
+def test_the_only_holder_is_heard_late_after_a_return_and_the_trained_weights_stay(
+    spawn: Spawner, tmp_path: Path, journal: str
+) -> None:
+    """Without a journal a new history begins first, and the operator keeps the trained state."""
+    with OutageJob(spawn, 2, tmp_path / "state", join_timeout_s=1.0) as job:
+        job.start_all()
+        job.until(lambda: all(m.participants == 2 for m in job.living()), "both train")
+        job.kill_group(1)
+        holder = job.start(1)
+        job.until(lambda: len(holder.steps) > 20, "it is back")
+        job.kill_lighthouse()
+        os.kill(holder.process.pid, signal.SIGSTOP)
+        job.kill_group(0)
+        trained, logs = holder.step, len(holder.logs)
+        (file,) = (tmp_path / "state").glob("*.journal")
+        if journal == "touched":
+            file.chmod(0o660)
+        elif journal == "gone":
+            file.unlink()
+        job.start_lighthouse()
+        fresh = job.start(0, seed=99, pace_s=0.01)
+        if journal == "gone":
+            job.until_steps([fresh], 5)
+            os.kill(holder.process.pid, signal.SIGCONT)
+            job.until(
+                lambda: all(said(m, "`everstep keep 1 --job default") for m in (fresh, holder)),
+                "both are told of the choice",
+            )
+            keeping = spawn(["-m", "everstep.cli", "keep", "1", "--lighthouse", job.address])
+            assert keeping.wait() == 0, keeping.output()
+        else:
+            job.until(lambda: said(fresh, "`everstep drain 1 --job default"), "it is told")
+            assert not fresh.steps
+            os.kill(holder.process.pid, signal.SIGCONT)
+        job.until(lambda: fresh.participants == 2 and holder.step > trained + 5, "both train again")
+        job.stop()
+        assert not any(line.startswith(("recovered", "evicted")) for line in holder.logs[logs:])
+        assert fresh.steps[-1]["digest"] == holder.steps[-1]["digest"]
+        assert_nothing_lost([holder])
+
+
 def test_a_lighthouse_and_a_group_die_and_an_old_journal_is_put_back_and_no_trained_weight_is_lost(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -275,7 +319,8 @@ def test_while_one_of_them_is_missing_nothing_begins_beside_the_others(
         waiting = job.living()
         job.start_lighthouse(tmp_path / "another")
         job.until(
-            lambda: all(said(m, "missing: 2") for m in waiting), "they are told who is missing"
+            lambda: all(said(m, "group 2 may hold the job's state") for m in waiting),
+            "they are told who is missing",
         )
         joiner = job.start(3)
         job.until(

@@ -194,6 +194,8 @@ class Founding:
         first = state.new_quorum(members)
         founder = next(member for member in first.member_ids if steps[member] == start_step)
         init_sync = any(peer.hello.init_sync for peer in peers)
+        for peer in peers:
+            peer.holds_state = peer.member == founder or not init_sync
         state.history = f"{state.config.history}-{first.id}"
         state.enter(first)
         state.is_founding, state.ended, state.gives_up = True, False, False

@@ -105,7 +105,7 @@ function details(group, now) {
 function trouble(group, now) {
   const why = group.why ? `: ${group.why}` : "";
   return h("div", { class: `trouble ${toneOf(group.state)}` },
-    h("p", {}, h("b", {}, `${titleOf(group.name)}: ${group.state}`), ` for ${span(now.at - group.since)}${why}`),
+    h("p", {}, h("b", {}, `${titleOf(group.name)}: ${group.state}`), marked(` for ${span(now.at - group.since)}${why}`)),
     group.next && h("p", { class: "dim" }, "Next: ", marked(group.next.replace("HOST:PORT", location.host || "HOST:PORT")), " ", details(group, now)));
 }
 
@@ -207,7 +207,7 @@ function showJob(now) {
   const stop = () => confirmThen("Let every group leave at the next step boundary? The job ends.", "stop", { job });
   show(
     headline(now),
-    now.why && h("p", { class: now.state === "training" ? "busy" : toneOf(now.state) }, now.why),
+    now.why && h("p", { class: now.state === "training" ? "busy" : toneOf(now.state) }, marked(now.why)),
     goodput(now),
     now.slow.slice(0, 5).map(({ group, why: how }) => h("p", { class: "busy" }, `Group ${group} is slow: ${how}`)),
     now.state !== "finished" && inTrouble.slice(0, 5).map((group) => trouble(group, now)),

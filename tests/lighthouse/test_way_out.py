@@ -1,0 +1,99 @@
+"""While a job waits for people, they are told a command, and that command ends the wait."""
+
+import re
+import shlex
+import urllib.request
+
+import pytest
+
+from everstep import cli
+from everstep.config import LighthouseSettings
+from everstep.lighthouse.app import Lighthouse
+from tests.link.parties import Member
+from tests.support.relay import Relay
+from tests.support.waiting import wait_until
+
+JOB = "night run; x"
+
+
+@pytest.fixture
+def everstep(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
+    """Return a function that runs a command line, and returns its exit code and all it printed."""
+    for name in ("EVERSTEP_TOKEN", "EVERSTEP_TOKEN_FILE", "EVERSTEP_LIGHTHOUSE"):
+        monkeypatch.delenv(name, raising=False)
+
+    def run(line: str) -> tuple[int, str]:
+        monkeypatch.setattr("sys.argv", shlex.split(line))
+        try:
+            code = cli.main()
+        except SystemExit as end:
+            code = end.code
+        printed = capsys.readouterr()
+        return code or 0, printed.out + printed.err
+
+    return run
+
+
+def where(lighthouse: Lighthouse) -> str:
+    return f"--job {shlex.quote(JOB)} --lighthouse {lighthouse.address}"
+
+
+def commands_in(text: str) -> list[str]:
+    return re.findall(r"`(everstep [^`]*)`", text)
+
+
+def page_of(lighthouse: Lighthouse) -> str:
+    url = f"{lighthouse.url}/api/v1/report?job=night%20run%3B%20x"
+    with urllib.request.urlopen(url, timeout=10.0) as response:
+        return response.read().decode()
+
+
+def test_a_missed_group_is_named_everywhere_with_the_command_that_gives_it_up(everstep) -> None:
+    with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
+        with Member(lighthouse.url, "b", job_id=JOB) as holder:
+            wait_until(lambda: holder.replica.lineage, what="b holds the state")
+        with Member(lighthouse.url, "a", job_id=JOB) as newcomer:
+            wait_until(lambda: "missed" in newcomer.replica.waiting_for, what="a is told")
+            drain = f"everstep drain b {where(lighthouse)}"
+            _, status = everstep(f"everstep status {where(lighthouse)}")
+            _, why_a = everstep(f"everstep why a {where(lighthouse)}")
+            for text in (newcomer.replica.waiting_for, status, why_a, page_of(lighthouse)):
+                assert re.search(r"group b may hold .* missed since \d\d:\d\d:\d\d UTC", text)
+                assert drain in commands_in(text)
+            _, why_b = everstep(f"everstep why b {where(lighthouse)}")
+            assert "the job waits for it" in why_b
+            assert drain in commands_in(why_b)
+            assert everstep(drain) == (
+                0,
+                "group b is given up: the job does not wait for it any more\n",
+            )
+            wait_until(lambda: newcomer.replica.lineage, what="a begins")
+
+
+def test_rival_states_are_named_everywhere_with_the_commands_that_keep_them(everstep) -> None:
+    with (
+        Lighthouse.in_thread(LighthouseSettings(port=0)) as lost,
+        Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse,
+        Relay(lost.address) as relay,
+        Member(f"http://{relay.address}", "old", job_id=JOB) as old,
+        Member(lighthouse.url, "new", job_id=JOB) as new,
+    ):
+        wait_until(lambda: old.replica.lineage and new.replica.lineage, what="each has a state")
+        trained = old.replica.lineage
+        keep = f"everstep keep old {where(lighthouse)}"
+        code, said = everstep(keep)
+        assert code != 0
+        assert "nothing to choose" in said
+        relay.point_at(lighthouse.address)
+        for member in (old, new):
+            member.events.expect("log", lambda seen: seen.value == "operator needed")
+        _, status = everstep(f"everstep status {where(lighthouse)}")
+        _, why = everstep(f"everstep why old {where(lighthouse)}")
+        for text in (status, why, page_of(lighthouse)):
+            assert {keep, f"everstep keep new {where(lighthouse)}"} <= set(commands_in(text))
+        code, said = everstep(f"everstep keep nobody {where(lighthouse)}")
+        assert code != 0
+        assert keep in commands_in(said)
+        assert everstep(keep)[0] == 0
+        wait_until(lambda: new.replica.lineage is None, what="new gives way")
+        assert old.replica.lineage == trained
