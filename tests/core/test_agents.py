@@ -53,11 +53,11 @@ def test_a_node_keeps_a_bounded_number_of_ends() -> None:
 def test_the_lighthouse_keeps_a_bounded_number_of_ends_and_fences() -> None:
     book = WorkerBook()
     for n in range(KEPT_MAX + 10):
-        book.condemn([f"c{n}"])
+        book.condemn([f"c{n}"], "h")
         assert book.ended(f"w{n}", "SIGKILL")
     assert book.why_ended(["w0"]) == ""
     assert book.why_ended([f"w{KEPT_MAX + 9}"]) == "SIGKILL"
-    assert book.to_fence(["c0", f"c{KEPT_MAX + 9}"]) == [f"c{KEPT_MAX + 9}"]
+    assert book.to_fence(["c0", f"c{KEPT_MAX + 9}"], "h") == [f"c{KEPT_MAX + 9}"]
 
 
 def test_a_worker_whose_agent_is_back_on_another_link_outlives_the_end_of_the_first() -> None:

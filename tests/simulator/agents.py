@@ -44,6 +44,7 @@ class Agent:
         self._up: Channel | None = None
         self._down: Channel | None = None
         self._is_connecting = False
+        self._cut_off_until = 0.0
 
     def _new_machine(self) -> NodeMachine:
         return NodeMachine("", NodeSpec(node_id=self._name, nonce=self._name))
@@ -53,7 +54,7 @@ class Agent:
     def connect(self) -> None:
         if self._link is not None:
             return
-        if not self._world.lighthouse.is_up:
+        if not self._world.lighthouse.is_up or self._world.now < self._cut_off_until:
             if not self._is_connecting:
                 self._is_connecting = True
                 self._world.after(RECONNECT_S, self._try_again)
@@ -77,6 +78,10 @@ class Agent:
             "notice_of_death", lambda: self._world.lighthouse.agent(LinkClosed(link))
         )
         self._world.after(reconnect_after, self.connect)
+
+    def cut_off(self, until: float) -> None:
+        self._cut_off_until = until
+        self.link_lost()
 
     def stall(self, seconds: float) -> None:
         """It answers too late, and reports late."""

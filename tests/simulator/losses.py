@@ -1,7 +1,7 @@
 """Watches what a lighthouse decides about state that living processes hold.
 
-I8: a process is told to give its state up only if another one holds what became of that state, or
-has finished with it, or the operator has said so.
+I8: a process is ended, or told to give its state up, only if another one holds what became of that
+state, or has finished with it, or the operator has said so.
 
 I9: no history is founded while a living process holds trained state, if the lighthouse's record or
 a Hello has named that process.
@@ -26,8 +26,10 @@ from everstep.core.messages import (
     Publish,
     Refused,
     Send,
+    SendToNodes,
     Switch,
 )
+from everstep.core.rendezvous.node_messages import Fence
 from everstep.core.status.events import EventKind
 from everstep.core.types import Lineage, MemberId, RefusalCode, Report
 from tests.simulator.checkers import Violation
@@ -72,6 +74,8 @@ class LossWatch:
                     for process in filter(None, map(self.linked.get, links)):
                         if member in (None, process.replica.member):
                             self._check_giving_way(process)
+                case SendToNodes(Fence(worker)):
+                    self._check_fence(worker)
                 case Persist(record):
                     self._record = record
                 case Send(Switch(quorum_id)):
@@ -97,6 +101,12 @@ class LossWatch:
         others = [q for q in (*self._world.living(), *self.linked.values()) if q is not process]
         if not any(self._carries_on(other, lineage) for other in others):
             raise Violation(f"I8 {process.name} must give up {lineage}, which nobody carries on")
+
+    def _check_fence(self, worker: str) -> None:
+        """A stopped process is ended for that: its agent answers, and it does not."""
+        for process in self._world.living():
+            if process.name == worker and self._world.now >= process.frozen_until:
+                self._check_giving_way(process)
 
     def _check_grant(self, survivor: "Party") -> None:
         lineage, quorum = survivor.replica.lineage, survivor.replica.quorum

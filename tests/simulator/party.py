@@ -102,9 +102,11 @@ class Party(abc.ABC):
             self._world.after(delay, self.connect)
 
     def cut_off(self, seconds: float) -> None:
-        """It reaches no lighthouse for so long. It still reaches the other groups."""
+        """Its node reaches no lighthouse for so long. It still reaches the other groups."""
         self._cut_off_until = max(self._cut_off_until, self._world.now + seconds)
         self.link_lost("cut off")
+        if self._world.agents.are_there:
+            self._world.agents.of(self).cut_off(self._cut_off_until)
 
     def link_ends(self, link: int, detail: str) -> None:
         """The other side is gone; what it had sent arrives first."""

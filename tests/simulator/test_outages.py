@@ -139,6 +139,35 @@ def test_a_lighthouse_that_lets_the_record_beat_the_living_is_caught(
     pytest.fail("no seed catches it")
 
 
+def a_new_history_begins_beside_who_was_left_out(story: Story) -> None:
+    story.processes["g1"].cut_off(12.0)
+    story.wait(5.0)
+    story.die_and_return("g0")
+    story.wait(8.0)
+
+
+@pytest.mark.parametrize("plot", [who_went_on_dies, a_new_history_begins_beside_who_was_left_out])
+def test_no_agent_ends_a_group_that_was_left_out_once_those_are_dead_that_went_on(plot) -> None:
+    for seed in range(4):
+        outcome = Story(seed, plot, groups=2, agents=True).run()
+        assert outcome.verdict == "ok", str(outcome)
+
+
+def test_no_agent_ends_a_group_for_an_old_record_that_has_never_heard_it() -> None:
+    def plot(story: Story) -> None:
+        old = story.lighthouse.disk
+        story.processes["g0"].cut_off(6.0)
+        story.wait(5.0)
+        story.blackout(old, g1="is heard late")
+        # The agent is back a moment before its worker.
+        story.agents.of(story.processes["g1"]).cut_off(story.now + 23.0)
+        story.wait(26.0)
+
+    for seed in range(4):
+        outcome = Story(seed, plot, groups=2, agents=True).run()
+        assert outcome.verdict == "ok", str(outcome)
+
+
 @pytest.mark.parametrize("groups", [2, pytest.param(3, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("journal", dict.fromkeys(JOURNALS))
 def test_whoever_dies_with_the_lighthouse_or_is_heard_late_nothing_is_lost(

@@ -58,6 +58,9 @@ class Admission:
         out: list[Effect] = []
         if refusal is None:
             refusal, out = self._strangers.judge(hello, now)
+            if refusal is not None:
+                # It is told what becomes of it, so its agent need not end it.
+                self._workers.came(hello.workers)
         if refusal is None:
             warning = self._warn_if_one_more(link, hello)
             return out + self._place(link, hello, now) + warning

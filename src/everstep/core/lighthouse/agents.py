@@ -78,7 +78,8 @@ class WorkerBook:
         self.agent_of: dict[str, int] = {}  # the link of the agent that runs this worker
         self.workers_of: dict[int, tuple[str, ...]] = {}  # by the link of their agent
         self._ended: dict[str, str] = Newest(KEPT_MAX)
-        self._condemned: dict[str, None] = Newest(KEPT_MAX)
+        # With the history that went on without each.
+        self._condemned: dict[str, str] = Newest(KEPT_MAX)
         self._finishers: frozenset[str] = frozenset()
         self._finished_under: frozenset[int] = frozenset()
         self.left_out: dict[str, None] = Newest(KEPT_MAX)  # groups that the others went on without
@@ -142,11 +143,11 @@ class WorkerBook:
                 )
         return ""
 
-    def condemn(self, workers: Iterable[str]) -> list[str]:
+    def condemn(self, workers: Iterable[str], history: str) -> list[str]:
         """Have these workers killed. Returns those that still live. An absent agent is told when it is back."""
         living = [worker for worker in workers if worker not in self._ended]
         for worker in living:
-            self._condemned[worker] = None
+            self._condemned[worker] = history
         return living
 
     def came(self, workers: Iterable[str]) -> None:
@@ -154,8 +155,9 @@ class WorkerBook:
         for worker in workers:
             self._condemned.pop(worker, None)
 
-    def to_fence(self, workers: Iterable[str]) -> list[str]:
-        return [worker for worker in workers if worker in self._condemned]
+    def to_fence(self, workers: Iterable[str], history: str) -> list[str]:
+        """Return those of the workers that this history has gone on without."""
+        return [worker for worker in workers if self._condemned.get(worker) == history]
 
 
 class Agents:
@@ -200,7 +202,7 @@ class Agents:
         match message:
             case WorkersRunning(workers):
                 self._book.runs(link, workers)
-                return self._fence(self._book.to_fence(workers))
+                return self._fence_late(workers)
             case WorkerEnded():
                 return self._worker_ended(message, now)
             case Vouched(worker, process_state):
@@ -335,11 +337,21 @@ class Agents:
                     for w in self._state.workers_of(member)
                     if w and self._roster.running_as(w) is peer
                 ]
+                if peer is None:
+                    # It has not said what it holds, and that may be more than the record knows. It
+                    # is ended only if it stands still: its agent is here, and it is not.
+                    theirs = [worker for worker in theirs if worker in self._book.agent_of]
                 if cause is not Cause.SUPERSEDED:
                     self._note_how_others_went_on(member)
-                out += self._fence(self._book.condemn(theirs))
+                out += self._fence(self._book.condemn(theirs, self._state.history))
         self._state.left_out.clear()
         return out
+
+    def _fence_late(self, workers: Iterable[str]) -> list[Effect]:
+        """An agent is back. If those that went on have died since, its workers' state counts."""
+        state = self._state
+        condemned = self._book.to_fence(workers, state.history)
+        return self._fence(condemned) if condemned and (state.ended or state.has_holder()) else []
 
     def _fence(self, workers: Iterable[str]) -> list[Effect]:
         out: list[Effect] = []
