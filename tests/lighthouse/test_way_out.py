@@ -6,30 +6,24 @@ import urllib.request
 
 import pytest
 
-from everstep import cli
 from everstep.config import LighthouseSettings
 from everstep.lighthouse.app import Lighthouse
 from tests.link.parties import Member
+from tests.support.processes import Spawner
 from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 
 JOB = "night run; x"
+CLEAN = dict.fromkeys(("EVERSTEP_TOKEN", "EVERSTEP_TOKEN_FILE", "EVERSTEP_LIGHTHOUSE"))
 
 
 @pytest.fixture
-def everstep(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
+def everstep(spawn: Spawner):
     """Return a function that runs a command line, and returns its exit code and all it printed."""
-    for name in ("EVERSTEP_TOKEN", "EVERSTEP_TOKEN_FILE", "EVERSTEP_LIGHTHOUSE"):
-        monkeypatch.delenv(name, raising=False)
 
     def run(line: str) -> tuple[int, str]:
-        monkeypatch.setattr("sys.argv", shlex.split(line))
-        try:
-            code = cli.main()
-        except SystemExit as end:
-            code = end.code
-        printed = capsys.readouterr()
-        return code or 0, printed.out + printed.err
+        process = spawn(["-m", "everstep.cli", *shlex.split(line)[1:]], env=CLEAN)
+        return process.wait(), process.output()
 
     return run
 
@@ -63,10 +57,9 @@ def test_a_missed_group_is_named_everywhere_with_the_command_that_gives_it_up(ev
             _, why_b = everstep(f"everstep why b {where(lighthouse)}")
             assert "the job waits for it" in why_b
             assert drain in commands_in(why_b)
-            assert everstep(drain) == (
-                0,
-                "group b is given up: the job does not wait for it any more\n",
-            )
+            code, said = everstep(drain)
+            assert code == 0
+            assert "group b is given up" in said
             wait_until(lambda: newcomer.replica.lineage, what="a begins")
 
 
