@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
+from torch.utils.data import DataLoader
 
 import everstep as es
+from everstep.integrations.trainer import SharedLoader
 from everstep.monitor import RankMonitorClient, RankMonitorClientError
 from everstep.monitor.beats import Beats
 from everstep.train import formats
@@ -98,6 +100,22 @@ def test_a_state_of_a_newer_release_is_refused_with_that_reason(name: str, tmp_p
         dcp.load({name: part(name)}, checkpoint_id=tmp_path)
 
 
+def test_a_trainers_position_of_a_newer_release_is_not_taken_for_a_bare_epoch() -> None:
+    loader = SharedLoader(es.Manager(), DataLoader(range(8), batch_size=2), seed=0)
+    newer = {"epoch": 1, formats.KEY: loader.position()[formats.KEY] + 1}
+    with pytest.raises(es.ConfigError, match="a newer release of Everstep wrote it"):
+        loader.go_on(newer)
+
+
+def test_the_timeouts_that_both_releases_saved_open() -> None:
+    observed = {"step": {"count": 16, "longest_s": 0.5}}
+    saved = {"version": 1, "timeouts": {"<heartbeat>": 30.0, "step": 2.5}, "observed": observed}
+    client = RankMonitorClient(beats=Beats())
+    client.load_state_dict(saved)
+    assert (client.hb_timeouts.subsequent, client.section_timeouts.section) == (30.0, {"step": 2.5})
+    assert client.state_dict()["observed"]["step"]["count"] == 16
+
+
 def test_the_timeouts_of_a_newer_release_are_refused_with_that_reason() -> None:
     client = RankMonitorClient(beats=Beats())
     state = client.state_dict()
@@ -129,8 +147,6 @@ def test_torch_still_refuses_a_checkpoint_that_lacks_a_part(missing: str, tmp_pa
 
 
 def test_a_state_with_its_version_opens_with_torchs_safe_load(tmp_path: Path) -> None:
-    torch.save({name: part(name).state_dict() for name in PARTS[:3]}, tmp_path / "state.pt")
-    for name, state in torch.load(tmp_path / "state.pt", weights_only=True).items():
-        assert state == part(name).state_dict() | {
-            key: state[key] for key in state.keys() & {"time"}
-        }
+    states = {name: part(name).state_dict() for name in ("manager", "sampler", "loader")}
+    torch.save(states, tmp_path / "state.pt")
+    assert torch.load(tmp_path / "state.pt", weights_only=True) == states
