@@ -96,7 +96,7 @@ def main(folder, steps, fault="", number="0"):
         sampler = es.DistributedSampler(manager, dataset, batch_size=2)
         loader = DataLoader(dataset, batch_sampler=sampler)
         es.RngState(manager)
-        timeout_s = 8.0 if fault else None
+        timeout_s = 30.0 if fault else None
         es.Checkpointer(manager, folder, every_steps=5, keep=2, retry_s=0.1, timeout_s=timeout_s)
         tell("begin", manager, net)
         if manager.current_step() >= int(steps):

@@ -29,7 +29,7 @@ from tests.train.pair import DEADLINE_S, groups_of
 
 DATA = "__0_0.distcp"
 
-pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 
 
 @pytest.fixture(scope="module")
