@@ -120,6 +120,9 @@ class FaultyGroup(ProcessGroupWithVotes):
         self._real.abort(up_to)
         self.aborted.set()
 
+    def warm_up(self) -> None:
+        self._real.warm_up()
+
     def release_previous(self) -> None:
         self._strike("offer")
         self._real.release_previous()
