@@ -90,6 +90,17 @@ def test_the_wheel_ships_the_package_its_type_marker_and_its_license(wheel: Path
     }
 
 
+def test_the_wheel_has_the_simulator_that_the_first_release_offered(
+    wheel: Path, tmp_path: Path
+) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(tmp_path)
+    # The current folder comes first in the path, so this is the wheel's package.
+    command = [sys.executable, "-m", "everstep.sim", "--seed", "7"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.stdout.startswith("seed 7"), done.stderr
+
+
 def test_the_wheel_is_pure_python_and_runs_from_3_10_on(wheel: Path) -> None:
     assert wheel.name.endswith("-py3-none-any.whl")
     with zipfile.ZipFile(wheel) as archive:

@@ -1,4 +1,4 @@
-"""What the lighthouse does with a group of another release, and with a last group that is drained."""
+"""What the lighthouse does with a group of another release, and with a drained last group."""
 
 import msgspec
 import pytest

@@ -13,6 +13,7 @@ import everstep as es
 from everstep.config import LighthouseSettings
 from tests.releases import recorded
 from tests.support.processes import Spawned, Spawner
+from tests.support.waiting import wait_until
 from tests.test_docs import RUN_SNIPPETS
 
 DEADLINE_S = 240.0
@@ -98,7 +99,7 @@ def test_a_group_joins_later_in_each_example_of_a_live_recovery(
     example = recorded.program(release, "example-train_ddp_lcr")
     with es.Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
         first = group(spawn, lighthouse.address, 0, 1, example, "--steps-together", 20)
-        first.expect_line("step", DEADLINE_S)
+        wait_until(lambda: "1 groups" in first.stderr_path.read_text(), DEADLINE_S)
         second = group(spawn, lighthouse.address, 1, 1, example, "--steps-together", 20)
         assert (second.wait(DEADLINE_S), first.wait(DEADLINE_S)) == (0, 0), second.output()
 

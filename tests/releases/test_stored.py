@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.utils.data import DataLoader
 
 import everstep as es
@@ -70,6 +71,25 @@ def test_the_goodput_of_a_release_opens_with_its_checkpoint() -> None:
     began_at, _, training_s, *_ = state["manager"]["time"]
     assert began_at > 0
     assert training_s > 0
+
+
+def test_a_state_without_a_version_opens_at_any_depth(tmp_path: Path) -> None:
+    """torchtitan has the state of a loader there."""
+    old = part("loader").state_dict() | {"next": 1}
+    del old[formats.KEY]
+    dcp.save({"dataloader": {"rank 0": old, "groups": 2}}, checkpoint_id=tmp_path)
+    loader = part("loader")
+    state = {"dataloader": {"rank 0": loader.state_dict(), "groups": 0}}
+    dcp.load(state, checkpoint_id=tmp_path)
+    loader.load_state_dict(state["dataloader"]["rank 0"])
+    assert loader.state_dict()["next"] == 1
+
+
+def test_torchs_tools_read_a_large_numpy_array_as_they_did(tmp_path: Path) -> None:
+    stored_jobs.by_checkpointer(tmp_path, 2)
+    dcp_to_torch_save(tmp_path / "step-2", tmp_path / "all.pt")
+    counts = torch.load(tmp_path / "all.pt", weights_only=False)["seen"]["counts"]
+    assert counts.tolist() == [2] * 2000
 
 
 # ---- formats

@@ -2,6 +2,7 @@
 
 import io
 import re
+import shutil
 import signal
 import subprocess
 import tarfile
@@ -54,6 +55,30 @@ with manager:
         if result:
             print(f"step {result.step} groups {result.participants} from {before}")
 """
+SHARDED = """
+import sys
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader
+import everstep as es
+
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+net, inputs = fully_shard(torch.nn.Linear(4, 4)), torch.randn(256, 4)
+with es.Manager(min_replicas=2) as manager:
+    model = es.DistributedDataParallel(manager, net)
+    optimizer = es.Optimizer(manager, torch.optim.AdamW(net.parameters(), lr=0.05))
+    sampler = es.DistributedSampler(manager, inputs, batch_size=4)
+    es.Checkpointer(manager, sys.argv[1], every_steps=3)
+    first = manager.current_step()
+    for batch in sampler.batches(DataLoader(inputs, batch_sampler=sampler)):
+        optimizer.zero_grad()
+        (model(batch) - 1).square().mean().backward()
+        if optimizer.step().step == 6:
+            break
+    print("from", first, "to", *net.weight.full_tensor().flatten().tolist())
+"""
 
 
 class Cluster:
@@ -81,6 +106,10 @@ class Cluster:
         process = self._spawn(arguments, env=self._of(release), until_teardown=True)
         self.address = process.read_line(DEADLINE_S)
         return process
+
+    def run(self, release: str, *arguments: object) -> Spawned:
+        command = ["-m", "everstep.cli", "run", *map(str, arguments)]
+        return self._spawn(command, env=self._of(release) | {"OMP_NUM_THREADS": "1"})
 
     def worker(self, group: int, groups: int, release: str = "", **more: str) -> Spawned:
         env = {"EVERSTEP_LIGHTHOUSE": self.address, "OMP_NUM_THREADS": "1"}
@@ -127,6 +156,23 @@ def test_a_job_of_a_release_is_stopped_and_goes_on_today_with_its_journal_and_ch
     # Each step of AdamW has moved the bias by about its learning rate.
     initial = float(workers[0].stdout_path.read_text().splitlines()[0].split()[-1])
     assert initial - float(bias) == pytest.approx(1e-3 * (int(step) - 1), rel=0.1)
+
+
+def test_a_sharded_job_of_the_second_release_ends_today_as_it_did_then(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    cluster, script, folder = Cluster(spawn, tmp_path), tmp_path / "train.py", tmp_path / "saved"
+    script.write_text(SHARDED)
+
+    def train(release: str) -> tuple[int, list[float]]:
+        job = cluster.run(release, "--replica-groups", 2, "--nproc-per-node", 2, script, folder)
+        _, first, _, *weights = job.expect_line("from ", DEADLINE_S).split()
+        assert job.wait(DEADLINE_S) == 0, job.output()
+        return int(first), [float(weight) for weight in weights]
+
+    _, then = train("0.2.0")
+    shutil.rmtree(folder / "step-6")
+    assert train("") == (3, pytest.approx(then, abs=1e-5))
 
 
 def test_a_worker_of_a_newer_release_waits_beside_a_job_that_trains_on(

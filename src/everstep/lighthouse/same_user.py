@@ -43,7 +43,7 @@ def _names_loopback(host: str) -> bool:
 
 
 def _as_in_table(host: str, port: int) -> str:
-    """Write an address as the kernel does: in hex, as words of four bytes in the machine's order."""
+    """Write an address as the kernel does: in hex, as four-byte words in the machine's order."""
     packed = ipaddress.ip_address(host).packed
     words = (int.from_bytes(packed[at : at + 4], sys.byteorder) for at in range(0, len(packed), 4))
     return "".join(f"{word:08X}" for word in words) + f":{port:04X}"

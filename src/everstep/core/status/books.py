@@ -47,7 +47,7 @@ class Books:
         group.current, group.heard_at = spent, now
 
     def status(self) -> dict[str, dict[str, float]]:
-        """Return each group's seconds until it was last heard of. `wall_s` is the sum of the rest."""
+        """Return each group's seconds until it was last heard of. `wall_s` is their sum."""
         return {name: _seconds(group) for name, group in self._groups.items()}
 
 
