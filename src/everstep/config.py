@@ -194,7 +194,15 @@ NCCL_VARIABLES = {
 # These give way to the user's values. With a flight recorder torch's watchdog imports Python
 # modules on its own thread after an error. Without a timeout a communicator that never connects
 # keeps a thread for half an hour. Both are so up to torch 2.14.
-NCCL_DEFAULTS = {"TORCH_NCCL_TRACE_BUFFER_SIZE": "0", "TORCH_NCCL_NONBLOCKING_TIMEOUT": "300"}
+NCCL_DEFAULTS = {"TORCH_FR_BUFFER_SIZE": "0", "TORCH_NCCL_NONBLOCKING_TIMEOUT": "300"}
+
+
+def _missing_nccl_defaults(environ: Mapping[str, str]) -> dict[str, str]:
+    given = set(environ)
+    # This is the older name of that variable, and torch prefers the newer one.
+    if "TORCH_NCCL_TRACE_BUFFER_SIZE" in given:
+        given.add("TORCH_FR_BUFFER_SIZE")
+    return {name: value for name, value in NCCL_DEFAULTS.items() if name not in given}
 
 
 def with_nccl_variables(environ: Mapping[str, str]) -> dict[str, str]:
@@ -206,7 +214,7 @@ def with_nccl_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """
     needed = dict(NCCL_VARIABLES)
     del needed["TORCH_NCCL_ASYNC_ERROR_HANDLING"]
-    return {**NCCL_DEFAULTS, **environ, **needed}
+    return {**environ, **_missing_nccl_defaults(environ), **needed}
 
 
 def manager_settings(
@@ -232,9 +240,7 @@ def manager_settings(
     # The groups that the script has made already were made with these values.
     nccl_environment = {name: value for name, value in env.items() if name.startswith("TORCH_")}
     if others.get("backend") == "nccl" and environ is None:
-        os.environ.update(NCCL_VARIABLES)
-        for name, value in NCCL_DEFAULTS.items():
-            os.environ.setdefault(name, value)
+        os.environ.update(NCCL_VARIABLES | _missing_nccl_defaults(os.environ))
     address = lighthouse
     if address is None:
         address = spelling.variable(env, "EVERSTEP_LIGHTHOUSE") or None

@@ -51,6 +51,14 @@ def test_debugging_aids_that_end_the_process_with_a_peer_are_refused() -> None:
         nccl.check_environment(QUIET | {"TORCH_DISTRIBUTED_DEBUG": "DETAIL"})
 
 
+def test_a_workers_first_group_has_no_monitor_and_the_users_flight_recorder() -> None:
+    users = {"TORCH_NCCL_TRACE_BUFFER_SIZE": "50", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
+    environment = config.with_nccl_variables(users | {"TORCH_NCCL_ENABLE_MONITORING": "1"})
+    assert environment.items() >= {**users, "TORCH_NCCL_ENABLE_MONITORING": "0"}.items()
+    assert "TORCH_FR_BUFFER_SIZE" not in environment
+    assert config.with_nccl_variables({})["TORCH_FR_BUFFER_SIZE"] == "0"
+
+
 @pytest.mark.parametrize(
     ("version", "is_untried"), [("2.6.0+cu124", True), ("2.13.1", True), ("2.14.0", False)]
 )
