@@ -39,6 +39,7 @@ nav:
       - docs/torchtitan.md
       - docs/in-process.md
       - docs/gpu.md
+      - docs/gpu-emulation.md
       - docs/migrating-from-torchft.md
   - Run a job:
       - docs/deploy.md

@@ -38,7 +38,6 @@ loader = torch.utils.data.DataLoader(
 trainer = pl.Trainer(
     strategy=EverstepStrategy(),  # the line that Everstep needs
     max_epochs=2,
-    accelerator="cpu",
     default_root_dir=folder,
     callbacks=[ModelCheckpoint(folder, save_last=True, every_n_train_steps=50)],
 )

@@ -7,13 +7,15 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import pytest
 import torch
 
-from everstep.collectives.nccl import NcclProcessGroup
+from everstep.collectives.nccl import NcclProcessGroup, check_nccl
 from everstep.collectives.process_group import Membership, ReduceOp
 from everstep.collectives.store import HostedStore, connect_store
 from everstep.config import NCCL_VARIABLES
 from everstep.core.types import QuorumId, host_and_port
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
+from everstep.torch_version import release_of
 from everstep.train.buckets import BUCKET_BYTES
+from everstep.train.module_buffers import ModuleBuffers
 from tests import fakegpu
 from tests.gpu import EMULATED
 from tests.support.waiting import wait_until
@@ -172,3 +174,38 @@ def test_a_broken_connection_is_a_lost_peer_and_the_members_meet_again(pair: Pai
         group.abort(QuorumId(1, 1))
     pair.configure(2)
     assert pair.reduce(torch.ones(1)).item() == 2.0
+
+
+def test_members_take_the_first_ones_buffers_but_for_one_whose_shape_it_has_changed(
+    pair: Pair,
+) -> None:
+    modules = [torch.nn.Module(), torch.nn.Module()]
+    for rank, module in enumerate(modules):
+        module.register_buffer("mask", torch.full((3,), rank == 0, device=f"cuda:{rank}"))
+        module.register_buffer("cache", torch.full((5,), 10.0 + rank, device=f"cuda:{rank}"))
+        module.register_buffer("count", torch.tensor(20 + rank, device=f"cuda:{rank}"))
+    buffers = [ModuleBuffers(module) for module in modules]
+    modules[0].cache = torch.zeros(6, device="cuda:0")
+    works = [own.issue(group, None) for own, group in zip(buffers, pair.groups, strict=True)]
+    for own, work in zip(buffers, works, strict=True):
+        work.wait()
+        own.step_decided(is_committed=True)
+    assert [[buffer.tolist() for buffer in module.buffers()] for module in modules] == [
+        [[True] * 3, [0.0] * 6, 20],
+        [[True] * 3, [11.0] * 5, 20],
+    ]
+
+
+@pytest.mark.parametrize("monitoring", ["0", "1"])
+def test_a_script_that_has_made_its_own_group_with_the_monitor_on_is_warned(
+    caplog: pytest.LogCaptureFixture, monitoring: str
+) -> None:
+    torch.distributed.init_process_group(
+        "nccl", store=torch.distributed.HashStore(), rank=0, world_size=1
+    )
+    try:
+        check_nccl(torch.device("cuda", 0), {"TORCH_NCCL_ENABLE_MONITORING": monitoring})
+    finally:
+        torch.distributed.destroy_process_group()
+    is_in_danger = monitoring == "1" and release_of(torch.__version__) < (2, 15)
+    assert ("set TORCH_NCCL_ENABLE_MONITORING=0" in caplog.text) == is_in_danger

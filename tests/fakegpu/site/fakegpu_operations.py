@@ -56,6 +56,15 @@ def _operation(name):
     return getattr(getattr(torch.ops.aten, base), overload or "default")
 
 
+def _taking(name, args):
+    """A number that stood for a tensor arrives as a number, which only another overload takes."""
+    operation = _operation(name)
+    for value, declared in zip(args, operation._schema.arguments, strict=False):
+        if isinstance(value, int | float | complex) and isinstance(declared.type, torch.TensorType):
+            return operation.overloadpacket
+    return operation
+
+
 def _compute(name, *args, **kwargs):
     call = _Call(name)
     host_args = call.to_host(args)
@@ -64,7 +73,7 @@ def _compute(name, *args, **kwargs):
         _runtime.fakegpu_begin_operation(_current_stream())
         if _needs_values(name, args, kwargs):
             _runtime.fakegpu_wait(_current_stream(), name.encode())
-        result = _operation(name)(*host_args, **host_kwargs)
+        result = _taking(name, args)(*host_args, **host_kwargs)
         return call.to_device(result)
 
 
