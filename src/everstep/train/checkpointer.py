@@ -216,9 +216,9 @@ class Checkpointer(Checkpoints):
             log.warning("%s; the folder's owner is looked up again before the first save", error)
 
     def meet_groups(self, history: str, saved_job: str, folders: Mapping[str, str]) -> None:
-        self._enter(history)
-        # A group of an earlier release names no job.
-        self.saved_job = saved_job or files.EARLIER_RELEASE
+        writer = self._enter(history)
+        # A group without a Checkpointer names no job.
+        self.saved_job = saved_job or writer.ownership.history
         own = self._storage.url
         others = {url: group for group, url in folders.items() if url not in ("", own)}
         if others.keys() - self._said_folders:

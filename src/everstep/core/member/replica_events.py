@@ -135,6 +135,7 @@ class ReadyToJoin(msgspec.Struct, frozen=True, array_like=True, tag="ready"):
     """The process has imported, built and registered what it trains, so nobody will have to wait for that.
 
     `start_step` is the step of its newest checkpoint on disk, if that differs from the configured one.
+    A founder that has read another checkpoint says it again, with that step, outside of a failure round.
     """
 
     start_step: int | None = None

@@ -5,14 +5,13 @@ newer version, or of unknown origin stays, and so does a file that a user has pu
 error of the storage ends the pruning at once.
 """
 
-import contextlib
 import enum
 import logging
 from collections.abc import Callable
 
 from everstep.errors import ConfigError
 from everstep.train.checkpoints import files
-from everstep.train.checkpoints.files import METADATA, Damaged
+from everstep.train.checkpoints.files import METADATA, Damaged, Proof
 from everstep.train.checkpoints.ownership import Ownership
 from everstep.train.checkpoints.reading import Checkpoint
 from everstep.train.checkpoints.storage import Storage, StorageFailed
@@ -68,9 +67,9 @@ class Pruner:
             if not checkpoint.is_complete or checkpoint.is_noted_as_damaged:
                 continue
             self._later.add(step)
-            with contextlib.suppress(Damaged, ConfigError):
-                if checkpoint.proof and checkpoint.proof.history == self._ownership.history:
-                    continue
+            proof = _proof_of(checkpoint)
+            if proof is not None and proof.history == self._ownership.history:
+                continue
             log.warning(
                 "another job saves to the same folder: there is %s, and this job is at step %d. "
                 "Give each a folder of its own; either may go on from the other's checkpoint",
@@ -131,15 +130,19 @@ def _kind_of(checkpoint: Checkpoint, job: str) -> _Kind:
         return _Kind.OWN if checkpoint.is_complete else _Kind.OWN_UNFINISHED
     if checkpoint.is_complete and job in jobs:
         # This job has completed what another one had begun, or the other way round.
-        return _Kind.OWN if _was_completed_by(checkpoint, job) else _Kind.UNTOUCHABLE
+        proof = _proof_of(checkpoint)
+        return _Kind.OWN if proof is not None and proof.job == job else _Kind.UNTOUCHABLE
     return _Kind.UNTOUCHABLE if checkpoint.was_completed else _Kind.UNFINISHED
 
 
-def _was_completed_by(checkpoint: Checkpoint, job: str) -> bool:
+def _proof_of(checkpoint: Checkpoint) -> Proof | None:
+    """Return None if it has no proof that this version can vouch for."""
     try:
-        return checkpoint.proof is not None and checkpoint.proof.job == job
-    except Damaged:
-        return False
+        return checkpoint.proof
+    except StorageFailed:
+        raise
+    except (Damaged, ConfigError):
+        return None
 
 
 def _is_whole(checkpoint: Checkpoint, on_progress: Callable[[], None]) -> bool:
