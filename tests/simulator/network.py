@@ -158,7 +158,10 @@ class Collectives:
         operations = self._operations.setdefault(meeting, {})
         operation = operations.setdefault(position, Operation(meeting, position, kind, {}, {}))
         if operation.kind != kind:
-            self.mixed = f"{member} issues {kind} as operation {position} of {meeting}, others {operation.kind}"
+            self.mixed = (
+                f"{member} issues {kind} as operation {position} of {meeting}, "
+                f"others {operation.kind}"
+            )
         operation.values[member] = value
         operation.waiting[member] = done
         gone = self._gone.get(meeting, {})

@@ -1,4 +1,4 @@
-"""Random faults that include the lighthouse's machine. docs/soak.md says how to run them for long."""
+"""Random faults that include the lighthouse's machine. docs/soak.md has the long run."""
 
 from pathlib import Path
 

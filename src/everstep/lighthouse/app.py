@@ -60,7 +60,8 @@ log = logging.getLogger("everstep.lighthouse")
 class Lighthouse:
     """`async with Lighthouse(settings) as lighthouse:` serves until the block ends, at `address`.
 
-    Raises ConfigError if the port is taken, the state directory is in use, or the certificate unusable.
+    Raises ConfigError if the port is taken, the state directory is in use, or the certificate
+    is unusable.
     """
 
     def __init__(self, settings: LighthouseSettings) -> None:

@@ -118,7 +118,7 @@ def _last_frame(body: bytes) -> bytes:
 
 
 def _with_counter(record: JournalRecord) -> JournalRecord:
-    """Format 1 did not store the newest quorum id. It is that of the newest quorum in the record."""
+    """Format 1 did not store the newest quorum id. It is that of its newest quorum."""
     quorums = [*record.proposals, *filter(None, [record.current])]
     newest = max((quorum.id for quorum in quorums), default=QuorumId(record.epoch, 0))
     return msgspec.structs.replace(record, newest=newest)

@@ -51,6 +51,7 @@ def ask(target: LinkTarget, request: str, **query: str) -> str:
 
     - `drain`, group: let it leave at a step boundary
     - `admit-node`, node: let it in though a script has excluded it
+    - `keep`, group: of rival states, keep the one that it holds
     - `new-history`: give up the state that the job's members hold
     """
     path = f"/api/v1/{request}?{urlencode({'job': target.credentials.job_id, **query})}"

@@ -100,7 +100,8 @@ class Founding:
             return "the lighthouse learns of the job from the groups that hold its state"
         return (
             "the lighthouse's journal could not be read, so nobody knows who holds the job's "
-            f"state. Nothing begins beside them before all groups are here. {way_out.how_to_begin_anew(state.config)}"
+            "state. Nothing begins beside them before all groups are here. "
+            f"{way_out.how_to_begin_anew(state.config)}"
         )
 
     def abandon_lost_history(self) -> list[Effect]:

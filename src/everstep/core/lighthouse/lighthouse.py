@@ -65,7 +65,7 @@ class DrainGroup(msgspec.Struct, frozen=True):
 
 
 class KeepState(msgspec.Struct, frozen=True):
-    """The operator chooses this group's state among rival ones. Ignored if it holds none of them."""
+    """The operator chooses this group's state among rivals. Ignored if it holds none."""
 
     replica_id: str
 

@@ -163,7 +163,7 @@ class Strangers:
         return hello.lighthouse != state.lighthouse or newest > state.counter
 
     def _hear_of_peers(self, hello: Hello, now: float) -> list[Effect]:
-        """A process without state was in a quorum that the record lacks: its peers may hold some."""
+        """Miss the peers of a process without state whose last quorum the record lacks."""
         state = self._state
         if not self._is_news(hello) or state.gives_up or state.has_holder():
             return []
@@ -218,7 +218,7 @@ class Strangers:
         return [state.persist(), *out] if any(are_new) else out
 
     def tidy(self) -> None:
-        """Stop waiting for state that the job has moved past. Cheap unless the quorum has changed."""
+        """Stop waiting for state that the job has moved past. It looks once for each quorum."""
         state = self._state
         quorum_id = state.current.id if state.current is not None else None
         if quorum_id == self._tidied_in:

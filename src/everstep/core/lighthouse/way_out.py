@@ -92,7 +92,8 @@ def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
     ]
     return (
         f"the job has {len(rivals)} states, and none is overwritten until you choose the one to "
-        f"keep: {'; '.join(states)}. The other groups then take it over. {how_to_begin_anew(config)}"
+        f"keep: {'; '.join(states)}. The other groups then take it over. "
+        f"{how_to_begin_anew(config)}"
     )
 
 
