@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import signal
+import socket
 import time
 from collections.abc import Awaitable, Callable
 
@@ -12,7 +13,7 @@ import pytest
 
 from everstep.core.messages import Drain, Goodbye, Heartbeat, ToLighthouse, Waiting
 from everstep.link import codec
-from everstep.link.server import SEND_BYTES_MAX
+from everstep.link.server import SEND_BYTES_MAX, _Link
 from tests.link.parties import Party, Server, StuckParty, bare_link, beat, hello, serving
 from tests.support.processes import Spawner
 
@@ -53,6 +54,22 @@ def test_messages_arrive_in_order_in_both_directions() -> None:
         assert [party.events.expect("message").value for _ in range(100)] == [
             Waiting(str(n)) for n in range(100)
         ]
+
+
+def test_a_link_can_be_closed_when_its_peer_has_died_unnoticed() -> None:
+    async def close_after_death() -> str:
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            peer = socket.create_connection(listener.getsockname())
+            own, _ = listener.accept()
+        loop = asyncio.get_running_loop()
+        transport, _ = await loop.connect_accepted_socket(asyncio.Protocol, own)
+        link = _Link(1, transport, "peer")
+        peer.close()
+        with contextlib.closing(transport):
+            link.close("its process has ended")
+        return link.why_closed
+
+    assert asyncio.run(close_after_death()) == "its process has ended"
 
 
 def test_a_message_to_many_links_reaches_each_of_them_once() -> None:

@@ -6,6 +6,7 @@ many links is encoded once, WebSocket header included.
 """
 
 import asyncio
+import contextlib
 import itertools
 import logging
 import struct
@@ -329,7 +330,9 @@ class _Link:
         )
         # Half-close only: closing over unread bytes resets the connection, and the last frames would be lost.
         if self.transport.can_write_eof():
-            self.transport.write_eof()
+            # A peer that has died answers the frame above with a reset.
+            with contextlib.suppress(OSError):
+                self.transport.write_eof()
         asyncio.get_running_loop().call_later(CLOSE_GRACE_S, self.transport.abort)
 
 
