@@ -45,6 +45,8 @@ def put_first(variable: str, path: Path) -> None:
 def main() -> None:
     library = build()
     os.environ["FAKEGPU_LIBRARY"] = str(library)
+    # On a GPU transformers downloads compiled kernels, which the emulation could not run.
+    os.environ["USE_HUB_KERNELS"] = "NO"
     put_first("LD_PRELOAD", library)
     put_first("PYTHONPATH", HERE / "site")
     os.execv(sys.executable, [sys.executable, *sys.argv[1:]])
