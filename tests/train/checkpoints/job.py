@@ -43,7 +43,7 @@ def fail_at_random(seed):
     def hook(call, path):
         if outage:
             raise outage.pop()
-        if chance.random() < (0.002 if call == "write" else 0.05):
+        if chance.random() < 0.05:
             if chance.random() < 0.3:
                 threading.Event().wait(0.2 * chance.random())
                 return

@@ -173,7 +173,8 @@ def test_a_group_that_leaves_while_the_damage_is_found_changes_nothing(tmp_path,
         manager.register("model", net)
         es.Checkpointer(manager, faulty.url(tmp_path))
         with contextlib.suppress(es.GroupDrained):
-            return manager.should_commit(), manager.current_step(), same(net, nets[1])
+            for _ in manager.steps(2):
+                return manager.should_commit(), manager.current_step(), same(net, nets[1])
         return None
 
     faulty.before = send_other_away

@@ -198,7 +198,7 @@ def fill_disk_at(faulty, folder, checkpoints):
         if call == "write" and sum(map(len, contents(folder).values())) > checkpoints * largest:
             raise OSError(errno.ENOSPC, "No space left on device")
 
-    faulty.before = refuse
+    faulty.after = refuse
 
 
 def test_a_full_disk_makes_room_by_deleting_the_oldest(tmp_path, faulty, caplog):

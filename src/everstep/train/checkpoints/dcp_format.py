@@ -37,6 +37,7 @@ from everstep.train.checkpoints.files import Entry, Part, Receipt, Shard
 KeyPath = tuple[str | int, ...]
 
 _BLOCK_BYTES = 8 << 20
+_SMALL_BYTES = 1 << 20
 _SAVE_ID_PREFIX = "written-with-digests-by-"
 
 # ---- writing
@@ -79,13 +80,18 @@ def serialized(value: object) -> bytes:
 
 
 class PartWriter:
-    """Appends parts to a data file. `on_progress` is told the size of each block that it wrote."""
+    """Appends parts to a data file, in large blocks. Call `finish` after the last one.
+
+    `on_progress` is told how many bytes the file has just taken, which may be none.
+    """
 
     def __init__(self, file: BinaryIO, on_progress: Callable[[int], None]) -> None:
         self._file = file
         self._on_progress = on_progress
         self._size = 0
         self._digest = xxhash.xxh3_64()
+        # torch writes a tensor in dozens of small pieces, and each call to a storage may fail.
+        self._small_pieces = bytearray()
         self._error: Exception | None = None
 
     def add(self, value: torch.Tensor | bytes) -> Part:
@@ -98,31 +104,48 @@ class PartWriter:
             torch.save(value, self)  # type: ignore[arg-type]
         if self._error is not None:
             raise self._error
+        self._on_progress(0)
         return Part(offset, self._size - offset, self._digest.hexdigest())
 
+    def finish(self) -> None:
+        """Write the small pieces that have been held back."""
+        pieces, self._small_pieces = self._small_pieces, bytearray()
+        self._write_blocks(memoryview(pieces))
+
     def write(self, data: bytes | memoryview) -> int:
+        """Take the next bytes of a part, as a file does."""
         view = memoryview(data)
         try:
-            for start in range(0, len(view) if self._error is None else 0, _BLOCK_BYTES):
-                block = view[start : start + _BLOCK_BYTES]
-                self._digest.update(block)
-                self._write_block(block)
+            if self._error is None:
+                self._append(view)
         except Exception as error:
             # On its way through torch's C++ the error would lose its class, and a full disk its
             # number. So `add` raises it.
             self._error = error
         return len(view)
 
-    def _write_block(self, block: memoryview) -> None:
-        # Not every file object says how much it has taken.
-        written = self._file.write(block) or len(block)
-        if written < len(block):
-            raise OSError(f"only {written} of {len(block)} bytes were taken")
-        self._size += len(block)
-        self._on_progress(len(block))
-
     def flush(self) -> None:
-        """Do nothing: the file is flushed once, at its end."""
+        """Do nothing, though torch asks after each part."""
+
+    def _append(self, view: memoryview) -> None:
+        self._digest.update(view)
+        self._size += len(view)
+        if len(view) >= _SMALL_BYTES:
+            self.finish()
+            self._write_blocks(view)
+            return
+        self._small_pieces += view
+        if len(self._small_pieces) >= _BLOCK_BYTES:
+            self.finish()
+
+    def _write_blocks(self, view: memoryview) -> None:
+        for start in range(0, len(view), _BLOCK_BYTES):
+            block = view[start : start + _BLOCK_BYTES]
+            # Not every file object says how much it has taken.
+            written = self._file.write(block) or len(block)
+            if written < len(block):
+                raise OSError(f"only {written} of {len(block)} bytes were taken")
+            self._on_progress(len(block))
 
 
 def metadata_of(receipts: Sequence[Receipt], paths: Mapping[str, KeyPath], writer: str) -> bytes:

@@ -242,7 +242,9 @@ class Saving:
 
         parts = dcp_format.PartWriter(file, on_progress)
         contents = self._copy.contents()
-        return tuple(Entry(name, shard, parts.add(value)) for name, shard, value in contents)
+        entries = tuple(Entry(name, shard, parts.add(value)) for name, shard, value in contents)
+        parts.finish()
+        return entries
 
     def _put(self, name: str, file: msgspec.Struct) -> None:
         self._progress.note()
