@@ -26,8 +26,8 @@ REPORTS_MAX = 20
 class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
     url: str
     job_id: str
-    # The agent that has it. Release 0.2.0 did not say.
-    pid: int = 0
+    # The process that has it.
+    pid: int = msgspec.field(default_factory=os.getpid)
 
 
 def own_token() -> str:
@@ -52,9 +52,7 @@ def is_own(token: bytes) -> bool:
 def announce(here: LocalLighthouse) -> None:
     """The lighthouse is listening now. Raises ConfigError."""
     path = _path(here.url)
-    _written(path, msgspec.json.encode(msgspec.structs.replace(here, pid=os.getpid()))).replace(
-        path
-    )
+    _written(path, msgspec.json.encode(here)).replace(path)
 
 
 def forget(here: LocalLighthouse) -> None:

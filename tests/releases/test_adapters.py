@@ -18,12 +18,15 @@ import everstep as es
 from everstep import local_lighthouses
 from everstep.compat.releases import say_outdated
 from everstep.config import LighthouseSettings, manager_settings
+from everstep.core.lighthouse.agents import worker_name
+from everstep.core.node_messages import CloseScope, NodeSpec
+from everstep.core.rendezvous.node_messages import Fence
 from everstep.launcher import command_line, options
 from everstep.launcher.embedded import lighthouse_of, with_token
 from everstep.launcher.settings import settings_of
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
-from everstep.link.node import CloseScope, NodeClient, NodeSpec
+from everstep.link.node import NodeClient
 from everstep.monitor import RankMonitorClient
 from everstep.monitor.beats import Beats
 from everstep.recovery import Place
@@ -119,6 +122,7 @@ with es.Manager() as manager:
 """
 
 
+@pytest.mark.soak
 def test_ranks_without_a_launcher_meet_at_their_leaders_address(spawn: Spawner) -> None:
     settings = LighthouseSettings(port=0, heartbeat_timeout_s=30.0)
     with es.Lighthouse.in_thread(settings) as lighthouse, reserved_port() as port:
@@ -170,6 +174,18 @@ def test_nodes_share_a_store_close_their_round_and_meet_again(nodes: list[NodeCl
     assert not nodes[1].store(second[1]).check(["key"])
     assert nodes[0].close(CloseScope.JOB, "done", DEADLINE_S)
     assert nodes[0].closed.reason == "node a: done"
+
+
+def test_a_worker_that_was_started_with_its_pid_is_called_by_its_token(
+    nodes: list[NodeClient],
+) -> None:
+    node, fenced = nodes[0], []
+    node.on_fence = fenced.append
+    node.worker_started("token", 42)
+    node.on_message(Fence(worker_name("token", 42)))
+    node.worker_ended("token", "SIGKILL")
+    node.on_message(Fence(worker_name("token", 42)))
+    assert fenced == ["token", worker_name("token", 42)]
 
 
 # ---- options

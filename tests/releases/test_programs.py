@@ -120,7 +120,7 @@ def test_the_survivor_finishes_in_each_example_of_a_failure(release: str, spawn:
 @pytest.mark.soak
 @pytest.mark.parametrize(
     ("name", "arguments"),
-    [("train", ["--epochs", "2"]), ("stream", ["--files", "4"]), ("fsdp", [])],
+    [("train", ["--epochs", "2"]), ("stream", ["--files", "4"]), ("fsdp", ["20"])],
 )
 def test_the_other_examples_of_the_second_release_train(
     name: str, arguments: list[str], tmp_path: Path
