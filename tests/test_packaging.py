@@ -101,6 +101,21 @@ def test_the_wheel_has_the_simulator_that_the_first_release_offered(
     assert done.stdout.startswith("seed 7"), done.stderr
 
 
+def test_the_wheel_prints_the_manual_where_there_is_no_checkout(
+    wheel: Path, tmp_path: Path
+) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(tmp_path)
+    page = tmp_path / "everstep/manual/docs/data.md"
+    page.write_text(page.read_text(encoding="utf-8") + "From the wheel.\n", encoding="utf-8")
+    command = [sys.executable, "-m", "everstep.cli", "help", "data"]
+    shown = subprocess.run(
+        command, cwd=tmp_path, capture_output=True, text=True, timeout=BUILD_TIMEOUT_S, check=True
+    )
+    assert shown.stdout.startswith("# Data\n")
+    assert shown.stdout.endswith("From the wheel.\n")
+
+
 def test_the_wheel_is_pure_python_and_runs_from_3_10_on(wheel: Path) -> None:
     assert wheel.name.endswith("-py3-none-any.whl")
     with zipfile.ZipFile(wheel) as archive:

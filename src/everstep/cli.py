@@ -127,7 +127,7 @@ def command(*options: Option) -> Callable[[Command], Command]:
     """Makes a function a command of its name, and its docstring the help."""
 
     def add(function: Command) -> Command:
-        COMMANDS[function.__name__.replace("_", "-")] = function, options
+        COMMANDS[function.__name__.rstrip("_").replace("_", "-")] = function, options
         return function
 
     return add
@@ -502,6 +502,20 @@ def demo(said: Said) -> None:
     command += ["--json"] if said.json else []
     command += [] if said.seed is None else ["--seed", str(said.seed)]
     os.execve(sys.executable, [sys.executable, "-m", "everstep.cli", *command], environ)
+
+
+@command(option("topic", nargs="*", help="The name of a page, or words of a heading."))
+def help_(said: Said) -> None:
+    """Print a page or a section of the manual, or list the topics."""
+    import pydoc
+
+    from everstep.manual import pages
+
+    if not said.topic:
+        _say(pages.contents())
+        return
+    width = shutil.get_terminal_size().columns
+    pydoc.pager(pages.look_up(" ".join(said.topic), width) + "\n")
 
 
 if __name__ == "__main__":

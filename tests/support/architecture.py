@@ -76,6 +76,7 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
         "logs",
         "local_lighthouses",
     },
+    "manual": frozenset({"manual", "errors"}),
     "demo": None,
     "sim": frozenset(),
     "compat": SHELLS_ALL | {"train", "core"},

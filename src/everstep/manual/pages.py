@@ -1,0 +1,129 @@
+"""Finds a page or a section of the manual, and lays it out for a terminal."""
+
+import difflib
+import itertools
+import re
+import textwrap
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from everstep.errors import ConfigError
+
+HEADING = re.compile(r"(#+) (.+)")
+# A bar with a backslash before it is part of a cell.
+CELL_BORDER = re.compile(r"(?<!\\)\|")
+
+
+@dataclass(frozen=True)
+class Section:
+    """A heading, with all the lines up to the next heading of its level or a higher one."""
+
+    page: str
+    title: str
+    lines: tuple[str, ...]
+
+
+def contents() -> str:
+    """Return the list of all topics."""
+    titles = {name: next(_sections(name, path)).title for name, path in _pages().items()}
+    width = max(map(len, titles))
+    rows = [f"  {name:<{width}}  {title}" for name, title in titles.items()]
+    usage = "Print a page with `everstep help TOPIC`, or a section with a word of its heading."
+    return "\n".join([usage, "", *rows])
+
+
+def look_up(topic: str, width: int) -> str:
+    """Return the page of this name, or else every section whose heading has these words.
+
+    A link of the manual, such as `run.md#upgrade`, is a topic too. Raises ConfigError.
+    """
+    pages = _pages()
+    file, _, anchor = topic.partition("#")
+    name = "-".join(_words(Path(file).name.removesuffix(".md")))
+    if name in pages and not anchor:
+        return _laid_out(next(_sections(name, pages[name])), width)
+    searched = {name: pages[name]} if name in pages else pages
+    found = [
+        section
+        for page, path in searched.items()
+        for section in _sections(page, path)
+        if _is_about(section, anchor or topic)
+    ]
+    if not found:
+        nearest = difflib.get_close_matches(name, pages, n=1)
+        guess = f"; did you mean `everstep help {nearest[0]}`?" if nearest else "."
+        raise ConfigError(f"the manual has no topic {topic!r}{guess} `everstep help` lists them")
+    return "\n\n".join(f"From `everstep help {it.page}`:\n\n{_laid_out(it, width)}" for it in found)
+
+
+def _pages() -> dict[str, Path]:
+    """Return the files by topic: those of the wheel, or else those of the checkout."""
+    package = Path(__file__).resolve().parent
+    root = package if (package / "docs").is_dir() else package.parents[2]
+    pages = {path.stem.lower(): path for path in root.glob("docs/*.md")}
+    if not pages:
+        raise ConfigError(f"the manual is missing from {package}: install Everstep again")
+    return {"readme": root / "README.md", **dict(sorted(pages.items()))}
+
+
+def _sections(page: str, path: Path) -> Iterator[Section]:
+    """Yield the whole page first, and then its sections and their subsections."""
+    lines = path.read_text(encoding="utf-8").splitlines()
+    headings: list[tuple[int, int, str]] = []
+    for number, (line, is_code) in enumerate(_marked(lines)):
+        if not is_code and (heading := HEADING.fullmatch(line)):
+            headings.append((number, len(heading[1]), heading[2]))
+    for start, level, title in headings:
+        ends = (number for number, other, _ in headings if number > start and other <= level)
+        yield Section(page, title, tuple(lines[start : next(ends, len(lines))]))
+
+
+def _marked(lines: list[str]) -> Iterator[tuple[str, bool]]:
+    """Yield each line, and whether it is in a block of code."""
+    is_code = False
+    for line in lines:
+        if line.lstrip().startswith("```"):
+            is_code = not is_code
+        yield line, is_code
+
+
+def _words(text: str) -> list[str]:
+    return re.findall(r"\w+", text.lower().replace("'", ""))
+
+
+def _is_about(section: Section, topic: str) -> bool:
+    """Say whether each word of the topic begins a word of the heading, so `port` finds `Ports`."""
+    wanted, title = _words(topic), _words(section.title)
+    return bool(wanted) and all(any(word.startswith(it) for word in title) for it in wanted)
+
+
+def _laid_out(section: Section, width: int) -> str:
+    lines = [line for line in section.lines if not line.startswith("<!--")]
+    shown: list[str] = []
+    for is_table, run in itertools.groupby(_marked(lines), key=_is_row):
+        block = [line for line, _ in run]
+        shown += _as_list(block, width) if is_table else block
+    return "\n".join(shown).strip()
+
+
+def _is_row(marked: tuple[str, bool]) -> bool:
+    line, is_code = marked
+    return line.startswith("|") and not is_code
+
+
+def _as_list(table: list[str], width: int) -> Iterator[str]:
+    """Yield each row as an item with a line for each cell, since rows are wider than a terminal."""
+    head, _, *rows = ([cell.strip() for cell in CELL_BORDER.split(row)[1:-1]] for row in table)
+    for row in rows:
+        filled = [(column, cell) for column, cell in zip(head, row, strict=False) if cell]
+        for index, (column, cell) in enumerate(filled):
+            text = f"{column}: {cell}" if column and index else cell
+            yield textwrap.fill(
+                text.replace("\\|", "|"),
+                width,
+                initial_indent="    " if index else "- ",
+                subsequent_indent="      ",
+                break_long_words=False,
+                break_on_hyphens=False,
+            )
