@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from everstep.config import LighthouseSettings
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 
 WORKER = Path(__file__).parent / "training_worker.py"
 DEADLINE_S = 120.0

@@ -15,7 +15,7 @@ import time
 import torch
 from torch import nn
 
-from everstep.train.comparison import Comparison
+from everstep.engine.comparison import Comparison
 
 STEPS = 200
 

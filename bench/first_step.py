@@ -41,8 +41,8 @@ def train(lighthouse: str, group: str) -> None:
 
 def measure(times: int) -> dict[str, float]:
     """Seconds, medians."""
-    from everstep.config import LighthouseSettings
     from everstep.lighthouse.app import Lighthouse
+    from everstep.settings.config import LighthouseSettings
 
     alone: list[float] = []
     joined: list[float] = []

@@ -11,8 +11,8 @@ from typing import Any
 import torch
 
 import everstep as es
-from everstep.config import LighthouseSettings
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 
 DEADLINE_S = 300.0
 TENSORS = 64

@@ -50,7 +50,7 @@ from join_pause import pauses, spawn
 from rival_transfer import NAMES as RIVALS
 
 from everstep.core.types import QuorumId
-from everstep.peer_auth import Badge, Call, complete
+from everstep.net.peer_auth import Badge, Call, complete
 from everstep.recovery import Arrival, HttpTransport, Meeting, Peer, Place, Snapshot, Transfer
 from everstep.recovery.http_fetch import PURPOSE
 from everstep.recovery.http_transport import suit_one_host

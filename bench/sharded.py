@@ -207,8 +207,8 @@ def main() -> None:
     options = parser.parse_args()
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 
-    from everstep.config import LighthouseSettings
     from everstep.lighthouse.app import Lighthouse
+    from everstep.settings.config import LighthouseSettings
 
     with tempfile.TemporaryDirectory() as folder:
         with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:

@@ -173,8 +173,8 @@ def main() -> None:
         parser.error("torchft averages nothing within a group: leave out --with or --ranks")
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 
-    from everstep.config import LighthouseSettings
     from everstep.lighthouse.app import Lighthouse
+    from everstep.settings.config import LighthouseSettings
 
     context = multiprocessing.get_context("spawn")
     results = context.Queue()

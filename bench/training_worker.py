@@ -74,7 +74,7 @@ class Changes(logging.Handler):
 
 def watch_operations(manager: es.Manager, orders: Orders) -> None:
     """Strike when gradients are being reduced, and when the members vote on the step."""
-    presence = manager._presence
+    presence = manager._engine._presence
     assert presence is not None
     allreduce, least = presence.group.allreduce, presence.group.least
 

@@ -3,9 +3,9 @@
 import pytest
 
 from everstep import cli
-from everstep.config import LighthouseSettings, lighthouse_url, manager_settings
 from everstep.errors import ConfigError
 from everstep.lighthouse.etcd import Etcd
+from everstep.settings.config import LighthouseSettings, lighthouse_url, manager_settings
 from tests.launcher.typed import TOKEN, settings
 
 # The resolver would make another host of each, or look up a word that is no host's name.

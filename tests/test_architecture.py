@@ -88,8 +88,9 @@ CAUGHT: list[tuple[Rule, str, str]] = [
         "from everstep.errors import ConfigError",
     ),
     (rules.import_direction, "integrations/a.py", "from everstep.recovery import http"),
-    (rules.import_direction, "errors.py", "import everstep.config"),
-    (rules.import_direction, "fork_guard.py", "from everstep.core import types"),
+    (rules.import_direction, "errors.py", "import everstep.settings.config"),
+    (rules.import_direction, "net/fork_guard.py", "from everstep.core import types"),
+    (rules.import_direction, "engine/a.py", "from everstep.train.manager import Manager"),
     (rules.import_direction, "novelty/a.py", ""),
     (rules.import_direction, "novelty.py", ""),
     (rules.core_is_pure, "core/a.py", "import time"),
@@ -188,12 +189,12 @@ ALLOWED: list[tuple[Rule, str, str]] = [
     (
         rules.import_direction,
         "train/a.py",
-        "from everstep.collectives import gloo\nfrom everstep.config import read",
+        "from everstep.collectives import gloo\nfrom everstep.settings.config import read",
     ),
     (
         rules.import_direction,
         "link/a.py",
-        "from everstep import __version__\nfrom everstep.fork_guard import guard",
+        "from everstep import __version__\nfrom everstep.net.fork_guard import guard",
     ),
     (rules.import_direction, "launcher/a.py", "from everstep.lighthouse.app import Lighthouse"),
     (
@@ -222,7 +223,7 @@ ALLOWED: list[tuple[Rule, str, str]] = [
     ),
     (rules.private_torch_is_in_one_file, "collectives/torch_private.py", "import torch._C"),
     (rules.private_torch_is_in_one_file, "train/a.py", "import torch\ntorch.__version__\nself._c"),
-    (rules.environment_is_read_in_one_place, "config.py", "import os\nos.environ"),
+    (rules.environment_is_read_in_one_place, "settings/config.py", "import os\nos.environ"),
     (rules.environment_is_read_in_one_place, "train/a.py", "import os\nos.getpid()"),
     (
         rules.nothing_is_pickled,

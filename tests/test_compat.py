@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep import torch_version
+from everstep.settings import torch_version
 from tests.support.processes import Spawner
 
 if sys.version_info >= (3, 11):

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from everstep.config import (
+from everstep.errors import ConfigError
+from everstep.settings.config import (
     LIGHTHOUSE_PORT,
     NCCL_DEFAULTS,
     NCCL_VARIABLES,
@@ -18,7 +19,6 @@ from everstep.config import (
     lighthouse_url,
     manager_settings,
 )
-from everstep.errors import ConfigError
 
 ENV = {
     "EVERSTEP_LIGHTHOUSE": "lh.example:1234",

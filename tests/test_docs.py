@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep import config
+from everstep.settings import config
 from tests.support.processes import Spawner
 
 ROOT = Path(__file__).parents[1]

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from everstep import doctor
-from everstep.config import LighthouseSettings
+from everstep.commands import doctor
 from everstep.lighthouse.app import Lighthouse
-from everstep.subscribe import target
+from everstep.link.subscribe import target
+from everstep.settings.config import LighthouseSettings
 from tests.support.processes import Spawner
 
 

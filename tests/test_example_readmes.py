@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from everstep import subscribe_events
-from everstep.config import LighthouseSettings
 from everstep.core.status.events import EventKind
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 
 ROOT = Path(__file__).parent.parent
 DEADLINE_S = 90.0

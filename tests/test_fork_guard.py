@@ -7,7 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterable
 
-from everstep import fork_guard
+from everstep.net import fork_guard
 
 DEADLINE_S = 10.0
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 import everstep as es
-from everstep.config import LighthouseSettings
 from everstep.errors import ConfigError, LighthouseRefused
 from everstep.link.operate import Subscription, ask, job_report, job_status
-from everstep.subscribe import target
+from everstep.link.subscribe import target
+from everstep.settings.config import LighthouseSettings
 from tests.launcher.agents import run_command, script, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until

@@ -4,10 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from everstep import cli, spelling
-from everstep.config import LighthouseSettings, job_token, manager_settings
+from everstep import cli
 from everstep.errors import ConfigError
-from everstep.rendezvous_conf import rendezvous_conf
+from everstep.settings import spelling
+from everstep.settings.config import LighthouseSettings, job_token, manager_settings
+from everstep.settings.rendezvous_conf import rendezvous_conf
 from tests.support.editors import SAVED, WRAPPED
 
 TOKEN = "c2VjcmV0IG9mIGEgam9i+/=="

@@ -1,6 +1,6 @@
 import pytest
 
-from everstep.status import view
+from everstep.commands.status import view
 
 
 def group(name: str, **fields: object) -> dict[str, object]:

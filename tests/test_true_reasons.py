@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.errors import ConfigError, LighthouseRefused
 from everstep.launcher.report import Failure, read_error
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 from tests.link.parties import Party
 from tests.support.processes import Spawner
 

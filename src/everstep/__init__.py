@@ -6,14 +6,20 @@ torch only where training happens.
 
 import gc
 import importlib
+import sys
 from types import ModuleType
 from typing import TYPE_CHECKING
+
+from everstep.compat.moved_modules import MOVED, MovedModules
+
+sys.meta_path.append(MovedModules())
 
 __version__ = "0.3.0.dev0"
 
 if TYPE_CHECKING:
     from everstep.core.status.events import EventKind as EventKind
     from everstep.core.status.events import JobEvent as JobEvent
+    from everstep.engine.stepper import StepResult as StepResult
     from everstep.errors import ConfigError as ConfigError
     from everstep.errors import EverstepError as EverstepError
     from everstep.errors import GroupDrained as GroupDrained
@@ -26,11 +32,12 @@ if TYPE_CHECKING:
     from everstep.inprocess.restartable import restartable as restartable
     from everstep.lighthouse.app import Lighthouse as Lighthouse
     from everstep.link.operate import Subscription as Subscription
+    from everstep.link.subscribe import subscribe_events as subscribe_events
+    from everstep.link.subscribe import subscribe_failures as subscribe_failures
     from everstep.logs import configure_logging as configure_logging
     from everstep.monitor.beats import heartbeat as heartbeat
     from everstep.monitor.beats import section as section
-    from everstep.subscribe import subscribe_events as subscribe_events
-    from everstep.subscribe import subscribe_failures as subscribe_failures
+    from everstep.settings.config import LighthouseSettings as LighthouseSettings
     from everstep.train.checkpointer import Checkpointer as Checkpointer
     from everstep.train.ddp import DistributedDataParallel as DistributedDataParallel
     from everstep.train.diloco import DiLoCo as DiLoCo
@@ -40,7 +47,6 @@ if TYPE_CHECKING:
     from everstep.train.rng_state import RngState as RngState
     from everstep.train.sampler import DistributedSampler as DistributedSampler
     from everstep.train.sharded_loader import ShardedLoader as ShardedLoader
-    from everstep.train.stepper import StepResult as StepResult
 
 _NAMES = {
     "core.status.events": "EventKind JobEvent",
@@ -53,7 +59,8 @@ _NAMES = {
     "link.operate": "Subscription",
     "logs": "configure_logging",
     "monitor.beats": "heartbeat section",
-    "subscribe": "subscribe_events subscribe_failures",
+    "link.subscribe": "subscribe_events subscribe_failures",
+    "settings.config": "LighthouseSettings",
     "train.checkpointer": "Checkpointer",
     "train.ddp": "DistributedDataParallel",
     "train.diloco": "DiLoCo LocalSGD",
@@ -62,7 +69,7 @@ _NAMES = {
     "train.rng_state": "RngState",
     "train.sampler": "DistributedSampler",
     "train.sharded_loader": "ShardedLoader",
-    "train.stepper": "StepResult",
+    "engine.stepper": "StepResult",
 }
 _HOMES = {name: f"everstep.{home}" for home, names in _NAMES.items() for name in names.split()}
 
@@ -70,6 +77,8 @@ __all__ = ["__version__", *_HOMES]
 
 
 def __getattr__(name: str) -> object:
+    if f"everstep.{name}" in MOVED:
+        return importlib.import_module(f"everstep.{name}")
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module 'everstep' has no attribute {name!r}")

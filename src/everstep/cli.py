@@ -10,10 +10,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from everstep import __version__, addresses, spelling
+from everstep import __version__
 from everstep.compat.releases import NO_CRASH_LOOPS, say_outdated
 from everstep.core.commands import everstep_command
 from everstep.errors import ConfigError, EverstepError
+from everstep.settings import addresses, spelling
 
 if TYPE_CHECKING:
     from everstep.link.dial import LinkTarget
@@ -213,9 +214,9 @@ GROUP = option(
 )
 def lighthouse(said: Said) -> None:
     """Serve the links of training jobs; SIGTERM or SIGINT ends it."""
-    from everstep.config import LighthouseSettings, job_token
     from everstep.lighthouse.app import serve
     from everstep.logs import configure_logging
+    from everstep.settings.config import LighthouseSettings, job_token
 
     given = {name: value for name, value in vars(said).items() if value is not None}
     given["jobs"] = tuple(given.get("jobs", ()))
@@ -249,7 +250,7 @@ def _where_to_listen(bind: str | None, port: int | None) -> dict[str, object]:
 
 
 def _target(said: Said) -> "LinkTarget":
-    from everstep.subscribe import target
+    from everstep.link.subscribe import target
 
     return target(
         lighthouse=said.lighthouse, job_id=said.job, token_file=said.token_file, tls_ca=said.tls_ca
@@ -342,7 +343,7 @@ def events(said: Said) -> None:
     import msgspec
 
     from everstep.link.operate import Subscription
-    from everstep.subscribe import line
+    from everstep.link.subscribe import line
 
     with (
         contextlib.suppress(KeyboardInterrupt),
@@ -357,7 +358,7 @@ def status(said: Said) -> None:
     """Show how a job is: whether it trains, and each of its groups."""
     import json
 
-    from everstep import status as shown
+    from everstep.commands import status as shown
     from everstep.link.operate import job_status
 
     target = _target(said)
@@ -378,7 +379,7 @@ def status(said: Said) -> None:
 @command(*OF_A_JOB)
 def top(said: Said) -> None:
     """Show how a job is, live, until Ctrl-C."""
-    from everstep import status as shown
+    from everstep.commands import status as shown
 
     shown.top(_target(said))
 
@@ -386,7 +387,7 @@ def top(said: Said) -> None:
 @command(GROUP, *OF_A_JOB)
 def why(said: Said) -> None:
     """Say in three lines why a group is not training, since when, and what happens next or what to do."""
-    from everstep import status as shown
+    from everstep.commands import status as shown
     from everstep.link.operate import job_status
 
     target = _target(said)
@@ -396,7 +397,7 @@ def why(said: Said) -> None:
 @command(option("file", type=_path, help="Where to write it."), *OF_A_JOB)
 def report(said: Said) -> None:
     """Write a job's web page into one HTML file, to keep or to send: as it is now, or how the job ended here."""
-    from everstep import local_lighthouses
+    from everstep.link import local_lighthouses
     from everstep.link.operate import job_report
 
     if _names_lighthouse(said) or local_lighthouses.running(said.job):
@@ -448,8 +449,8 @@ def page(said: Said) -> None:
 )
 def doctor(said: Said) -> int:
     """Check this machine before a job runs on it: each finding with its remedy. Exits with 1 if a job would fail."""
-    from everstep.doctor import examine
-    from everstep.subscribe import target
+    from everstep.commands.doctor import examine
+    from everstep.link.subscribe import target
 
     named = None
     if _names_lighthouse(said):

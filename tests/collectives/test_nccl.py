@@ -11,7 +11,6 @@ from typing import Any, ClassVar
 import pytest
 import torch
 
-from everstep import config
 from everstep.collectives import nccl, torch_private
 from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.nccl import Gpu, NcclGroup
@@ -20,7 +19,8 @@ from everstep.collectives.rebuilt import RebuiltProcessGroup
 from everstep.collectives.store import HostedStore
 from everstep.core.types import QuorumId
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
-from everstep.torch_version import warn_of_untried_nccl
+from everstep.settings import config
+from everstep.settings.torch_version import warn_of_untried_nccl
 from tests.support.local_group import LocalProcessGroup
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until

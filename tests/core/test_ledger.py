@@ -5,8 +5,8 @@ import pytest
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import ReplicaConfig
 from everstep.core.status.ledger import Account, JobTime, Ledger, Spent
+from everstep.engine.job_time import JobTimes
 from everstep.link import codec
-from everstep.train.job_time import JobTimes
 
 
 def test_every_instant_is_on_one_account() -> None:

@@ -7,12 +7,12 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.config import job_token, lighthouse_url, manager_settings, read_token_file
 from everstep.core.messages import JournalRecord
 from everstep.core.types import Member, MemberId, Quorum, QuorumId, in_rank_order
 from everstep.errors import ConfigError
 from everstep.lighthouse.journal import Journal, StateDir
 from everstep.lighthouse.journal_formats import framed
+from everstep.settings.config import job_token, lighthouse_url, manager_settings, read_token_file
 from tests.fuzz.damage import packed, spoiled
 from tests.fuzz.rounds import Fuzz, rounds
 

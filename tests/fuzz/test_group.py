@@ -33,8 +33,8 @@ from everstep.core.types import (
     RemoteProtocolError,
     host_and_port,
 )
+from everstep.engine.header import ROW_NUMBERS, Contribution, StepHeader
 from everstep.errors import PeerLost, StepInterrupted
-from everstep.train.header import ROW_NUMBERS, Contribution, StepHeader
 from tests.fuzz.damage import packed, spoiled
 from tests.fuzz.rounds import Fuzz, rounds
 from tests.support.proven import accept_proven, proven

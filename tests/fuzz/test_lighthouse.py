@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.config import LighthouseSettings
 from everstep.core.messages import Switch, ToLighthouse
 from everstep.lighthouse.app import Lighthouse
 from everstep.link import auth, codec
+from everstep.settings.config import LighthouseSettings
 from tests.fuzz.damage import packed, spoiled
 from tests.fuzz.rounds import Fuzz, rounds
 from tests.link.parties import TOKEN, Member, Party, beat, hello

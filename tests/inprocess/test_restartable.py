@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.inprocess.restartable import OBJECTS_MAX
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 from tests.inprocess import functions
 from tests.inprocess.world import World, one_world, replica_groups
 from tests.support.ports import reserved_port

@@ -23,9 +23,9 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import (
     create_handler as create_c10d_handler,
 )
 
-from everstep.config import LighthouseSettings
 from everstep.integrations.torchrun import create_handler
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
 

@@ -19,10 +19,10 @@ from torch.distributed.elastic.rendezvous import (
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 from torch.distributed.elastic.utils.store import barrier
 
-from everstep.config import LighthouseSettings
 from everstep.errors import ConfigError
 from everstep.integrations.torchrun import EverstepRendezvousHandler, create_handler, get_handler
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 from tests.link.test_node import here
 from tests.support.waiting import wait_until
 

@@ -16,9 +16,9 @@ from typing import Any
 from torch.distributed import Store  # type: ignore[attr-defined]
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
-from everstep.config import LighthouseSettings
 from everstep.integrations.torchrun import create_handler
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 
 BACKENDS = ("_c10d", "_etcd", "_etcd_v2")
 

@@ -15,8 +15,8 @@ import sys
 from pathlib import Path
 
 import everstep as es
+from everstep.engine.stepper import StepResult
 from everstep.train.sampler import DistributedSampler
-from everstep.train.stepper import StepResult
 from tests.support.waiting import wait_until
 
 

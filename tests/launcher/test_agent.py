@@ -19,7 +19,6 @@ from pathlib import Path
 
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.core.rendezvous.node_messages import NodeHealth, NodeSpec
 from everstep.core.status.events import EventKind
 from everstep.launcher.worker_logs import AttemptLogs
@@ -27,7 +26,8 @@ from everstep.lighthouse.app import Lighthouse
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
-from everstep.subscribe import subscribe_events
+from everstep.link.subscribe import subscribe_events
+from everstep.settings.config import LighthouseSettings
 from tests.launcher.agents import script, start_agent, stderr_of
 from tests.launcher.typed import settings
 from tests.lighthouse.test_app import get

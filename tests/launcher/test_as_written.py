@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from everstep import spelling
 from everstep.errors import ConfigError
 from everstep.launcher import option_kinds as kinds
 from everstep.launcher.option_table import OPTIONS, Option
 from everstep.launcher.options import Values, read
+from everstep.settings import spelling
 from tests.launcher.typed import settings, values
 from tests.support.editors import SAVED, WRAPPED
 

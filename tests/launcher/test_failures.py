@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.launcher.death_watch import ExitStatus
 from everstep.launcher.report import Failure, Raised
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 from tests.launcher.agents import QUIET, run_command, script, start_agent, stderr_of
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until

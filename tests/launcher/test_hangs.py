@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 import everstep as es
-from everstep.config import LighthouseSettings
 from everstep.core.status.events import EventKind
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.operate import ask, job_status
-from everstep.subscribe import line, target
+from everstep.link.subscribe import line, target
+from everstep.settings.config import LighthouseSettings
 from tests.launcher.agents import ROOT, script, start_agent, stderr_of
 from tests.support.processes import Spawner
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from everstep.core.rendezvous.rendezvous_nodes import REASON_CHARS_MAX
-from everstep.node_health import Finding, NodeHealth
+from everstep.launcher.node_health import Finding, NodeHealth
 from tests.launcher.agents import script, start_agent, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until

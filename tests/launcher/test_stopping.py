@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.exit_codes import ExitCode
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.operate import ask
-from everstep.subscribe import target
+from everstep.link.subscribe import target
+from everstep.settings.config import LighthouseSettings
 from tests.launcher.agents import ROOT, script, start_agent, stderr_of
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.exit_codes import ExitCode
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 from tests.launcher.agents import QUIET, ROOT, script, start_agent, stderr_of
 from tests.support import proc
 from tests.support.processes import Spawner

@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.core.messages import Drain, Goodbye, Notice, Refused, Switch, Waiting, Welcome
 from everstep.core.status.events import EventKind
 from everstep.core.types import RefusalCode
@@ -24,7 +23,8 @@ from everstep.lighthouse.app import Lighthouse
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import Subscription, job_status, lighthouse_status
-from everstep.subscribe import target
+from everstep.link.subscribe import target
+from everstep.settings.config import LighthouseSettings
 from tests.link.parties import TOKEN, Member, Party, Seen, hello
 from tests.support.editors import SAVED
 from tests.support.ports import reserved_port

@@ -23,7 +23,7 @@ from tests.support.waiting import wait_until
 
 EMBEDDED = """
 import os, sys
-from everstep.config import LighthouseSettings
+from everstep.settings.config import LighthouseSettings
 from everstep.lighthouse.app import Lighthouse
 with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
     child = os.fork()

@@ -5,10 +5,10 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from everstep.config import LighthouseSettings
 from everstep.core.messages import Refused, Switch
 from everstep.core.types import RefusalCode
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 from tests.link.parties import Member
 from tests.support.relay import Relay
 from tests.support.waiting import wait_until

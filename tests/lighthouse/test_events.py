@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 
 import everstep as es
-from everstep.config import LighthouseSettings
 from everstep.core.messages import Cause, Goodbye, Switch
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.auth import http_key
 from everstep.link.operate import Subscription
+from everstep.settings.config import LighthouseSettings
 from tests.link.parties import TOKEN, Member
 from tests.support.ports import reserved_port
 

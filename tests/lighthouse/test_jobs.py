@@ -5,7 +5,6 @@ import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from everstep.config import LighthouseSettings
 from everstep.core.lighthouse.lighthouse import Event, LighthouseMachine
 from everstep.core.messages import Effect, Goodbye, JournalRecord, Refused
 from everstep.core.types import RefusalCode
@@ -13,6 +12,7 @@ from everstep.lighthouse.job import make_machine
 from everstep.lighthouse.jobs import Jobs
 from everstep.lighthouse.journal import StateDir
 from everstep.link.server import LinkServer
+from everstep.settings.config import LighthouseSettings
 from tests.link.parties import beat, hello
 from tests.support.waiting import wait_until_async
 

@@ -11,13 +11,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.core.messages import JournalRecord
 from everstep.core.types import Member, MemberId, Quorum, QuorumId, RefusalCode
 from everstep.errors import ConfigError
 from everstep.lighthouse.app import Lighthouse
 from everstep.lighthouse.journal import Journal
 from everstep.lighthouse.journal_formats import FORMAT, encode_record, framed
+from everstep.settings.config import LighthouseSettings
 from tests.link import parties
 from tests.support.waiting import wait_until
 

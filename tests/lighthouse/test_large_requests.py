@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 
 DEADLINE_S = 30.0
 STOP = "/api/v1/stop"

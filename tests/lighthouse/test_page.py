@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.core.messages import Switch
 from everstep.core.rendezvous.node_messages import ExcludeNode, NodeSpec
 from everstep.lighthouse.app import Lighthouse
@@ -17,6 +16,7 @@ from everstep.link.auth import Credentials, http_key
 from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
 from everstep.link.operate import job_report, job_status
+from everstep.settings.config import LighthouseSettings
 from tests.launcher.agents import script, start_agent
 from tests.lighthouse.test_app import expect, lighthouse
 from tests.link.parties import TOKEN, Member

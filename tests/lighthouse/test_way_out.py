@@ -6,8 +6,8 @@ import urllib.request
 
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 from tests.link.parties import Member
 from tests.support.processes import Spawner
 from tests.support.relay import Relay

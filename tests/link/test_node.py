@@ -8,7 +8,6 @@ from typing import TypeVar
 
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.core.rendezvous.node_messages import NodeSpec, RoundInfo
 from everstep.errors import (
     ConfigError,
@@ -21,6 +20,7 @@ from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
 from everstep.link.operate import job_status
+from everstep.settings.config import LighthouseSettings
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
 

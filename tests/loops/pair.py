@@ -16,8 +16,8 @@ import torch
 import torch.distributed as dist
 
 import everstep as es
-from everstep.config import LighthouseSettings
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 from tests.loops.habits import LOOPS
 from tests.loops.kit import EverstepKit, Kit
 

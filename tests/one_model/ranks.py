@@ -12,8 +12,8 @@ from pathlib import Path
 import torch
 from torch.distributed import TCPStore
 
-from everstep.config import LighthouseSettings
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 
 DEADLINE_S = 120.0
 

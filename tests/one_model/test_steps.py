@@ -123,7 +123,7 @@ def test_the_group_that_finishes_last_does_not_become_main_by_that():
         for _ in manager.steps(2):
             make_step(model, optimizer)
         if group == 1:
-            presence = manager._here()
+            presence = manager._engine.presence
             with presence.changed:
                 assert presence.changed.wait_for(lambda: manager.num_participants() == 1, 60.0)
         return bool(manager.is_main)

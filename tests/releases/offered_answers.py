@@ -16,9 +16,9 @@ import urllib.request
 from collections.abc import Iterable, Iterator
 
 import torch
+from everstep.config import LighthouseSettings
 
 import everstep as es
-from everstep.config import LighthouseSettings
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient, NodeSpec

@@ -138,8 +138,9 @@ def _reads_variable(name: str) -> bool:
 
 
 def _has_rendezvous_key(key: str) -> bool:
-    from everstep import ConfigError
     from everstep.rendezvous_conf import rendezvous_conf
+
+    from everstep import ConfigError
 
     try:
         rendezvous_conf({key: "previous" if key == "ranks" else "1"})

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 import torch
+from everstep.config import LighthouseSettings, manager_settings
 from torch.distributed import TCPStore
 
 import everstep as es
 from everstep import local_lighthouses
 from everstep.compat.releases import say_outdated
-from everstep.config import LighthouseSettings, manager_settings
 from everstep.core.lighthouse.agents import worker_name
 from everstep.core.node_messages import CloseScope, NodeSpec
 from everstep.core.rendezvous.node_messages import Fence

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.config import LighthouseSettings
+from everstep.settings.config import LighthouseSettings
 from tests.releases import recorded
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until

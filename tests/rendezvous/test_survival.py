@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 from tests.rendezvous.agents import DEADLINE_S, Agents, agents_on, check_all_rounds
 from tests.support.ports import reserved_port
 from tests.support.processes import Spawned, Spawner

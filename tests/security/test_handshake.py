@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from everstep import peer_auth
-from everstep.peer_auth import Badge, Call, Gate, NotProven, complete, seal, unseal, wait_for
+from everstep.net import peer_auth
+from everstep.net.peer_auth import Badge, Call, Gate, NotProven, complete, seal, unseal, wait_for
 
 SECRET = b"a token of this test"
 DEADLINE_S = 10.0

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from everstep import local_lighthouses
-from everstep.config import LighthouseSettings
 from everstep.lighthouse.app import Lighthouse
-from everstep.local_lighthouses import LocalLighthouse
+from everstep.link import local_lighthouses
+from everstep.link.local_lighthouses import LocalLighthouse
+from everstep.settings.config import LighthouseSettings
 from tests.support.processes import Spawner
 
 DEADLINE_S = 10.0
@@ -18,7 +18,7 @@ DEADLINE_S = 10.0
 LOOKS = """
 import http.client, json, urllib.parse
 from everstep.link.operate import lighthouse_status
-from everstep.subscribe import target
+from everstep.link.subscribe import target
 found = target()
 status = lighthouse_status(found)
 strange = http.client.HTTPConnection(urllib.parse.urlsplit(found.url).netloc, timeout=10)

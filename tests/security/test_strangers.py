@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.peer_auth import UNPROVEN_MAX, Badge, Call, complete
+from everstep.net.peer_auth import UNPROVEN_MAX, Badge, Call, complete
 from tests.support.proc import listening_ports, open_descriptors, resident_bytes
 from tests.train.job import Job, Running, assert_nothing_lost, assert_same_bits
 

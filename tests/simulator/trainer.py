@@ -311,7 +311,7 @@ class Trainer(Party):
         self._report(CollectiveFailed(move.quorum.id, move.source, f"recovery: {why}"))
 
     def may_overwrite(self, lineage: Lineage) -> bool:
-        """As `train/recovering.py`: a fresh process of a group of one rank, and not at the beginning of a history."""
+        """As `engine/recovering.py`: a fresh process of a group of one rank, and not at the beginning of a history."""
         replica = self.replica
         return (
             self._world.ranks == 1

@@ -12,101 +12,53 @@ from tests.support.source_tree import PACKAGE, Source
 
 FUNCTION_LINES_MAX = 85
 
-SHELLS_ALL = frozenset(
-    {
-        "errors",
-        "exit_codes",
-        "error_file",
-        "fork_guard",
-        "peer_auth",
-        "spelling",
-        "addresses",
-        "torch_version",
-        "worker_environment",
-    }
-)
+# Every shell may use these.
+SHELLS_ALL = frozenset({"core", "errors", "exit_codes", "net", "settings"})
 # Which folders (and modules at the top) of the package may import which. None: anything.
 MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "core": frozenset({"core"}),
-    "errors": frozenset({"core", "exit_codes"}),
     "exit_codes": frozenset(),
-    "error_file": frozenset({"worker_environment"}),
-    "fork_guard": frozenset(),
-    "peer_auth": frozenset(),
-    "spelling": frozenset({"errors"}),
-    "addresses": frozenset({"spelling"}),
-    "local_lighthouses": frozenset({"errors", "config"}),
-    "worker_environment": frozenset({"spelling"}),
-    "torch_version": frozenset({"errors"}),
-    "config": frozenset({"core", "errors", "spelling", "addresses"}),
+    "errors": frozenset({"core", "exit_codes"}),
     "logs": frozenset({"core", "errors"}),
-    "rendezvous_conf": frozenset({"core", "errors", "config", "spelling"}),
-    "status": SHELLS_ALL | {"link", "core"},
-    "doctor": SHELLS_ALL | {"link", "launcher", "node_health", "core", "config"},
-    "node_health": SHELLS_ALL | {"link"},
-    "subscribe": SHELLS_ALL | {"link", "core", "config", "local_lighthouses"},
-    "link": SHELLS_ALL | {"link", "core"},
-    "lighthouse": SHELLS_ALL | {"lighthouse", "link", "core", "config"},
-    "launcher": SHELLS_ALL
-    | {
-        "launcher",
-        "lighthouse",
-        "monitor",
-        "link",
-        "core",
-        "config",
-        "rendezvous_conf",
-        "local_lighthouses",
-    }
-    | {"node_health"},
-    "monitor": SHELLS_ALL | {"monitor", "core"},
-    "collectives": SHELLS_ALL | {"collectives", "core"},
-    "recovery": SHELLS_ALL | {"recovery", "core"},
-    "inprocess": SHELLS_ALL | {"inprocess", "collectives", "monitor", "core", "config"},
-    "train": SHELLS_ALL
-    | {
-        "train",
-        "inprocess",
-        "collectives",
-        "recovery",
-        "monitor",
-        "link",
-        "core",
-        "config",
-        "logs",
-        "local_lighthouses",
-    },
-    "manual": frozenset({"manual", "errors"}),
-    "demo": None,
-    "sim": frozenset(),
-    "compat": SHELLS_ALL | {"train", "core"},
+    "net": frozenset({"net"}),
+    "settings": frozenset({"settings", "core", "errors"}),
+    "link": SHELLS_ALL | {"link"},
+    "monitor": SHELLS_ALL | {"monitor"},
+    "collectives": SHELLS_ALL | {"collectives"},
+    "recovery": SHELLS_ALL | {"recovery"},
+    "lighthouse": SHELLS_ALL | {"lighthouse", "link"},
+    "launcher": SHELLS_ALL | {"launcher", "lighthouse", "monitor", "link"},
+    "commands": SHELLS_ALL | {"commands", "launcher", "link"},
+    "inprocess": SHELLS_ALL | {"inprocess", "collectives", "monitor"},
+    "engine": SHELLS_ALL
+    | {"engine", "inprocess", "collectives", "recovery", "monitor", "link", "logs"},
+    "train": SHELLS_ALL | {"train", "engine", "collectives", "recovery", "monitor"},
     "integrations": SHELLS_ALL
-    | {
-        "integrations",
-        "inprocess",
-        "train",
-        "monitor",
-        "link",
-        "core",
-        "config",
-        "rendezvous_conf",
-    },
+    | {"integrations", "train", "engine", "inprocess", "monitor", "link"},
+    "compat": SHELLS_ALL | {"compat", "train", "engine"},
+    "manual": frozenset({"errors"}),
+    "sim": frozenset(),
+    "demo": None,
     "cli": None,
     "__init__": None,
     "__main__": None,
 }
 # These are no part of the layering: the version, and the adapters for earlier releases.
-ALWAYS_IMPORTABLE = (f"{PACKAGE}.__version__", f"{PACKAGE}.compat.releases")
+ALWAYS_IMPORTABLE = (
+    f"{PACKAGE}.__version__",
+    f"{PACKAGE}.compat.releases",
+    f"{PACKAGE}.compat.former_methods",
+)
 
 TORCH_UNITS = frozenset(
-    {"collectives", "inprocess", "recovery", "train", "integrations", "compat", "demo"}
+    {"collectives", "inprocess", "recovery", "engine", "train", "integrations", "compat", "demo"}
 )
 TENSOR_MAKERS = ("arange", "empty", "eye", "full", "ones", "rand", "randn", "tensor", "zeros")
 TORCH_FILES = frozenset({f"src/{PACKAGE}/launcher/store_host.py"})
 TORCH_PRIVATE_FILE = f"src/{PACKAGE}/collectives/torch_private.py"
 ENVIRONMENT_FILES = frozenset(
     f"src/{PACKAGE}/{name}.py"
-    for name in ("config", "worker_environment", "cli", "launcher/script")
+    for name in ("settings/config", "settings/worker_environment", "cli", "launcher/script")
 )
 ENVIRONMENT_NAMES = (
     "os.environ",
@@ -220,7 +172,7 @@ WALL_CLOCK_FILES = frozenset(
             "lighthouse/job",
             "launcher/workers",
         ),
-        *("node_health", "error_file", "train/job_time"),
+        *("launcher/node_health", "monitor/error_file", "engine/job_time"),
         *("train/checkpoints/ownership", "train/checkpoints/saving"),
     ]
 )

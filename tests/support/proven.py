@@ -3,7 +3,7 @@
 import socket
 import time
 
-from everstep.peer_auth import Badge, Call, Gate, complete, wait_for
+from everstep.net.peer_auth import Badge, Call, Gate, complete, wait_for
 
 DEADLINE_S = 10.0
 

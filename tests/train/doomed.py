@@ -15,7 +15,6 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from everstep.config import LighthouseSettings
 from everstep.core.messages import Grant, JournalRecord, Notice, Proposal, Switch, ToMember
 from everstep.core.types import Quorum
 from everstep.lighthouse.app import Lighthouse, run_until_complete
@@ -23,6 +22,7 @@ from everstep.lighthouse.etcd import EtcdJournal, EtcdState
 from everstep.lighthouse.journal import Journal, StateDir
 from everstep.link.server import LinkServer
 from everstep.logs import configure_logging
+from everstep.settings.config import LighthouseSettings
 
 POINTS = (
     "one notice sent",

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import everstep as es
-from everstep.config import LighthouseSettings, lighthouse_url
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
+from everstep.settings.config import LighthouseSettings, lighthouse_url
 from tests.checkers.history import Failure, History, violations
 from tests.train.namespaces import Hosts, inside
 from tests.train.scripts import Plan, train

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from typing import TypeVar
 
 import everstep as es
-from everstep.config import LighthouseSettings
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 
 T = TypeVar("T")
 DEADLINE_S = 120.0

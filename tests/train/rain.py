@@ -20,7 +20,7 @@ from pathlib import Path
 
 from everstep.errors import EverstepError
 from everstep.link.operate import ask
-from everstep.subscribe import target
+from everstep.link.subscribe import target
 from tests.train.job import Job, Running
 from tests.train.recording import HistoryFile
 

@@ -11,7 +11,8 @@ import xxhash
 
 import everstep as es
 from everstep.core.types import Lineage, LineageEntry
-from everstep.train.header import Contribution
+from everstep.engine.header import Contribution
+from everstep.train.manager import engine_of
 
 Record = dict[str, Any]
 
@@ -49,9 +50,8 @@ class RecordingSampler(es.DistributedSampler):
 
     def contribution(self) -> Contribution:
         contribution = super().contribution()
-        stepper, presence = self._manager._stepper, self._manager._presence
-        assert stepper is not None
-        assert presence is not None
+        stepper = self._engine.stepper
+        presence = self._engine.presence
         batch = stepper._begun.batch if stepper._begun is not None else None
         with presence.changed:
             member, evictions = str(presence.replica.member), presence.replica.evictions
@@ -76,17 +76,15 @@ class Commits:
     """What the step at hand comes to if it commits: the lineage's entry, and the lineage with it."""
 
     def __init__(self, manager: es.Manager) -> None:
-        self._manager = manager
+        self._engine = engine_of(manager)
         self._tag: LineageEntry | None = None
         self._units: list[str] = []
         self._lineage: Lineage | None = None
 
     def note(self) -> None:
         """When the vote is cast: what it is about is fixed then."""
-        presence = self._manager._presence
-        assert presence is not None
-        stepper = self._manager._stepper
-        assert stepper is not None
+        presence = self._engine.presence
+        stepper = self._engine.stepper
         self._units = [str(unit.issued_in) for unit in stepper._journal.units]
         with presence.changed:
             self._tag, lineage = presence.replica.tag, presence.replica.lineage
@@ -96,8 +94,7 @@ class Commits:
 
     def record(self, step: int) -> Record:
         """After that step has committed: what this member holds now, unless it was evicted a moment ago."""
-        presence = self._manager._presence
-        assert presence is not None
+        presence = self._engine.presence
         with presence.changed:
             lineage, member = presence.replica.lineage, str(presence.replica.member)
         if lineage is None or lineage.step != step:

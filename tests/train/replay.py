@@ -23,12 +23,14 @@ from torch.utils.data import default_collate
 import everstep as es
 from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.process_group import Membership, ReduceOp
-from everstep.collectives.step_journal import Reduction, StepJournal, TensorReduction
 from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import Lineage, LineageEntry, Member, MemberId, Quorum, QuorumId, genesis
-from everstep.train.buckets import GradientReduction
-from everstep.train.header import Contribution, StepHeader
+from everstep.engine.buckets import GradientReduction
+from everstep.engine.comparison import Comparison
+from everstep.engine.engine import Engine
+from everstep.engine.header import Contribution, StepHeader
+from everstep.engine.journal import Reduction, StepJournal, TensorReduction
 from tests.checkers.history import History, Record, draws_of, entries_of, entry_of, load, members_of
 from tests.train.recording import HistoryFile, digest_of, lineage_text
 from tests.train.scripts import Plan
@@ -107,11 +109,12 @@ class InOrderOf:
         self.rank = (group.rank - first) % group.size
 
 
-class Conductor(es.Manager):
-    """Stands where the Manager stands, and lets every reduction through: nothing fails here."""
+class Conductor(Engine):
+    """Stands where the Manager's engine stands, and lets every reduction through: nothing fails here."""
 
     def __init__(self, group: ProcessGroupWithVotes) -> None:
-        super().__init__()
+        comparison = Comparison(0, levels=False)
+        super().__init__({}, comparison, init_sync=False, host=None, drain_on_sigterm=False)
         self._group = group
         self._journal = StepJournal()
         self._header: StepHeader | None = None
@@ -147,11 +150,10 @@ class Conductor(es.Manager):
             self._journal.wait_next()
             self._journal.hand_over(self._journal.given + 1)
 
-    def end(self) -> LineageEntry:
+    def end_step(self) -> LineageEntry:
         """What the lineage says of this step, by what was reduced here."""
         assert self._step is not None
-        for reducer in self._reducers.values():
-            reducer.flush()
+        self.modules.flush()
         self.complete_reductions()
         assert self._header is not None
         recorded = self._step.entry
@@ -162,8 +164,7 @@ class Conductor(es.Manager):
             contributors=len(self._header.contributions),
             samples=self._header.digest(self._journal.made_by()),
         )
-        for reducer in self._reducers.values():
-            reducer.step_decided(True)
+        self.modules.step_decided(keeps_buffers=True)
         self._journal.clear()
         return entry
 
@@ -186,7 +187,9 @@ class Rank:
         group = ProcessGroupWithVotes(GlooProcessGroup(bind_host=HOST, threads=2))
         with group:
             conductor = Conductor(group)
-            model = es.DistributedDataParallel(conductor, self._net)
+            manager = es.Manager()
+            manager._engine = conductor
+            model = es.DistributedDataParallel(manager, self._net)
             for quorum, steps in itertools.groupby(
                 self._course.steps, key=lambda step: step.quorum
             ):
@@ -233,7 +236,7 @@ class Rank:
         mean = loss.detach().clone()
         conductor.reduce(TensorReduction(mean, ReduceOp.SUM, is_average=True))
         conductor.complete_reductions()
-        entry = conductor.end()
+        entry = conductor.end_step()
         clip(self._net)
         self._optimizer.step()
         record = {

@@ -27,8 +27,8 @@ from everstep.collectives.process_group import Membership, ReduceOp, Work, nothi
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.member.replica_events import CollectiveFailed
 from everstep.core.types import QuorumId
+from everstep.engine.presence import Presence
 from everstep.errors import GroupDrained, StepInterrupted
-from everstep.train.presence import Presence
 from tests.train import local_loops, manual_loops
 from tests.train.namespaces import enter
 from tests.train.recording import Commits, HistoryFile, RecordingSampler, digest_of
@@ -362,7 +362,7 @@ class Worker:
             **self.plan.options,
         ) as manager:
             self.manager = manager
-            presence = manager._presence
+            presence = manager._engine._presence
             assert presence is not None
             presence.group = FaultyGroup(presence.group, self)
             model = es.DistributedDataParallel(manager, net, ranks="parts")

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from everstep.train.comparison import NOTHING, Comparison
-from everstep.train.watched import PART_BYTES_MIN, values_in_memory
+from everstep.engine.comparison import NOTHING, Comparison
+from everstep.engine.watched import PART_BYTES_MIN, values_in_memory
 
 DTYPES = [
     torch.float32,

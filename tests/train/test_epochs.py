@@ -10,8 +10,8 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import everstep as es
-from everstep.config import LighthouseSettings
 from everstep.errors import ConfigError
+from everstep.settings.config import LighthouseSettings
 from tests.launcher.agents import script, start_agent, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until

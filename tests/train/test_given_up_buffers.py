@@ -8,10 +8,10 @@ import torch
 from torch import Tensor
 
 from everstep.collectives.process_group import ReduceOp, Work, nothing
-from everstep.collectives.step_journal import TensorReduction
 from everstep.core.types import Member, MemberId, Quorum, QuorumId
+from everstep.engine.buckets import Bucket, GradientReduction
+from everstep.engine.journal import TensorReduction
 from everstep.errors import StepInterrupted
-from everstep.train.buckets import Bucket, GradientReduction
 from tests.support.local_group import LocalProcessGroup
 
 GARBAGE = 666.0

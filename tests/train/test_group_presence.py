@@ -15,10 +15,10 @@ import pytest
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 import everstep as es
-from everstep.config import GroupSettings, ManagerSettings
 from everstep.core.member.replica_events import ReplicaConfig
-from everstep.train.group_presence import EXIT_GRACE_S, FollowerPresence, make_presence
-from everstep.train.presence import Presence
+from everstep.engine.group_presence import EXIT_GRACE_S, FollowerPresence, make_presence
+from everstep.engine.presence import Presence
+from everstep.settings.config import GroupSettings, ManagerSettings
 from tests.support.waiting import wait_until
 from tests.train import job
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from everstep.core.types import Member, MemberId, Quorum, QuorumId, RemoteProtocolError
-from everstep.train.header import ROW_NUMBERS, Contribution, StepHeader
+from everstep.engine.header import ROW_NUMBERS, Contribution, StepHeader
 from everstep.train.sampler import SampleStream
 
 READING_MAX_S = 1e-3  # it takes a tenth of that; as a Python loop over the rows it took 21 ms

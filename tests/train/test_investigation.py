@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 from everstep.collectives.votes import ProcessGroupWithVotes
+from everstep.engine.comparison import NOTHING, Comparison, Finding, Verdict
+from everstep.engine.watched import values_in_memory
 from everstep.errors import PeerLost, StepInterrupted
-from everstep.train.comparison import NOTHING, Comparison, Finding, Verdict
-from everstep.train.watched import values_in_memory
 from tests.recovery.test_sharded import mesh, spread  # noqa: F401 - a fixture
 from tests.support.processes import Spawner
 from tests.train.rounded import STEPS, trained

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 from tests.support.processes import Spawner
 from tests.support.relay import Relay
 from tests.train.doomed import POINTS

@@ -7,9 +7,9 @@ import torch
 
 import everstep as es
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE
+from everstep.engine.presence import REDUCTION, VOTE, WAITING
 from everstep.monitor.beats import here
 from everstep.monitor.reader import PageReader
-from everstep.train.presence import REDUCTION, VOTE, WAITING
 from tests.monitor.agent import Agent, limits
 from tests.monitor.test_hangs import hung
 from tests.support.processes import Spawner

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.core.status.events import EventKind
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 from tests.support.ports import reserved_port
 from tests.support.processes import Spawner
 from tests.train.job import assert_nothing_lost

@@ -7,10 +7,10 @@ import msgspec
 
 from everstep.core.recovery import RecoveryOutcome, RecoveryReport, merged
 from everstep.core.types import QuorumId
+from everstep.engine.recovering import watched as watching
 from everstep.recovery import Snapshot
 from everstep.recovery.http_fetch import Fetch
 from everstep.recovery.manifest import CHUNK_BYTES_MIN
-from everstep.train.recovering import watched as watching
 from tests.recovery.wires import DEADLINE_S, Proxy, Running, fetching, serving, state_of
 
 FIRST = RecoveryReport(quorum_id=QuorumId(1, 2), step=3, transport="http")

@@ -6,11 +6,11 @@ import pytest
 import torch
 
 from everstep.collectives.process_group import Membership
-from everstep.collectives.step_journal import Reduction
 from everstep.core.types import Member, MemberId, Quorum, QuorumId
-from everstep.train.buckets import Bucket, GradientReduction
-from everstep.train.header import Contribution, StepHeader
-from everstep.train.module_buffers import ModuleBuffers
+from everstep.engine.buckets import Bucket, GradientReduction
+from everstep.engine.header import Contribution, StepHeader
+from everstep.engine.journal import Reduction
+from everstep.engine.module_buffers import ModuleBuffers
 from tests.support.local_group import LocalProcessGroup
 
 PAIR = Quorum(QuorumId(1, 1), (Member(MemberId("a", 1)), Member(MemberId("b", 1))))

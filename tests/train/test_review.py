@@ -12,7 +12,7 @@ LIMIT_S = 60.0
 
 ASKED = """
 import os, signal
-from everstep.train.presence import DrainOnSigterm
+from everstep.engine.presence import DrainOnSigterm
 DrainOnSigterm(lambda: os.write(1, b"asked")).install()
 os.close(2)
 os.kill(os.getpid(), signal.SIGTERM)
@@ -20,7 +20,7 @@ os.write(1, b" and goes on")
 """
 
 STUCK = """
-from everstep.train.presence import _end_script
+from everstep.engine.presence import _end_script
 _end_script("of " + "x" * 200_000)
 """
 

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from everstep.train.header import Contribution
+from everstep.engine.header import Contribution
 from everstep.train.sampler import slots_of
 from everstep.train.sharded_loader import ShardQueue
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from everstep.config import LighthouseSettings
 from everstep.lighthouse.app import Lighthouse
+from everstep.settings.config import LighthouseSettings
 from tests.support.ports import reserved_port
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until

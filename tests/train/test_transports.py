@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from everstep.config import ManagerSettings
 from everstep.core.member.replica_events import ReplicaConfig
 from everstep.core.messages import Sever
 from everstep.core.types import QuorumId
+from everstep.engine.presence import Presence
+from everstep.engine.transports import GroupFetch, GroupTransport
 from everstep.errors import RecoveryFailed, StepInterrupted
 from everstep.recovery import Arrival, Snapshot, Transfer
-from everstep.train.presence import Presence
-from everstep.train.transports import GroupFetch, GroupTransport
+from everstep.settings.config import ManagerSettings
 from tests.recovery.wires import fetching
 from tests.train.job import Job, Running, assert_same_bits
 from tests.train.ranks import RankedJob, assert_ranks_agree

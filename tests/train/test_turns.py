@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.train.turns import ANYBODYS, BETWEEN, BY_SCRIPT, STEPS_KEPT, Turns
+from everstep.engine.turns import ANYBODYS, BETWEEN, BY_SCRIPT, STEPS_KEPT, Turns
 from tests.train.pair import Crash, groups_of, pair
 
 

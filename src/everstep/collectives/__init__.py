@@ -2,6 +2,6 @@
 
 import torch
 
-from everstep.torch_version import check_torch
+from everstep.settings.torch_version import check_torch
 
 check_torch(torch)  # before the first name that an unfit torch lacks

@@ -42,7 +42,7 @@ from everstep.collectives.rebuilt import QuorumGroup, RebuiltProcessGroup
 from everstep.collectives.votes import Wires
 from everstep.core.types import LocalProtocolError, QuorumId
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
-from everstep.torch_version import release_of, warn_of_untried_nccl
+from everstep.settings.torch_version import release_of, warn_of_untried_nccl
 
 HELPER_NAME = "everstep-nccl"
 ABORT_TIMEOUT_S = 10.0

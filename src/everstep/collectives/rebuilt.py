@@ -15,7 +15,6 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from torch import Tensor
 
-from everstep import fork_guard
 from everstep.collectives.process_group import (
     Membership,
     ReconfigurableProcessGroup,
@@ -26,6 +25,7 @@ from everstep.collectives.store import MEMBERS_MAX, StoreClient, connect_store
 from everstep.collectives.votes import Wires
 from everstep.core.types import LocalProtocolError, QuorumId, host_and_port
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
+from everstep.net import fork_guard
 
 # Severing ends an operation, or a build, in milliseconds; these are for a machine that is out of breath.
 DRAIN_TIMEOUT_S = 10.0

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch.multiprocessing.spawn import spawn
 
-from everstep.torch_version import check_torch
+from everstep.settings.torch_version import check_torch
 
 TIMEOUT = timedelta(seconds=30)
 

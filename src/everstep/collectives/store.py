@@ -25,10 +25,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from everstep import fork_guard
 from everstep.core.types import Address, joined
 from everstep.errors import PeerLost, StepInterrupted
-from everstep.peer_auth import Badge, Call, Gate, NotProven, complete, seal, unseal
+from everstep.net import fork_guard
+from everstep.net.peer_auth import Badge, Call, Gate, NotProven, complete, seal, unseal
 
 MEMBERS_MAX = 4096
 CONNECTIONS_MAX = 4 * MEMBERS_MAX

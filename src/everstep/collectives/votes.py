@@ -33,7 +33,7 @@ from everstep.collectives.process_group import (
 )
 from everstep.core.types import LocalProtocolError, QuorumId
 from everstep.errors import OperationsDiffer, PeerLost, StepInterrupted
-from everstep.peer_auth import Badge, Call, Gate, wait_for
+from everstep.net.peer_auth import Badge, Call, Gate, wait_for
 
 CONNECT_TIMEOUT_S = 10.0
 _LEAVES_WITHIN_MS = 10  # the kernel closes an ended process's connections one after the other

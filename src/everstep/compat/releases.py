@@ -15,9 +15,9 @@ import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from everstep import peer_auth
 from everstep.core.types import host_and_port
 from everstep.errors import ConfigError
+from everstep.net import peer_auth
 
 if TYPE_CHECKING:
     from torch.distributed import Store  # type: ignore[attr-defined]

@@ -19,7 +19,7 @@ import everstep.train.diloco
 import everstep.train.manager
 from everstep.errors import ConfigError
 from everstep.train.ddp import DistributedDataParallel as DistributedDataParallel
-from everstep.train.manager import AllReduce
+from everstep.train.manager import AllReduce, engine_of
 from everstep.train.members_group import MembersGroup
 from everstep.train.optimizer import Optimizer as Optimizer
 
@@ -106,7 +106,7 @@ class Manager(everstep.train.manager.Manager):
         self.register_state_dict_fn("default", load_state_dict, state_dict)
 
     def start_quorum(self, *_: object, **__: object) -> None:
-        self.skip_open_step()
+        self._engine.skip_open_step()
         self.start_step()
 
     def wait_quorum(self) -> None:
@@ -158,6 +158,9 @@ class DistributedSampler(torch_data.DistributedSampler[Any]):
 class ManagedProcessGroup(MembersGroup):
     """The manager's process group. It has a name already."""
 
+    def __init__(self, manager: everstep.train.manager.Manager) -> None:
+        super().__init__(engine_of(manager, "ManagedProcessGroup"))
+
     def register(self, name: str) -> "ManagedProcessGroup":  # noqa: ARG002
         return self
 
@@ -166,7 +169,7 @@ class _CountsSteps(everstep.train.diloco.DiLoCo):
     """Within its `with` block, each step of the script's own optimizer counts."""
 
     def __enter__(self) -> Any:
-        self._manager.start_step()
+        self._engine.start_step()
         self._hooks = [
             self._optimizer.register_step_pre_hook(lambda *_: self.begin_step()),
             self._optimizer.register_step_post_hook(self._stepped),

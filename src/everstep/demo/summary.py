@@ -6,7 +6,7 @@ import torch
 
 import everstep as es
 from everstep.link.operate import job_status
-from everstep.subscribe import target
+from everstep.link.subscribe import target
 
 
 @dataclasses.dataclass

@@ -31,9 +31,9 @@ from everstep.collectives.sockets import (
 )
 from everstep.core.hangs.stacks import own_line, waits_for_others
 from everstep.core.types import Address
-from everstep.error_file import handled_error
 from everstep.errors import ConfigError
 from everstep.monitor.beats import attach, here
+from everstep.monitor.error_file import handled_error
 from everstep.monitor.page import W_ASKED, W_BEAT, W_ENDS_MS
 
 SIGNAL = signal.SIGRTMIN + 7

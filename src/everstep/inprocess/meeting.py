@@ -19,10 +19,10 @@ from datetime import timedelta
 
 import msgspec
 
-from everstep.config import GroupSettings, is_loopback, job_token
 from everstep.core.restarts.attempts import Attempts, FromRank, Over, Send, Terms, ToRank
-from everstep.peer_auth import Badge, Call, Gate, complete, tune
-from everstep.worker_environment import master_address
+from everstep.net.peer_auth import Badge, Call, Gate, complete, tune
+from everstep.settings.config import GroupSettings, is_loopback, job_token
+from everstep.settings.worker_environment import master_address
 
 PURPOSE = "restartable"
 FIRST_WITHIN_S = 60.0  # the rank that has started the server connects at once

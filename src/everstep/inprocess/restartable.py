@@ -24,7 +24,6 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]  # torch's stubs do not export them
 
 from everstep.collectives import torch_private
-from everstep.config import check_count, check_duration, own_group
 from everstep.core.hangs.stacks import OURS, own_line
 from everstep.core.restarts.attempts import (
     WHY_CHARS_MAX,
@@ -40,12 +39,13 @@ from everstep.core.restarts.attempts import (
     ToRank,
 )
 from everstep.core.types import host_and_port, joined
-from everstep.error_file import is_failure
 from everstep.errors import ConfigError, NotRestarted
 from everstep.inprocess.interrupt import CONNECT_S, Interrupted, Interrupter
 from everstep.inprocess.meeting import Meeting, listen, meet
 from everstep.monitor.beats import here
-from everstep.worker_environment import restored_rank, set_rank
+from everstep.monitor.error_file import is_failure
+from everstep.settings.config import check_count, check_duration, own_group
+from everstep.settings.worker_environment import restored_rank, set_rank
 
 _log = logging.getLogger("everstep.restartable")
 _Result = TypeVar("_Result")

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 
 from everstep.core.commands import everstep_command
+from everstep.engine.recovering import Checkpoints
 from everstep.errors import ConfigError
 from everstep.integrations.accelerate import Accelerated
 from everstep.integrations.trainer import (
@@ -28,8 +29,7 @@ from everstep.integrations.trainer import (
     put_before,
 )
 from everstep.train.checkpoints.storage import RETRY_S, Storage
-from everstep.train.manager import Manager
-from everstep.train.recovering import Checkpoints
+from everstep.train.manager import Manager, engine_of
 
 # the Trainer writes it last, so a checkpoint that has it is complete
 STATE_FILE = "trainer_state.json"
@@ -100,7 +100,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self.on_step_end,
             self.on_log,
         )
-        manager.set_checkpoints(self)
+        engine_of(manager).set_checkpoints(self)
         manager.register_state_dict_fn("trainer", self._load_state, self._state)
 
     # ---- the trainer's methods
@@ -210,7 +210,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return own(args, state, control)
 
     def on_optimizer_step(self, own: Callable[..., Any], *args: Any) -> Any:
-        self.manager.skip_open_step()  # a GradScaler has skipped it
+        engine_of(self.manager).skip_open_step()  # a GradScaler has skipped it
         return own(*args)
 
     def on_step_end(self, own: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
@@ -252,7 +252,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self._loader.batch_size
             * args.gradient_accumulation_steps
             * max(1, self.manager.num_participants())
-            * self.manager.announced_ranks
+            * engine_of(self.manager).announced_ranks
         )
         return self.manager.current_step() + math.ceil(
             self._loader.left(args.num_train_epochs) / samples

@@ -21,14 +21,14 @@ from typing import Any
 import torch
 
 from everstep.core.commands import everstep_command
+from everstep.engine.recovering import Checkpoints
 from everstep.errors import ConfigError
 from everstep.integrations.trainer import SharedLoader, is_position, let_first_write, make_manager
 from everstep.monitor.client import RankMonitorClient
+from everstep.settings.worker_environment import Grouping, grouping, local_rank
 from everstep.train.ddp import DistributedDataParallel
-from everstep.train.manager import Manager
+from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
-from everstep.train.recovering import Checkpoints
-from everstep.worker_environment import Grouping, grouping, local_rank
 
 SETUP, STEP, VALIDATION, CHECKPOINT = "setup", "step", "validation", "checkpoint"
 
@@ -128,7 +128,7 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
             if "global_step" in self._checkpoint:
                 step = self._checkpoint["global_step"]
                 self._manager.load_state_dict({"step": step, "batches_committed": step})
-            self._manager.set_checkpoints(self)
+            engine_of(self._manager).set_checkpoints(self)
             self._manager.register_state_dict_fn("trainer", self._load_progress, self._progress)
             self._manager.start()
             self._sigterm = signal.getsignal(signal.SIGTERM)
@@ -137,7 +137,11 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
     def _check_devices(self, manager: Manager) -> None:
         """Several devices are right only where a launcher has started a process for each."""
         count = len(self.parallel_devices)
-        if count > 1 and manager.announced_ranks == 1 and grouping() is not Grouping.AUTOMATIC:
+        if (
+            count > 1
+            and engine_of(manager).announced_ranks == 1
+            and grouping() is not Grouping.AUTOMATIC
+        ):
             command = everstep_command("run", "SCRIPT", nproc_per_node=count)
             raise ConfigError(
                 f"this Trainer has {count} devices, and one process uses one of them: start a "
@@ -209,7 +213,7 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
         """The Trainer counts a step then, whether or not it was committed."""
         assert self._manager is not None
         result = super().optimizer_step(*args, **more)
-        self._manager.skip_open_step()  # a GradScaler has skipped it
+        engine_of(self._manager).skip_open_step()  # a GradScaler has skipped it
         step, loop = self._manager.current_step(), self._trainer.fit_loop.epoch_loop
         if self.lightning_module.automatic_optimization:
             counted = loop.automatic_optimization.optim_progress.optimizer.step

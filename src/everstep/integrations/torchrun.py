@@ -33,8 +33,6 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousTimeoutError,
 )
 
-from everstep import addresses, spelling
-from everstep.config import check_job_id, is_loopback, job_token, lighthouse_url, path_of
 from everstep.core.rendezvous.node_messages import RoundInfo
 from everstep.core.types import host_and_port, joined
 from everstep.errors import (
@@ -48,9 +46,11 @@ from everstep.errors import (
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
-from everstep.rendezvous_conf import rendezvous_conf, scheduled
-from everstep.torch_version import check_torch
-from everstep.worker_environment import copy_of_environment
+from everstep.settings import addresses, spelling
+from everstep.settings.config import check_job_id, is_loopback, job_token, lighthouse_url, path_of
+from everstep.settings.rendezvous_conf import rendezvous_conf, scheduled
+from everstep.settings.torch_version import check_torch
+from everstep.settings.worker_environment import copy_of_environment
 
 check_torch(torch)
 

@@ -18,12 +18,12 @@ from typing import Any, Literal
 
 import torch
 
+from everstep.engine.recovering import Checkpoints
 from everstep.errors import ConfigError
 from everstep.train.ddp import DistributedDataParallel
 from everstep.train.diloco import DiLoCo, nesterov, whole_way
-from everstep.train.manager import Manager
+from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
-from everstep.train.recovering import Checkpoints
 from everstep.train.sharded_loader import ShardedLoader
 
 _torchtitan: Any = importlib.import_module("torchtitan.trainer")
@@ -88,7 +88,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             )
         backend = "nccl" if torch.cuda.is_available() else "gloo"
         self._manager = manager = Manager(min_replicas=config.min_replicas, backend=backend)
-        groups, batch = manager.announced_groups, config.training.global_batch_size
+        groups, batch = engine_of(manager).announced_groups, config.training.global_batch_size
         if batch > 0 and batch % groups:
             raise ConfigError(
                 f"training.global_batch_size={batch} is no multiple of the {groups} replica groups"
@@ -120,7 +120,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
                 step=lambda: None, get_metrics=schedulers.get_metrics
             )
         self._reached = self._written = 0  # its steps
-        manager.set_checkpoints(self)
+        engine_of(manager).set_checkpoints(self)
         manager.register("trainer", self)  # what it has counted
         self._load, self._write = self.checkpointer.load, self.checkpointer.save
         self.checkpointer.load, self.checkpointer.save = self._join, self._write_if_first
@@ -185,7 +185,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
 
     def _build_profiler(self, config: Any, **arguments: Any) -> Any:
         return config.build(
-            leaf_folder=f"group_{self._manager.rank_name.partition('/')[0]}", **arguments
+            leaf_folder=f"group_{engine_of(self._manager).rank_name.partition('/')[0]}", **arguments
         )
 
     # ---- training
@@ -245,7 +245,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
                 global_valid_tokens=self._tokens, **batch
             )
         if is_pipeline and is_last:
-            self._manager.end_batches()
+            engine_of(self._manager).end_batches()
         return loss
 
     # ---- Checkpoints: the trainer says when
@@ -312,7 +312,7 @@ class _Data(ShardedLoader[int]):
     def __init__(
         self, manager: Manager, config: Any, *, dp_world_size: int, dp_rank: int, **more: Any
     ) -> None:
-        groups = manager.announced_groups
+        groups = engine_of(manager).announced_groups
 
         def open_part(group: int) -> Any:
             return _without_pickle(
@@ -323,7 +323,9 @@ class _Data(ShardedLoader[int]):
                 )
             )
 
-        manager.shares_batches = True  # nothing is left to share out within the group
+        engine_of(
+            manager
+        ).modules.share_batches = True  # nothing is left to share out within the group
         self._key, self._groups = f"rank {dp_rank}", groups
         super().__init__(manager, range(groups), open_part)
 

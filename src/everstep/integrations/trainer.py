@@ -8,11 +8,12 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler
 
+from everstep.engine.engine import PLACE_ARGUMENTS
+from everstep.engine.evaluation import like
+from everstep.engine.regrouping import start_again_as_groups
 from everstep.errors import ConfigError
 from everstep.train import formats
-from everstep.train.evaluation import like
-from everstep.train.manager import PLACE_ARGUMENTS, Manager
-from everstep.train.regrouping import start_again_as_groups
+from everstep.train.manager import Manager, engine_of
 from everstep.train.sampler import DistributedSampler
 
 
@@ -42,7 +43,7 @@ def make_manager(device: torch.device, arguments: Mapping[str, Any]) -> Manager:
 
 def announced_workers(manager: Manager) -> int:
     """Return how many processes train when all groups are there."""
-    return manager.announced_groups * manager.announced_ranks
+    return engine_of(manager).announced_groups * engine_of(manager).announced_ranks
 
 
 def let_first_write(

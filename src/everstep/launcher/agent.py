@@ -58,6 +58,7 @@ from everstep.launcher import automatic_groups
 from everstep.launcher.embedded import lighthouse_of, url_for_workers, with_token
 from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
 from everstep.launcher.machine import cpus_near_gpus, cuda_devices, torch_accelerator
+from everstep.launcher.node_health import NodeHealth, quick
 from everstep.launcher.option_table import OPTIONS
 from everstep.launcher.report import (
     CODE_USAGE,
@@ -79,7 +80,6 @@ from everstep.link.seat import SeatClient
 from everstep.monitor import agent_notes
 from everstep.monitor.events import WorkloadAction
 from everstep.monitor.reader import Monitor
-from everstep.node_health import NodeHealth, quick
 
 WAIT_S = 1.0  # for an event; then again: a signal that comes just before the wait does not end it
 STANDBYS_MAX = 8

@@ -7,10 +7,10 @@ import textwrap
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
-from everstep import spelling
 from everstep.launcher.former_options import FORMER_OPTIONS
 from everstep.launcher.option_table import BY_NAME, OPTIONS, SCRIPT, SCRIPT_ARGS, Option
-from everstep.rendezvous_conf import check_key
+from everstep.settings import spelling
+from everstep.settings.rendezvous_conf import check_key
 
 HELP_ALL = "--help-all"
 SHOW = "everstep config show"

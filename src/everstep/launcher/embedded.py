@@ -10,16 +10,16 @@ import time
 from collections.abc import Iterator
 from urllib.parse import quote, urlsplit
 
-from everstep import local_lighthouses
-from everstep.config import LighthouseSettings, is_loopback
 from everstep.core.types import joined
 from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.launcher.settings import JobSettings
 from everstep.lighthouse.app import Lighthouse
+from everstep.link import local_lighthouses
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
+from everstep.link.local_lighthouses import LocalLighthouse
 from everstep.link.operate import job_report
-from everstep.local_lighthouses import LocalLighthouse
+from everstep.settings.config import LighthouseSettings, is_loopback
 
 OTHERS_S = 5.0  # at the end, for the other nodes to hear of it and to go
 LOOK_S = 0.02

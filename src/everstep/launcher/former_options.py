@@ -9,11 +9,11 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from everstep import spelling
 from everstep.compat.releases import say_outdated
 from everstep.errors import ConfigError
 from everstep.launcher import option_kinds
 from everstep.launcher.option_table import Option
+from everstep.settings import spelling
 
 if TYPE_CHECKING:
     from everstep.launcher.options import Said

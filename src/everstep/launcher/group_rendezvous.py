@@ -12,7 +12,6 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from everstep.config import is_loopback
 from everstep.core.rendezvous.node_messages import ExcludeNode, RoundInfo
 from everstep.core.restarts.restart_policy import (
     CODE_DRAINED,
@@ -28,6 +27,7 @@ from everstep.errors import EverstepError, NodeNeededElsewhere, RendezvousEnded
 from everstep.launcher.workers import shares_store
 from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
+from everstep.settings.config import is_loopback
 
 if TYPE_CHECKING:
     from everstep.launcher.agent import Agent

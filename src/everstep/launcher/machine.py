@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from everstep.config import is_loopback
+from everstep.settings.config import is_loopback
 
 IMPORT_S = 600.0
 

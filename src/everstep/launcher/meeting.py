@@ -6,13 +6,13 @@ Given `--lighthouse`, everything meets there. Else a node of the job has one in 
 
 from dataclasses import dataclass, replace
 
-from everstep import addresses
-from everstep.config import is_ipv6, is_loopback, lighthouse_url
 from everstep.core.types import joined
 from everstep.errors import ConfigError
 from everstep.launcher.machine import Machine
 from everstep.launcher.options import Values
-from everstep.spelling import FLAG
+from everstep.settings import addresses
+from everstep.settings.config import is_ipv6, is_loopback, lighthouse_url
+from everstep.settings.spelling import FLAG
 
 # the lighthouse's distance from there: that port is the script's, as under torchrun
 BESIDE = 10_000

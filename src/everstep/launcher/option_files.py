@@ -5,13 +5,13 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from everstep import spelling
 from everstep.errors import ConfigError
 from everstep.launcher import option_kinds
 from everstep.launcher.former_options import FORMER_OPTIONS, toml_table
 from everstep.launcher.option_table import BY_NAME, SCRIPT, SCRIPT_ARGS
-from everstep.rendezvous_conf import check_key
-from everstep.spelling import NO_BREAK_SPACE, OFF, Written
+from everstep.settings import spelling
+from everstep.settings.rendezvous_conf import check_key
+from everstep.settings.spelling import NO_BREAK_SPACE, OFF, Written
 
 SECTION = "fault_tolerance"
 FILE_BYTES_MAX = 16 << 20

@@ -8,8 +8,8 @@ import signal
 from collections.abc import Mapping
 from typing import Final, Literal
 
-from everstep import addresses, spelling
-from everstep.spelling import NO_BREAK_SPACE, OFF, Kind, Misspelled
+from everstep.settings import addresses, spelling
+from everstep.settings.spelling import NO_BREAK_SPACE, OFF, Kind, Misspelled
 
 AUTO: Final = "auto"
 NODES_MAX = 100_000

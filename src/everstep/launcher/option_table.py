@@ -8,9 +8,9 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal, TypeVar, overload
 
-from everstep.addresses import PORT
 from everstep.launcher import option_kinds as kinds
-from everstep.spelling import (
+from everstep.settings.addresses import PORT
+from everstep.settings.spelling import (
     BARE,
     COUNT,
     FLAG,

@@ -12,7 +12,6 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from everstep import spelling
 from everstep.core.commands import shell_command
 from everstep.errors import ConfigError
 from everstep.launcher import command_line, option_files
@@ -28,7 +27,8 @@ from everstep.launcher.option_table import (
     Option,
     TorchrunOptions,
 )
-from everstep.spelling import Written
+from everstep.settings import spelling
+from everstep.settings.spelling import Written
 
 COMMAND_LINE = "command line"
 # What these loggers say is of no interest to people who train.

@@ -25,8 +25,8 @@ import threading
 import types
 
 from everstep.core.commands import shell_command
-from everstep.error_file import write_error
 from everstep.monitor.agent_notes import was_shown_before
+from everstep.monitor.error_file import write_error
 from everstep.monitor.page import show_stacks_on_request
 
 READY, GO, GOING, IMPORTED, PROBLEM = b"S", b"G", b"R", b"T", b"E"

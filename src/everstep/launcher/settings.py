@@ -9,8 +9,6 @@ from pathlib import Path
 
 import msgspec
 
-from everstep import spelling
-from everstep.config import check_job_id, check_name, is_loopback, job_token, name_in
 from everstep.core.hangs.hang import HangPolicy
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy
 from everstep.core.rendezvous.node_messages import NodeSpec
@@ -25,8 +23,10 @@ from everstep.launcher.option_kinds import AUTO
 from everstep.launcher.option_table import SCRIPT
 from everstep.launcher.options import Values, read
 from everstep.monitor.reader import MonitorSettings
-from everstep.rendezvous_conf import NodeNumber, RendezvousConf, rendezvous_conf, scheduled
-from everstep.worker_environment import without_job
+from everstep.settings import spelling
+from everstep.settings.config import check_job_id, check_name, is_loopback, job_token, name_in
+from everstep.settings.rendezvous_conf import NodeNumber, RendezvousConf, rendezvous_conf, scheduled
+from everstep.settings.worker_environment import without_job
 
 SHUTDOWN_TIMEOUT_S = 30  # torchrun's
 WORKERS_MAX = 10_000

@@ -15,8 +15,8 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 
-from everstep.config import is_ipv6, is_loopback
 from everstep.errors import ConfigError
+from everstep.settings.config import is_ipv6, is_loopback
 
 BACKLOG = 1024
 FREED_S = 60.0  # for the port of the store before, whose host may still be loading torch

@@ -21,7 +21,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from everstep.config import with_nccl_variables
 from everstep.core.hangs.hang import Cleared, Finding, Suspected
 from everstep.core.hangs.stacks import cut
 from everstep.core.lighthouse.agents import worker_name
@@ -36,7 +35,8 @@ from everstep.launcher.worker_logs import AttemptLogs, WorkerFiles
 from everstep.link.node import NodeClient
 from everstep.monitor.events import ControlRequested, RankHung
 from everstep.monitor.processes import stat
-from everstep.worker_environment import Grouping
+from everstep.settings.config import with_nccl_variables
+from everstep.settings.worker_environment import Grouping
 
 if TYPE_CHECKING:
     from everstep.launcher.agent import Agent

@@ -36,9 +36,8 @@ from typing import Any, NoReturn
 import msgspec
 from aiohttp import web
 
-from everstep import __version__, fork_guard
+from everstep import __version__
 from everstep.compat.releases import NO_CRASH_LOOPS
-from everstep.config import LighthouseSettings
 from everstep.core.messages import PROTOCOL_VERSION
 from everstep.errors import ConfigError
 from everstep.lighthouse.etcd import EtcdState
@@ -50,6 +49,8 @@ from everstep.lighthouse.same_user import is_of_this_user
 from everstep.lighthouse.site import Site
 from everstep.link import auth, pem_files
 from everstep.link.server import LinkServer
+from everstep.net import fork_guard
+from everstep.settings.config import LighthouseSettings
 
 START_S = 30.0
 STOP_S = 10.0

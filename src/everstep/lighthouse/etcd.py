@@ -22,7 +22,6 @@ import zlib
 from typing import Any
 from urllib.parse import parse_qsl
 
-from everstep import addresses, spelling
 from everstep.core.messages import JournalRecord
 from everstep.errors import ConfigError
 from everstep.lighthouse.journal_formats import (
@@ -35,6 +34,7 @@ from everstep.lighthouse.journal_formats import (
     split_version,
 )
 from everstep.link import pem_files
+from everstep.settings import addresses, spelling
 
 # whole seconds, and the least that etcd gives; it may take half a second more to notice the end of one
 LEASE_S = 2

@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable
 from typing import Any, Generic, Protocol, TypeVar
 
-from everstep.config import LighthouseSettings
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.lighthouse.lighthouse_state import JobConfig
 from everstep.core.messages import (
@@ -33,6 +32,7 @@ from everstep.lighthouse.etcd import EtcdJournal
 from everstep.lighthouse.journal import Journal
 from everstep.link.driver import Driver, Machine
 from everstep.link.server import LinkServer
+from everstep.settings.config import LighthouseSettings
 
 WRITE_RETRY_S = 0.5
 GONE_RETURN_OF_SEVERAL_S = 0.5  # links to several lighthouses are tried more often

@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from everstep.config import LighthouseSettings
 from everstep.core.lighthouse.lighthouse import (
     DrainGroup,
     KeepState,
@@ -24,6 +23,7 @@ from everstep.lighthouse.job import Job, make_machine
 from everstep.lighthouse.journal import StateDir
 from everstep.lighthouse.rendezvous import RendezvousServer
 from everstep.link.server import LinkServer
+from everstep.settings.config import LighthouseSettings
 
 DURABLE_S = 5.0  # that an operator's request waits for the disk
 WRITERS = 4  # journals that are written at the same time

@@ -19,7 +19,6 @@ from collections.abc import Callable
 from pathlib import Path
 from urllib.parse import quote
 
-from everstep import fork_guard
 from everstep.core.messages import JournalRecord
 from everstep.errors import ConfigError
 from everstep.lighthouse.journal_formats import (
@@ -30,6 +29,7 @@ from everstep.lighthouse.journal_formats import (
     framed,
     read_file,
 )
+from everstep.net import fork_guard
 
 _FILE_NAME_BYTES_MAX = 200
 

@@ -16,7 +16,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.typedefs import Middleware
 
-from everstep.peer_auth import tune
+from everstep.net.peer_auth import tune
 
 BACKLOG = 4096
 # a connection that is neither a link nor an event stream begins a request this often, or is cut

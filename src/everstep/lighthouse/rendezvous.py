@@ -7,7 +7,6 @@ import logging
 import secrets
 from typing import TYPE_CHECKING
 
-from everstep.config import LighthouseSettings
 from everstep.core.lighthouse.lighthouse import LinkMessage
 from everstep.core.messages import LinkClosed, Refused
 from everstep.core.rendezvous.node_messages import (
@@ -28,6 +27,7 @@ from everstep.core.rendezvous.rendezvous_nodes import Exclusions, Vacancies
 from everstep.core.types import REPLICA_ID_CHARS_MAX
 from everstep.lighthouse.job import Job
 from everstep.link.server import LinkServer
+from everstep.settings.config import LighthouseSettings
 
 if TYPE_CHECKING:
     from everstep.lighthouse.jobs import Jobs

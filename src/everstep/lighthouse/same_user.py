@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
-from everstep.config import is_loopback
+from everstep.settings.config import is_loopback
 
 ESTABLISHED = "01"
 

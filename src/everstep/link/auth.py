@@ -16,11 +16,11 @@ from functools import partial
 
 import msgspec
 
-from everstep import peer_auth
 from everstep.core.messages import PROTOCOL_VERSION, Refused, speak_together
 from everstep.core.types import JOB_ID_CHARS_MAX, RefusalCode
 from everstep.errors import LighthouseRefused
 from everstep.link import codec
+from everstep.net import peer_auth
 
 NONCE_BYTES = 16
 HANDSHAKE_BYTES_MAX = 4096

@@ -17,14 +17,14 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import aiohttp
 
-from everstep import fork_guard
 from everstep.core.messages import Goodbye, Refused
 from everstep.core.rendezvous.node_messages import NodeRefused
 from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
 from everstep.link import auth, codec
 from everstep.link.dial import CLOSE_S, CONNECT_S, LinkTarget, dial, trust, why
-from everstep.peer_auth import tune
+from everstep.net import fork_guard
+from everstep.net.peer_auth import tune
 
 RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 2.0

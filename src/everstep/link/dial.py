@@ -9,12 +9,12 @@ from pathlib import Path
 
 import aiohttp
 
-from everstep import addresses
 from everstep.core.commands import everstep_command, option_words
 from everstep.core.messages import Refused
 from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.errors import ConfigError, LighthouseRefused
 from everstep.link import auth, codec, pem_files
+from everstep.settings import addresses
 
 CONNECT_S = 5.0  # for one attempt: TCP, TLS and the WebSocket handshake
 # a lighthouse that does not answer within half of it has stopped: another one may lead

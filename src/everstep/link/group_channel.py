@@ -19,9 +19,10 @@ from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
-from everstep import __version__, fork_guard
+from everstep import __version__
 from everstep.core.member.replica_events import RankBeat, ToFollower, ToLeader
-from everstep.peer_auth import HANDSHAKE_S, Badge, Call, Gate, complete
+from everstep.net import fork_guard
+from everstep.net.peer_auth import HANDSHAKE_S, Badge, Call, Gate, complete
 
 FRAME_BYTES_MAX = 16 * 1024 * 1024
 PURPOSE = "replica group"

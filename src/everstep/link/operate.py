@@ -26,12 +26,12 @@ from urllib.parse import urlencode, urlsplit
 
 import msgspec
 
-from everstep import fork_guard
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.errors import ConfigError, EverstepError, LighthouseUnreachable
 from everstep.link import auth
 from everstep.link.dial import CONNECT_S, LinkTarget, page_instead, trust, why
-from everstep.peer_auth import tune
+from everstep.net import fork_guard
+from everstep.net.peer_auth import tune
 
 PATH = "/api/v1/events"
 NO_SUCH_ROUTE = "404: Not Found"  # aiohttp's answer

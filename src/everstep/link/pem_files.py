@@ -6,7 +6,7 @@ import ssl
 from collections.abc import Iterator
 from pathlib import Path
 
-from everstep import spelling
+from everstep.settings import spelling
 
 FILE_BYTES_MAX = 16 << 20
 

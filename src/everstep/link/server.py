@@ -16,12 +16,12 @@ from typing import Any, Protocol, TypeVar
 import aiohttp
 from aiohttp import web
 
-from everstep import fork_guard
 from everstep.core.messages import Refused, ToLighthouse
 from everstep.core.rendezvous.node_messages import FromNode
 from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.link import auth, codec
-from everstep.peer_auth import tune
+from everstep.net import fork_guard
+from everstep.net.peer_auth import tune
 
 SEND_BYTES_MAX = 1 << 20
 # unauthenticated connections; one more, and the oldest is cut: who means it answers at once

@@ -8,7 +8,7 @@ import contextlib
 import os
 import zlib
 
-from everstep.worker_environment import agent_folder, show_once_steps_file
+from everstep.settings.worker_environment import agent_folder, show_once_steps_file
 
 _WANTS_GROUPS = "wants-groups"
 _LAST_LINE = "last-line"

@@ -32,7 +32,7 @@ from everstep.monitor.page import (
     Words,
     show_stacks_on_request,
 )
-from everstep.worker_environment import monitor_paths
+from everstep.settings.worker_environment import monitor_paths
 
 WINDOW_NS = 60_000_000_000
 # The name of the row that stands for a thread's sections beyond NAMES_MAX.

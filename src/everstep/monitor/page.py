@@ -16,7 +16,7 @@ import mmap
 import os
 import signal
 
-from everstep.worker_environment import monitor_paths
+from everstep.settings.worker_environment import monitor_paths
 
 # Real-time, so that no script or scheduler means anything by it; glibc keeps the first two for itself.
 STACKS_SIGNAL = signal.SIGRTMIN + 6

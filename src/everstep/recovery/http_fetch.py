@@ -19,8 +19,8 @@ from everstep.errors import (
     StateMismatch,
     StepInterrupted,
 )
-from everstep.fork_guard import guard
-from everstep.peer_auth import Badge, Call, NotProven, complete
+from everstep.net.fork_guard import guard
+from everstep.net.peer_auth import Badge, Call, NotProven, complete
 from everstep.recovery.arrival import Arrival, FetchReport
 from everstep.recovery.chunk_plan import ChunkPlan, Work
 from everstep.recovery.manifest import DIGEST_BYTES, Limits, Manifest, decode

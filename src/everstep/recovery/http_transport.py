@@ -24,8 +24,8 @@ import xxhash
 
 from everstep.core.types import joined
 from everstep.errors import ConfigError
-from everstep.fork_guard import guard
-from everstep.peer_auth import Badge, Gate, wait_for
+from everstep.net.fork_guard import guard
+from everstep.net.peer_auth import Badge, Gate, wait_for
 from everstep.recovery.arrival import Arrival
 from everstep.recovery.http_fetch import PURPOSE, Fetch
 from everstep.recovery.manifest import DIGEST_BYTES

@@ -14,10 +14,11 @@ from pathlib import Path
 
 import msgspec
 
-from everstep.config import check_count
 from everstep.core.types import Lineage
+from everstep.engine.recovering import WAIT_SLICE_S, Checkpoints
 from everstep.errors import ConfigError
 from everstep.monitor.beats import here
+from everstep.settings.config import check_count
 from everstep.train.checkpoints import files, resuming
 from everstep.train.checkpoints.background import BackgroundSave
 from everstep.train.checkpoints.ownership import Ownership
@@ -25,8 +26,7 @@ from everstep.train.checkpoints.pruning import Pruner
 from everstep.train.checkpoints.saving import Writer
 from everstep.train.checkpoints.storage import RETRY_S, Storage, StorageFailed, is_full
 from everstep.train.checkpoints.tree import StateCopy
-from everstep.train.manager import Manager, check_manager
-from everstep.train.recovering import WAIT_SLICE_S, Checkpoints
+from everstep.train.manager import Manager, engine_of
 
 MINUTES_MAX = 1e6
 TIMEOUT_MAX_S = 1e6
@@ -81,7 +81,7 @@ class Checkpointer(Checkpoints):
         timeout_s: float | None = None,
         retry_s: float = RETRY_S,
     ) -> None:
-        check_manager("Checkpointer", manager)
+        engine = engine_of(manager, "Checkpointer")
         check_count("keep", keep, 1, 1 << 20)
         if every_steps is not None:
             check_count("every_steps", every_steps, 1, 1 << 48)
@@ -91,7 +91,7 @@ class Checkpointer(Checkpoints):
         _check_time("timeout_s", timeout_s, TIMEOUT_MAX_S)
         if retry_s != 0:
             _check_time("retry_s", retry_s, TIMEOUT_MAX_S)
-        self._manager = manager
+        self._engine = engine
         self._storage = Storage(folder, retry_s)
         self._every_steps = every_steps
         self._every_s = None if every_minutes is None else 60 * every_minutes
@@ -114,7 +114,7 @@ class Checkpointer(Checkpoints):
         self._save: BackgroundSave | None = None
         # So many saves in a row were given up. Each doubles the default limit of the next.
         self._given_up = 0
-        manager.set_checkpoints(self)
+        engine.set_checkpoints(self)
 
     # ---- the start
 
@@ -251,7 +251,7 @@ class Checkpointer(Checkpoints):
         return self._writer
 
     def _exchange(self, name: str, value: bytes) -> list[bytes]:
-        ranks = self._manager.live_state.ranks
+        ranks = self._engine.live_state.ranks
         assert ranks is not None
         return ranks.exchange(f"checkpoints {name}", value)
 

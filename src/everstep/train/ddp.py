@@ -18,12 +18,11 @@ from everstep.collectives.torch_private import (
     load_module_state,
     queue_backward_callback,
 )
-from everstep.errors import ConfigError
-from everstep.recovery.layout import is_sharded
-from everstep.train.buckets import Bucket, GradientReduction, local_part, make_buckets
-from everstep.train.copied_gradients import CopiedGradients
-from everstep.train.copies import Copies
-from everstep.train.inner_parallelism import (
+from everstep.engine.buckets import Bucket, GradientReduction, local_part, make_buckets
+from everstep.engine.copied_gradients import CopiedGradients
+from everstep.engine.copies import Copies
+from everstep.engine.engine import Engine
+from everstep.engine.inner_parallelism import (
     FlatState,
     changes_gradients_at_the_end,
     fsdp2_parts,
@@ -31,8 +30,10 @@ from everstep.train.inner_parallelism import (
     parameters_in_order,
     spread_gradient_as_parameter,
 )
-from everstep.train.manager import Manager, check_manager
-from everstep.train.module_buffers import InitialValues, ModuleBuffers
+from everstep.engine.module_buffers import InitialValues, ModuleBuffers
+from everstep.errors import ConfigError
+from everstep.recovery.layout import is_sharded
+from everstep.train.manager import Manager, engine_of
 
 PASSES_MANY = 100  # backward passes in a step that are worth a warning
 # What torch's own class is told about collecting gradients and sharing buffers. Here that works by itself.
@@ -84,7 +85,7 @@ class DistributedDataParallel(torch.nn.Module):
         **not_needed: object,
     ) -> None:
         super().__init__()
-        check_manager("DistributedDataParallel", manager)
+        engine = engine_of(manager, "DistributedDataParallel")
         unknown = sorted(not_needed.keys() - NOT_NEEDED)
         if unknown:
             raise ConfigError(
@@ -109,9 +110,9 @@ class DistributedDataParallel(torch.nn.Module):
             log.warning(
                 "SyncBatchNorm takes its statistics over the ranks of each replica group, not over all groups"
             )
-        manager.holdings.add(name, module, ranks)
+        engine.holdings.add(name, module, ranks)
         self.module = module
-        self._reducer = Reducer(manager, module, name)
+        self._reducer = Reducer(engine, module, name)
         self._save_state: Callable[[], dict[str, Any]] = module.state_dict
         self._load_state: Callable[[dict[str, Any]], None] = partial(load_module_state, module)
         if flat_parameters(module):
@@ -120,8 +121,8 @@ class DistributedDataParallel(torch.nn.Module):
         manager.register_state_dict_fn(name, self._load, self._save_state)
         manager.register(f"{name}.buffers", self._reducer.buffers)
         manager.register(f"{name}.trained", self._reducer)
-        manager.add_reducer(name, self._reducer)
-        manager.shares_batches |= is_tensor_parallel(module)
+        engine.modules.add(name, self._reducer)
+        engine.modules.share_batches |= is_tensor_parallel(module)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         return self.module(*args, **kwargs)
@@ -171,12 +172,12 @@ class Unmanaged(torch.nn.Module):
 class Reducer:
     """Follows the module's forward and backward passes by hooks, and reduces its gradients for the manager."""
 
-    def __init__(self, manager: Manager, module: torch.nn.Module, name: str) -> None:
+    def __init__(self, engine: Engine, module: torch.nn.Module, name: str) -> None:
         self.is_syncing = True
         # names in the state of this module, or in that to be taken over, not in both
         self.differing: list[str] = []
         self._name = name
-        self._manager = manager
+        self._engine = engine
         self._module = module
         self._parameters = parameters_in_order(module)
         self._parameter_ids = frozenset(map(id, self._parameters))
@@ -187,12 +188,12 @@ class Reducer:
         self._hooks: list[RemovableHandle] = []
         before = _followers.get(module, lambda: None)()
         # a function that is called again, say
-        if before is not None and not before._manager.is_running:
+        if before is not None and not before._engine.is_running:
             before.let_go()
         _followers[module] = weakref.ref(self)
         self.buffers = ModuleBuffers(module)
         # the initial state: every member has the first one's
-        self._is_shared = not manager.has_begun
+        self._is_shared = not engine.has_begun
         self._has_begun = False
         # Whether the ranks of this group hold copies is asked once, before the first pass.
         self._knows_holding = False
@@ -208,13 +209,13 @@ class Reducer:
         self._may_overlap = not changes_gradients_at_the_end(module)
         self._overlaps = False
         self._fsdp2_parts = fsdp2_parts(module)
-        self._batches = _SameBatches(manager.say_same_batches)
+        self._batches = _SameBatches(engine.advice.same_batches)
         self._buckets()
         # with FSDP1 the module's own may get no gradient from autograd
         for flat in flat_parameters(module):
             self._hook(flat)
         # Before FSDP2's own hook, which gathers the weights: a joiner has no good ones yet.
-        begin = BeforeForward(weakref.ref(manager), self.before_forward, module)
+        begin = BeforeForward(weakref.ref(engine), self.before_forward, module)
         self._hooks.append(module.register_forward_pre_hook(begin, prepend=True))
 
     def let_go(self) -> None:
@@ -254,8 +255,8 @@ class Reducer:
                     "fully_shard() was called after es.DistributedDataParallel(): shard the module first"
                 )
         if self.differing:
-            self._manager.live_state.load_again(self._name)
-        self._manager.start_step()
+            self._engine.live_state.load_again(self._name)
+        self._engine.start_step()
         if self.differing:
             raise ConfigError(
                 f"{', '.join(self.differing[:4])}: not in every replica group's module. Build it alike everywhere; "
@@ -264,13 +265,13 @@ class Reducer:
         self._find_holding()
         if not self._is_shared:
             self._is_shared = True
-            self._manager.reduce(InitialValues(self._module))
-            self._manager.complete_reductions()
+            self._engine.reduce(InitialValues(self._module))
+            self._engine.complete_reductions()
         self._buckets()
         if self._pass is not None and not self._pass.launched:
             self._pass = None  # it raised
         if self._module.training:
-            self._manager.note_forward()
+            self._engine.note_forward()
             if not self.is_used:
                 self.is_used = True
                 self.buffers.remember()
@@ -279,7 +280,7 @@ class Reducer:
         if self._knows_holding and (self._copies is None or self._copies.is_open):
             return
         self._knows_holding = True
-        self._copies = self._manager.holdings.begin_training(self._name)
+        self._copies = self._engine.holdings.begin_training(self._name)
         if self._copies is not None:
             self._copied_gradients = CopiedGradients(self._copies.siblings, self._between_groups)
 
@@ -296,11 +297,11 @@ class Reducer:
             return
         for parameter, is_trained in zip(self._parameters, which, strict=True):
             parameter.requires_grad_(is_trained == "1")
-        self._manager.say_overruled(
+        self._engine.advice.overruled(
             f"{sum(map(str.__ne__, str(own), which))} parameters are frozen in only one of them"
         )
 
-    # ---- what the manager calls
+    # ---- what the engine calls
 
     def averages(self, parameter: torch.Tensor) -> bool:
         return id(parameter) in self._parameter_ids
@@ -316,7 +317,7 @@ class Reducer:
         if len(self.buffers):
             if self._copies is not None:
                 self._copies.share(self.buffers.unchanged())
-            self._manager.reduce(self.buffers)
+            self._engine.reduce(self.buffers)
 
     def step_decided(self, is_committed: bool) -> None:
         if is_committed or self.is_used:
@@ -329,7 +330,7 @@ class Reducer:
 
     def _accumulated(self, parameter: torch.Tensor) -> None:
         """Autograd has added to this `.grad`; several times a pass where reentrant checkpoints share a layer."""
-        if not self.is_syncing or self._manager.accumulates:
+        if not self.is_syncing or self._engine.step_so_far.accumulates:
             return
         if backward_pass_id() not in self._ends_noted:
             self._note_end()
@@ -342,7 +343,7 @@ class Reducer:
             self._may_overlap = False
             if here.launched:
                 why = "a gradient came in parts, and the first was reduced already; from now on it waits for all"
-                self._manager.report_error(RuntimeError(why))
+                self._engine.report_error(RuntimeError(why))
         here.arrived.add(id(parameter))
         if parameter.is_cuda:
             here.streams.add(torch.cuda.current_stream(parameter.device))
@@ -374,20 +375,20 @@ class Reducer:
 
     def _outermost_pass_ended(self) -> None:
         self._ends_noted.clear()
-        if self._passes and self._manager.accumulated:
+        if self._passes and self._engine.step_so_far.accumulated:
             raise ConfigError(
                 "the gradients of this step are averaged already: with steps() call backward() once for each batch, "
                 "before you take the next one; add up a batch's losses first"
             )
         self._reduce_rest()
-        self._overlaps = self._may_overlap and self._manager.has_one_reducer
+        self._overlaps = self._may_overlap and self._engine.modules.is_only_one
         self._complete()
 
     def _complete(self) -> None:
         """Wait until every gradient is the average."""
         if self._copied_gradients is not None:
             self._copied_gradients.send_last()
-        self._manager.complete_reductions()
+        self._engine.complete_reductions()
         if not self._batches.is_known:
             self._batches.compare()
         if self._copied_gradients is not None:
@@ -400,7 +401,7 @@ class Reducer:
             self._reduce_next(here)
         self._passes += 1
         if self._passes == PASSES_MANY:
-            self._manager.say_undecided(self._passes)
+            self._engine.advice.undecided(self._passes)
 
     def _reduce_next(self, here: "_BackwardPass") -> None:
         for stream in here.streams:
@@ -413,9 +414,9 @@ class Reducer:
         here.launched += 1
 
     def _between_groups(self, bucket: Bucket) -> None:
-        if not self._batches.is_known and self._manager.num_participants() > 1:
+        if not self._batches.is_known and self._engine.num_participants() > 1:
             self._batches.remember(bucket.parameters)
-        self._manager.reduce(GradientReduction(bucket))
+        self._engine.reduce(GradientReduction(bucket))
 
 
 class _SameBatches:
@@ -484,24 +485,24 @@ class BeforeForward:
 
     def __init__(
         self,
-        manager: Callable[[], Manager | None] = lambda: None,
+        engine: Callable[[], Engine | None] = lambda: None,
         begin: Callable[[], None] | None = None,
         module: torch.nn.Module | None = None,
     ) -> None:
-        self._manager = manager
+        self._engine = engine
         self._begin = begin
         self._module = module
 
     def __call__(self, module: torch.nn.Module, _: object) -> None:
         if not module.training:
-            manager = self._manager()
-            if manager is not None:
-                manager.note_evaluation()
+            engine = self._engine()
+            if engine is not None:
+                engine.note_evaluation()
         if self._begin is not None and module is self._module and torch.is_grad_enabled():
             self._begin()  # in eval mode, too: some train so, to leave out dropout
 
     def __deepcopy__(self, _: object) -> "BeforeForward":
-        return BeforeForward(self._manager)
+        return BeforeForward(self._engine)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         return BeforeForward, ()

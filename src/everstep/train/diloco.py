@@ -14,15 +14,16 @@ from typing import Any
 import torch
 
 from everstep.collectives.torch_private import copy_each
-from everstep.config import check_count
+from everstep.engine.buckets import Bucket, GradientReduction, make_buckets
+from everstep.engine.copied_gradients import CopiedGradients
+from everstep.engine.engine import Engine
+from everstep.engine.stepper import StepResult
 from everstep.errors import ConfigError
-from everstep.train.buckets import Bucket, GradientReduction, make_buckets
-from everstep.train.copied_gradients import CopiedGradients
+from everstep.settings.config import check_count
 from everstep.train.ddp import BeforeForward, DistributedDataParallel
-from everstep.train.manager import Manager
+from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
 from everstep.train.optimizer_state import load_exactly
-from everstep.train.stepper import StepResult
 
 Parameters = list[torch.nn.Parameter]
 
@@ -66,6 +67,7 @@ class DiLoCo:
         name: str = "diloco",
         ranks: str | None = None,
     ) -> None:
+        engine = engine_of(manager, type(self).__name__)
         check_count("sync_every", sync_every, 1, 1 << 30)
         count = fragments if isinstance(fragments, int) else len(fragments)
         check_count("fragments", count, 1, sync_every)
@@ -79,8 +81,8 @@ class DiLoCo:
             raise ConfigError(
                 "Everstep's own wrappers average in every step: pass torch's module and optimizer"
             )
-        manager.holdings.add(name, module, ranks)
-        self._manager = manager
+        engine.holdings.add(name, module, ranks)
+        self._engine = engine
         self._name = name
         self._optimizer = optimizer
         self._has_begun = False
@@ -97,7 +99,7 @@ class DiLoCo:
             _Fragment(*pairs) for pairs in _split(self._own, [*self._agreed], fragments)
         ]
         module.register_forward_pre_hook(
-            BeforeForward(weakref.ref(manager), self._before_forward, module), prepend=True
+            BeforeForward(weakref.ref(engine), self._before_forward, module), prepend=True
         )  # joins, recovers
         # By functions, so that only the weights agreed on are compared between groups.
         manager.register_state_dict_fn(
@@ -132,11 +134,11 @@ class DiLoCo:
             self._within_group.gather()
 
     def _before_forward(self) -> None:
-        self._manager.start_step()
+        self._engine.start_step()
         if self._has_begun:
             return
         self._has_begun = True
-        copies = self._manager.holdings.begin_training(self._name)
+        copies = self._engine.holdings.begin_training(self._name)
         if copies is not None:
             copies.share([*self._agreed])
             self._within_group = CopiedGradients(copies.siblings, reduce=lambda _: None)
@@ -144,13 +146,13 @@ class DiLoCo:
     def note_step(self) -> StepResult | None:
         """What `step` does after the optimizer's, for those who step that themselves."""
         self.made += 1
-        fragment = self._fragments[self._manager.current_step() % len(self._fragments)]
+        fragment = self._fragments[self._engine.current_step() % len(self._fragments)]
         if self.made == self.interval - self._delay:
-            fragment.send(self._manager)
+            fragment.send(self._engine)
         if self.made < self.interval:
             return None
         self.made = 0
-        decision = self._manager.decide()
+        decision = self._engine.decide()
         if decision.committed:
             self.outer_optimizer.step()
             fragment.take_over(self._alpha)
@@ -208,13 +210,13 @@ class _Fragment:
         self._agreed = agreed
         self._buckets: list[Bucket] = make_buckets(agreed)
 
-    def send(self, manager: Manager) -> None:
+    def send(self, engine: Engine) -> None:
         """Begin to average how far each group has come."""
         with torch.no_grad():
             for own, agreed in zip(self._own, self._agreed, strict=True):
                 agreed.grad = agreed - own
         for bucket in self._buckets:
-            manager.reduce(GradientReduction(bucket))
+            engine.reduce(GradientReduction(bucket))
 
     def take_over(self, alpha: float) -> None:
         with torch.no_grad():

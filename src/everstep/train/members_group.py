@@ -1,6 +1,6 @@
 """`manager.process_group`: the members of the quorum as a process group of torch's, for code that wants one.
 
-Each operation is a reduction of the step (collectives/step_journal.py). When a member fails it is repeated with those
+Each operation is a reduction of the step (engine/journal.py). When a member fails it is repeated with those
 that are left; its result is the same on all of them. Members are told apart by their names, never by their ranks: one
 script may have asked for its rank before a failure, and another after it.
 """
@@ -18,7 +18,7 @@ from everstep.collectives.torch_private import name_of_reduction, register_group
 from everstep.errors import ConfigError
 
 if TYPE_CHECKING:
-    from everstep.train.manager import AllReduce, Manager
+    from everstep.engine.engine import AllReduce, Engine
 
 _numbers = itertools.count()
 
@@ -33,17 +33,17 @@ class MembersGroup(torch.distributed.ProcessGroup):
     can read it, a pickled object too; a broadcast from it aborts the step.
     """
 
-    def __init__(self, manager: "Manager") -> None:
+    def __init__(self, engine: "Engine") -> None:
         super().__init__(0, 1)  # type: ignore[call-arg]  # without a store of its own
-        self._manager: Manager = weakref.proxy(manager)
+        self._engine: Engine = weakref.proxy(engine)
         self._name = f"everstep_{next(_numbers)}"
         register_group(self, self._name)
 
     def size(self) -> int:
-        return max(1, len(self._manager.members()[0]))
+        return max(1, len(self._engine.members()[0]))
 
     def rank(self) -> int:
-        members, me = self._manager.members()
+        members, me = self._engine.members()
         return members.index(me) if me in members else 0
 
     getSize, getRank = size, rank  # as C++ calls them  # noqa: N815
@@ -59,9 +59,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
     def allreduce(self, tensors: Any, opts: Any = None) -> "Ended":  # type: ignore[override]  # torch has other overloads
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         op = "sum" if opts is None else name_of_reduction(opts)
-        return Ended(
-            [self._manager.allreduce_between_groups(tensor, op=op) for tensor in tensors], tensors
-        )
+        return Ended([self._engine.allreduce(tensor, op=op) for tensor in tensors], tensors)
 
     allreduce_coalesced = reduce = allreduce  # type: ignore[assignment]
 
@@ -73,16 +71,14 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
         def take() -> None:
             if not all(int(row[0, 0]) for row in rows):
-                self._manager.report_error(
+                self._engine.report_error(
                     RuntimeError(f"{members[root]}, which was to broadcast, has failed")
                 )
                 return
             for row, tensor in zip(rows, tensors, strict=True):
                 hand_out(row, [tensor])
 
-        return Ended(
-            [self._manager.allreduce_between_groups(row, op="sum") for row in rows], tensors, take
-        )
+        return Ended([self._engine.allreduce(row, op="sum") for row in rows], tensors, take)
 
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> "Ended":  # noqa: ARG002
         members, me = self._members()
@@ -94,9 +90,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
             for of_members, output in zip(rows, outputs, strict=True):
                 hand_out(of_members, output)
 
-        return Ended(
-            [self._manager.allreduce_between_groups(each, op="sum") for each in rows], outputs, take
-        )
+        return Ended([self._engine.allreduce(each, op="sum") for each in rows], outputs, take)
 
     def all_gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Ended":
         return self.allgather([_rows(output, self.size())], [source], opts)
@@ -112,7 +106,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
                 output.copy_(stack[me].view(output.shape))
 
         return Ended(
-            [self._manager.allreduce_between_groups(stack, op=op) for stack in stacks],
+            [self._engine.allreduce(stack, op=op) for stack in stacks],
             outputs,
             take,
         )
@@ -129,8 +123,8 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
     def _members(self) -> tuple[Sequence[str], int]:
         """Who begins the step, and this one's place among them."""
-        self._manager.start_step()
-        return self._manager.members()[0], self.rank()
+        self._engine.start_step()
+        return self._engine.members()[0], self.rank()
 
 
 def _rows(tensor: Tensor, size: int) -> list[Tensor]:

@@ -12,14 +12,14 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from everstep.collectives.torch_private import untraced
 from everstep.compat.releases import run_before_step
-from everstep.config import check_flag
+from everstep.engine.buckets import local_part
+from everstep.engine.recovering import Stateful
+from everstep.engine.stepper import StepResult
 from everstep.errors import ConfigError
-from everstep.train.buckets import local_part
+from everstep.settings.config import check_flag
 from everstep.train.edited_settings import EditedSettings, settings_of
-from everstep.train.manager import Manager, check_manager
+from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer_state import load_exactly
-from everstep.train.recovering import Stateful
-from everstep.train.stepper import StepResult
 
 STEPPED_TWICE_MAX = 3
 
@@ -57,7 +57,7 @@ class Optimizer(torch.optim.Optimizer):
         skip_nonfinite: bool = False,
         name: str = "optimizer",
     ) -> None:
-        check_manager("Optimizer", manager)
+        engine = engine_of(manager, "Optimizer")
         check_flag("skip_nonfinite", skip_nonfinite)
         if not (before_step is None or callable(before_step)):
             raise ConfigError(f"before_step={before_step!r} is no function: pass it uncalled")
@@ -66,7 +66,7 @@ class Optimizer(torch.optim.Optimizer):
                 "LBFGS computes the loss several times within one step, and each would have to be averaged over the "
                 "replica groups: use another optimizer"
             )
-        self._manager = manager
+        self._engine = engine
         self._optimizer = optimizer
         self._before_step = before_step
         self._script_schedulers = ScriptSchedulers(optimizer, self)
@@ -79,7 +79,7 @@ class Optimizer(torch.optim.Optimizer):
         self._name = name
         self._other = ""  # what the optimizer is whose state this one was to take over
         self._edited = EditedSettings()
-        self._turn = manager.add_optimizer(name, self._prepare)
+        self._turn = engine.add_optimizer(name, self._prepare)
         manager.register_state_dict_fn(name, self._load_as_joiner, self._state_for_joiners)
         for index, scheduler in enumerate(self._schedulers):
             manager.register(f"{name}.scheduler.{index}", scheduler)
@@ -98,26 +98,26 @@ class Optimizer(torch.optim.Optimizer):
             self._optimizer.step()
             why = "this step changed no weight: it only made the optimizer's state"
             return StepResult(
-                False, self._manager.current_step(), self._manager.num_participants(), why, loss
+                False, self._engine.current_step(), self._engine.num_participants(), why, loss
             )
-        self._manager.live_state.check_place(self._name, self._load_as_joiner)
+        self._engine.live_state.check_place(self._name, self._load_as_joiner)
         if self._other:
             raise ConfigError(
                 f"{self._name!r} is {self._kind} in this group, and {self._other} in the others: make optimizers and "
                 "schedulers alike in every group, those of a later phase when manager.current_step() says so"
             )
         if self._before_step is not None:
-            run_before_step(self._manager, self._before_step)
+            run_before_step(self._engine, self._before_step)
         if self._skip_nonfinite and not all(
             bool(torch.isfinite(it).all()) for it in self._gradients()
         ):
-            self._manager.report_error(FloatingPointError("an averaged gradient is not finite"))
-        if self._checked_at != self._manager.reducers_made or not self._checked_at:
-            self._manager.check_averaged(p for group in self.param_groups for p in group["params"])
-            self._checked_at = self._manager.reducers_made
+            self._engine.report_error(FloatingPointError("an averaged gradient is not finite"))
+        if self._checked_at != self._engine.modules.wrapped_so_far or not self._checked_at:
+            self._engine.check_averaged(p for group in self.param_groups for p in group["params"])
+            self._checked_at = self._engine.modules.wrapped_so_far
         self._check_schedulers()
         self._script_schedulers.before_step()
-        decision = self._manager.decide(turn=self._turn)
+        decision = self._engine.decide(turn=self._turn)
         if decision.committed:
             self._optimizer.step()
             for scheduler in self._schedulers:
@@ -138,16 +138,16 @@ class Optimizer(torch.optim.Optimizer):
             )
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        self._manager.skip_open_step()
+        self._engine.skip_open_step()
         caller = sys._getframe(1)
-        self._manager.zero_gradients((caller.f_code, caller.f_lineno))
+        self._engine.zero_gradients((caller.f_code, caller.f_lineno))
         self._optimizer.zero_grad(set_to_none=set_to_none)
 
     def _prepare(self) -> None:
         """Look at the script's objects before this group joins, while nobody waits for it."""
         schedulers = self._script_schedulers.find()
         # A script that has loaded a checkpoint of its own no longer has its first settings.
-        if self._manager.batches_committed() == 0:
+        if self._engine.batches_committed == 0:
             self._edited.note_script(settings_of(self._optimizer, schedulers))
 
     def _state_for_joiners(self) -> dict[str, Any]:
@@ -186,16 +186,16 @@ class Optimizer(torch.optim.Optimizer):
             own.update(loaded)
         self._optimizer.param_groups = groups  # the script may hold them, to set the learning rate
         self._edited.load_state_dict(theirs.get("began_with", ()))
-        is_from_checkpoint = self._manager.live_state.is_from_checkpoint
-        if is_from_checkpoint or self._manager.batches_committed() > 0:
+        is_from_checkpoint = self._engine.live_state.is_from_checkpoint
+        if is_from_checkpoint or self._engine.batches_committed > 0:
             current = settings_of(self._optimizer, self._script_schedulers.find())
             self._edited.say_unused(current, is_from_checkpoint=is_from_checkpoint)
         elif differing:
-            self._manager.say_overruled(", ".join(differing))
+            self._engine.advice.overruled(", ".join(differing))
 
     def _changes_nothing(self) -> bool:
         """torch.distributed.checkpoint makes an optimizer's state so, often on one member alone: no step of the job."""
-        if self._manager.has_open_step or any(
+        if self._engine.has_open_step or any(
             float(group.get("lr", 1.0)) for group in self.param_groups
         ):
             return False
@@ -229,7 +229,7 @@ class Optimizer(torch.optim.Optimizer):
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         self._optimizer.add_param_group(param_group)
         self._checked_at = 0
-        self._manager.live_state.load_again(self._name)
+        self._engine.live_state.load_again(self._name)
 
     def state_dict(self) -> dict[str, Any]:
         return self._optimizer.state_dict()

@@ -10,7 +10,7 @@ import xxhash
 
 from everstep.compat.releases import say_outdated
 from everstep.train import formats
-from everstep.train.manager import Manager, check_manager
+from everstep.train.manager import Manager, engine_of
 
 
 class RngState:
@@ -24,12 +24,11 @@ class RngState:
     """
 
     def __init__(self, manager: Manager | None = None) -> None:
-        self._manager = manager
+        self._engine = None if manager is None else engine_of(manager, "RngState")
         if manager is None:
             remedy = "es.RngState(manager) registers itself, and each group draws its own numbers"
             say_outdated("es.RngState()", remedy)
         else:
-            check_manager("RngState", manager)
             manager.register("rng", self)
 
     def state_dict(self) -> dict[str, object]:
@@ -52,7 +51,7 @@ class RngState:
 
     @property
     def _owner(self) -> str | None:
-        return None if self._manager is None else self._manager.rank_name
+        return None if self._engine is None else self._engine.rank_name
 
 
 def _generators(

@@ -20,12 +20,13 @@ from typing import Any
 import torch
 import xxhash
 
-from everstep.config import check_count, check_flag
+from everstep.engine.engine import Engine
+from everstep.engine.header import Contribution, Contributions
+from everstep.engine.stepper import StepResult
 from everstep.errors import ConfigError
+from everstep.settings.config import check_count, check_flag
 from everstep.train import formats
-from everstep.train.header import Contribution, Contributions
-from everstep.train.manager import Manager, check_manager
-from everstep.train.stepper import StepResult
+from everstep.train.manager import Manager, engine_of
 
 _END = object()  # of a loader
 
@@ -150,7 +151,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         shuffle: bool = True,
         shard: tuple[int, int] | None = None,
     ) -> None:
-        check_manager("DistributedSampler", manager)
+        engine = engine_of(manager, "DistributedSampler")
         check_flag("shuffle", shuffle)
         check_count("batch_size", batch_size, 1, 1 << 30)
         check_count("seed", seed, 0, 1 << 62)
@@ -161,7 +162,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if shard is not None:
             check_count("the number of shards", shard[1], 1, 1 << 20)
             check_count("shard", shard[0], 0, shard[1] - 1)
-        self._manager = manager
+        self._engine = engine
         self._length = len(dataset)
         self._batch_size = batch_size
         self._global_batch_size = global_batch_size
@@ -188,7 +189,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._orders: dict[int, torch.Tensor] = {}
         self._is_wrapped = False
         self._is_endless = False
-        manager.set_samples(self)
+        engine.set_samples(self)
         manager.register_state_dict_fn("sampler", self.load_state_dict, self.state_dict)
 
     # ---- for the script
@@ -200,7 +201,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         (`break`) gives up the rest of its samples; every group must do so after the same step.
         """
         check_count("epochs", count, 0, EPOCHS_MAX)
-        self._manager.start_step()
+        self._engine.start_step()
         self._find_slot()
         epoch, self._epochs = self._job_epoch, count
         if epoch >= count > 0:
@@ -212,7 +213,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 epoch = self._epoch + 1
                 if epoch < count:  # else the others may have left the job
                     self._skip_to(epoch)
-                    self._manager.start_step()
+                    self._engine.start_step()
                     epoch = max(epoch, self._job_epoch)
         finally:
             self._epochs = 0
@@ -245,7 +246,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 f"global_batch_size={self._global_batch_size} must be a multiple of {each}"
             )
         batches = self._endless_batches(loader) if endless else self._batches(loader)
-        return in_steps(self._manager, batches, lambda number: number < self._share)
+        return in_steps(self._engine, batches, lambda number: number < self._share)
 
     @property
     def epoch(self) -> int:
@@ -269,14 +270,14 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._ahead.clear()
         self._stale = 0
         # the script has left the last loop with one that it did not train on
-        if not self._manager.has_begun_batch:
+        if not self._engine.has_begun_batch:
             self._used.clear()
         self._forget_moved()
         try:
-            with self._manager.loading():
+            with self._engine.loading():
                 batches = iter(loader)
             while True:
-                with self._manager.loading():
+                with self._engine.loading():
                     batch = next(batches, _END)
                 if batch is _END:
                     return
@@ -297,7 +298,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 "iterate over sampler.batches(loader): the loader itself may fetch for other members"
             )
         while not self._ends_here():
-            self._manager.start_step()
+            self._engine.start_step()
             self._skip_to(self._epoch)
             self._find_slot()
             number = len(self._used) + len(self._ahead)
@@ -315,8 +316,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         Before the first step: when all groups are there, as a scheduler that is made then needs it.
         """
         slot, slots = self._slot, self._slots
-        if not self._manager.has_begun:
-            slot, slots = 0, self._manager.announced_groups * self._shard[1]
+        if not self._engine.has_begun:
+            slot, slots = 0, self._engine.announced_groups * self._shard[1]
         blocks = self._usual_blocks(slots)
         epoch = self._job_epoch if self._is_endless else self._epoch
         left = (epoch + 1) * self._length - self._reached
@@ -362,7 +363,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         owed_blocks = state["owed"] // self._batch_size if self._global_batch_size else 0
         self._owed = owed_blocks * self._batch_size
         # Those who made a checkpoint's last step are gone, and need no slot.
-        is_from_checkpoint = self._manager.live_state.is_from_checkpoint
+        is_from_checkpoint = self._engine.live_state.is_from_checkpoint
         self._contributors = [] if is_from_checkpoint else list(state["contributors"])
         if state["length"] not in (None, self._length):
             log.warning(_OTHER_LENGTH, self._length, state["length"], self._job_epoch)
@@ -375,7 +376,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             )
             self._epoch = epoch
 
-    # ---- for the manager
+    # ---- what the engine calls
 
     def contribution(self) -> Contribution:
         self._reduced = len(self._used)
@@ -392,7 +393,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             slots=self._slots,
             draws=len(self._used),
             batch_size=self._batch_size,
-            weight=max(1, self._manager.accumulated),
+            weight=max(1, self._engine.step_so_far.accumulated),
         )
 
     def before_vote(self) -> None:
@@ -449,12 +450,12 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if self._global_batch_size is not None:
             change = self._missing_blocks(contributions) - self._extra_blocks
             self._owed = max(0, self._owed + change * self._batch_size)
-        elif len(contributions) < self._manager.announced_groups and not self._has_said_longer:
+        elif len(contributions) < self._engine.announced_groups and not self._has_said_longer:
             self._has_said_longer = True
-            is_first = self._manager.rank_name == f"{next(iter(contributions)).replica_id}/0"
+            is_first = self._engine.rank_name == f"{next(iter(contributions)).replica_id}/0"
             # A trainer asks for endless epochs, and counts the steps itself.
             if is_first and self._epochs < EPOCHS_MAX:
-                log.warning(_MORE_STEPS, len(contributions), self._manager.announced_groups)
+                log.warning(_MORE_STEPS, len(contributions), self._engine.announced_groups)
 
     def _missing_blocks(self, contributions: Contributions) -> int:
         """Count the blocks of this step whose slots nobody has filled."""
@@ -506,10 +507,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _accept(self) -> bool:
         """The loader hands out the oldest block: is it still the one that this member takes now?"""
         if not self._used:
-            self._manager.skip_open_step()  # reductions of the script's own, after the last one
+            self._engine.skip_open_step()  # reductions of the script's own, after the last one
         ends_here = self._ends_here()
         if not ends_here:
-            self._manager.start_step()
+            self._engine.start_step()
         if self._stale:
             self._stale -= 1
             return False
@@ -522,7 +523,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _ends_here(self) -> bool:
         """The epoch, between two steps."""
-        return not self._used and self._manager.ends_loop(self._job_epoch > self._epoch)
+        return not self._used and self._engine.ends_loop(self._job_epoch > self._epoch)
 
     def _is_current(self, block: list[int]) -> bool:
         self._find_slot()
@@ -564,7 +565,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return first >= (self._epoch + 1) * self._length
 
     def _find_slot(self) -> None:
-        members, me = self._manager.members()
+        members, me = self._engine.members()
         slots = slots_of(self._contributors, members)
         shard, shards = self._shard
         # else it was left out a moment ago: what it draws now belongs to a step that it has no part in
@@ -586,7 +587,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _shard(self) -> tuple[int, int]:
         if self._given_shard is not None:
             return self._given_shard
-        return (0, 1) if self._manager.shares_batches else self._manager.group_place()
+        return (0, 1) if self._engine.modules.share_batches else self._engine.group_place()
 
     def _forget_ahead(self) -> None:
         self._stale += len(self._ahead)
@@ -604,22 +605,22 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
 
 def in_steps(
-    manager: Manager, batches: Generator[Any, None, None], wants_more: Callable[[int], bool]
+    engine: Engine, batches: Generator[Any, None, None], wants_more: Callable[[int], bool]
 ) -> Iterator[Iterator[Any]]:
     """For each step its batches. `wants_more(number)`: does another one belong to the step after so many?"""
     # at once when the script leaves the loop: it may still hold a step of it
     with contextlib.closing(batches):
         for first in batches:
-            yield _one_step(manager, itertools.chain([first], batches), wants_more)
-            manager.skip_open_step()  # a GradScaler has skipped its update
+            yield _one_step(engine, itertools.chain([first], batches), wants_more)
+            engine.skip_open_step()  # a GradScaler has skipped its update
 
 
 def _one_step(
-    manager: Manager, batches: Iterator[Any], wants_more: Callable[[int], bool]
+    engine: Engine, batches: Iterator[Any], wants_more: Callable[[int], bool]
 ) -> Iterator[Any]:
     for number, batch in enumerate(batches, start=1):
-        manager.accumulated, manager.accumulates = number, wants_more(number)
+        engine.step_so_far.accumulated, engine.step_so_far.accumulates = number, wants_more(number)
         yield batch
-        if not manager.accumulates:
-            manager.end_batches()
+        if not engine.step_so_far.accumulates:
+            engine.end_batches()
             return

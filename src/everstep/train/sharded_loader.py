@@ -11,16 +11,16 @@ import torch
 import xxhash
 
 from everstep.collectives.process_group import ReduceOp
-from everstep.collectives.step_journal import TensorReduction
-from everstep.config import check_count
+from everstep.engine.evaluation import indices_of, like
+from everstep.engine.header import Contribution, bytes_of
+from everstep.engine.journal import TensorReduction
+from everstep.engine.stepper import StepResult
 from everstep.errors import ConfigError
 from everstep.recovery import Arrival, Snapshot
+from everstep.settings.config import check_count
 from everstep.train import formats
-from everstep.train.evaluation import indices_of, like
-from everstep.train.header import Contribution, bytes_of
-from everstep.train.manager import Manager, check_manager
+from everstep.train.manager import Manager, engine_of
 from everstep.train.sampler import find_overlap, in_steps, slots_of
-from everstep.train.stepper import StepResult
 
 _LENGTH_BYTES = 8
 
@@ -62,7 +62,7 @@ class ShardedLoader(Generic[Shard]):
         *,
         batches_per_step: int | None = None,
     ) -> None:
-        check_manager("ShardedLoader", manager)
+        engine = engine_of(manager, "ShardedLoader")
         if not len(shards):
             raise ConfigError("the list of shards is empty")
         if not callable(open_shard):
@@ -71,7 +71,7 @@ class ShardedLoader(Generic[Shard]):
             )
         if batches_per_step is not None:
             check_count("batches_per_step", batches_per_step, 1, 1 << 20)
-        self._manager = manager
+        self._engine = engine
         self._shards = shards
         self._open_shard = open_shard
         self._batches_per_step = batches_per_step
@@ -88,7 +88,7 @@ class ShardedLoader(Generic[Shard]):
         self._ended = 0  # of the shards
         self._latest: list[Any] = []  # the last batch, for when there is none
         self._exchange: torch.Tensor | None = None
-        manager.set_samples(self)
+        engine.set_samples(self)
         manager.register_state_dict_fn("loader", self.load_state_dict, self.state_dict)
 
     # ---- for the script
@@ -110,7 +110,7 @@ class ShardedLoader(Generic[Shard]):
                 f"batches_per_step={self._batches_per_step} must be a multiple of a group's ranks"
             )
         return in_steps(
-            self._manager, self._batches(), lambda number: number < self._share and self._has_more()
+            self._engine, self._batches(), lambda number: number < self._share and self._has_more()
         )
 
     def state_dict(self) -> dict[str, object]:
@@ -136,26 +136,26 @@ class ShardedLoader(Generic[Shard]):
 
     def _batches(self) -> Generator[Any, None, None]:
         # the script has left the last loop with one that it did not train on
-        if not self._manager.has_begun_batch:
+        if not self._engine.has_begun_batch:
             self._give_back()
         while True:
             if self._path is None:
-                self._manager.skip_open_step()  # reductions of the script's own, after the last one
-                if self._manager.ends_loop(self._queue.has_ended):
+                self._engine.skip_open_step()  # reductions of the script's own, after the last one
+                if self._engine.ends_loop(self._queue.has_ended):
                     return
-            self._manager.start_step()
+            self._engine.start_step()
             if self._queue.has_ended:
                 return
             if self._path is None:
                 self._begin()
-            with self._manager.loading():
+            with self._engine.loading():
                 batch = self._draw()
             yield batch
 
     def _begin(self) -> None:
         """A step."""
         self._forget_the_dead()
-        members, me = self._manager.members()
+        members, me = self._engine.members()
         slots = slots_of([*self._queue.readers], members)
         # else it was left out a moment ago: what it draws now belongs to a step that it has no part in
         if me in slots:
@@ -171,7 +171,7 @@ class ShardedLoader(Generic[Shard]):
 
     def _forget_the_dead(self) -> None:
         """Where a job goes on from a checkpoint, nobody reads yet."""
-        history = self._manager.lineage().partition(":")[0]
+        history = self._engine.lineage().partition(":")[0]
         if history != self._history:
             self._history, self._queue.readers = history, {}
 
@@ -196,7 +196,7 @@ class ShardedLoader(Generic[Shard]):
         begins_at = self._queue.begun.get(shard, 0)
         found = self._open.get(shard)
         if found is None or found.committed != begins_at:
-            with self._manager.section("loader"):  # the others wait, and may have to for long
+            with self._engine.section("loader"):  # the others wait, and may have to for long
                 open_ = functools.partial(self._open_shard, self._shards[shard])
                 found = self._open[shard] = _OpenShard(
                     open_,
@@ -215,9 +215,9 @@ class ShardedLoader(Generic[Shard]):
         raise ConfigError("no shard holds a batch")
 
     def _place(self) -> tuple[int, int]:
-        return (0, 1) if self._manager.shares_batches else self._manager.group_place()
+        return (0, 1) if self._engine.modules.share_batches else self._engine.group_place()
 
-    # ---- for the manager
+    # ---- what the engine calls
 
     def contribution(self) -> Contribution:
         self._held = 0
@@ -231,7 +231,7 @@ class ShardedLoader(Generic[Shard]):
             slot=self._slot,
             slots=self._slots,
             draws=draws,
-            weight=max(1, self._manager.accumulated) if draws else 0,
+            weight=max(1, self._engine.step_so_far.accumulated) if draws else 0,
             ended=ended,
             further=self._drawn[1],
         )
@@ -241,7 +241,7 @@ class ShardedLoader(Generic[Shard]):
     def before_vote(self) -> None:
         """Every so often each tells the others the state of its loader: they go on from there if it dies."""
         self._exchange = None
-        if self._manager.current_step() % self.STATE_EVERY:
+        if self._engine.current_step() % self.STATE_EVERY:
             return
         own = self._own_state()
         sizes = torch.tensor([len(own), self._slots], device="cpu")
@@ -269,8 +269,8 @@ class ShardedLoader(Generic[Shard]):
         return b""
 
     def _reduce(self, tensor: torch.Tensor, op: ReduceOp) -> None:
-        self._manager.reduce(TensorReduction(tensor, op, is_average=False))
-        self._manager.complete_reductions()
+        self._engine.reduce(TensorReduction(tensor, op, is_average=False))
+        self._engine.complete_reductions()
 
     def step_decided(self, decision: StepResult) -> None:
         drawing = {str(member): c for member, c in decision.contributions.items() if c.slots}

@@ -1,0 +1,133 @@
+"""`everstep doctor`: finds what on this machine would cause trouble for a job, and says how to correct it."""
+
+import platform
+import resource
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from urllib.parse import urlsplit
+
+from everstep import __version__
+from everstep.core.messages import PROTOCOL_VERSION, speak_together
+from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
+from everstep.launcher.machine import torch_accelerator
+from everstep.launcher.node_health import Finding, clock, disk, gpus, shared_memory
+from everstep.link.dial import LinkTarget
+from everstep.link.operate import lighthouse_status
+from everstep.settings.config import LIGHTHOUSE_PORT
+
+FILES_MIN = 4096
+COLLECTIVE_S = 90.0
+
+
+def examine(target: LinkTarget | None) -> Iterator[Finding]:
+    """Yields the findings one by one. `target` is the lighthouse that the job would use, if any."""
+    yield Finding(
+        "versions",
+        f"everstep {__version__}, Python {platform.python_version()}, {platform.release()}",
+    )
+    if target is None:
+        yield Finding(
+            "lighthouse",
+            "none is named; `everstep run` brings one of its own for jobs on one machine",
+        )
+        yield port()
+    else:
+        yield from _lighthouse(target)
+    yield _name(target)
+    yield shared_memory()
+    yield disk()
+    yield _open_files()
+    yield from _gpus()
+    yield _collective()
+
+
+def _lighthouse(target: LinkTarget) -> Iterator[Finding]:
+    began_at = time.monotonic()
+    try:
+        theirs = lighthouse_status(target)["protocol_version"]
+    except (LighthouseUnreachable, LighthouseRefused, ConfigError) as error:
+        port = urlsplit(target.urls[0]).port
+        remedy = f"start `everstep lighthouse` there, or open port {port} to this machine"
+        if not isinstance(error, LighthouseUnreachable):
+            remedy = "give this machine the lighthouse's token file: EVERSTEP_TOKEN_FILE"
+        yield Finding("lighthouse", str(error), remedy, is_fatal=True)
+        return
+    took = time.monotonic() - began_at
+    remedy = f"install the same release of everstep there and here: this one speaks version {PROTOCOL_VERSION}"
+    # A lighthouse of 0.2.0, which has version 4, serves that version alone.
+    is_other = theirs <= 4 or not speak_together(theirs, PROTOCOL_VERSION)
+    said = f"{target.url} answers in {1000 * took:.0f} ms{f', and speaks version {theirs}' if is_other else ''}"
+    yield Finding("lighthouse", said, remedy if is_other else "", is_fatal=is_other)
+    if (found := clock(target)) is not None:
+        yield found
+
+
+def port(number: int = LIGHTHOUSE_PORT) -> Finding:
+    """Whether a lighthouse could listen there."""
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(("", number))
+        except OSError as error:
+            remedy = "if that is no lighthouse of yours, start yours with --port"
+            return Finding("port", f"{number}: {error.strerror}", remedy)
+    return Finding("port", f"{number} is free for a lighthouse")
+
+
+def _name(target: LinkTarget | None) -> Finding:
+    """Gloo and NCCL listen at the address that this machine's name resolves to."""
+    name = socket.gethostname()
+    try:
+        address = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0]
+    except OSError as error:
+        remedy = f"add it to /etc/hosts: an address of this machine, then {name}"
+        return Finding("name", f"{name} has no address: {error.strerror}", remedy, is_fatal=True)
+    is_far = target is not None and urlsplit(target.urls[0]).hostname not in (
+        "127.0.0.1",
+        "localhost",
+        "::1",
+    )
+    remedy = f"let /etc/hosts name the address that other machines reach, or set GLOO_SOCKET_IFNAME for {name}"
+    return Finding(
+        "name", f"{name} is {address}", remedy if is_far and str(address).startswith("127.") else ""
+    )
+
+
+def _open_files() -> Finding:
+    limit, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = min(hard, 1 << 16) if hard > 0 else 1 << 16
+    remedy = f"`ulimit -n {wanted}` before the job: each peer and each data file takes one"
+    return Finding("open files", f"at most {limit}", remedy if 0 < limit < FILES_MIN else "")
+
+
+def _gpus() -> Iterator[Finding]:
+    if shutil.which("nvidia-smi") is None:
+        yield Finding("GPUs", "none")
+        return
+    if torch_accelerator() != "cuda":
+        yield Finding(
+            "GPUs", "this torch cannot use them", "install a torch that is built for CUDA"
+        )
+    yield from gpus()
+
+
+def _collective() -> Finding:
+    command = [sys.executable, "-m", "everstep.collectives.self_test"]
+    try:
+        ended = subprocess.run(
+            command, capture_output=True, text=True, timeout=COLLECTIVE_S, check=False
+        )
+    except subprocess.TimeoutExpired:
+        said, is_well = f"it does not end within {COLLECTIVE_S:.0f} s", False
+    else:
+        is_well = ended.returncode == 0
+        said = (
+            (ended.stdout if is_well else ended.stderr).strip().splitlines()
+            or ["it failed in silence"]
+        )[-1]
+    remedy = "torch itself fails here: TORCH_DISTRIBUTED_DEBUG=DETAIL, and NCCL_DEBUG=INFO with GPUs, say more"
+    return Finding("collective", said, "" if is_well else remedy, is_fatal=not is_well)

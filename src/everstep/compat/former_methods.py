@@ -1,0 +1,167 @@
+"""The methods of the Manager that belong to its engine now. Each one passes the call on.
+
+Releases 0.1.0 and 0.2.0 had them as public methods, so they keep working. `help(es.Manager)` leaves
+them out, and Everstep itself does not call them.
+"""
+
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from types import CodeType
+
+import torch
+
+from everstep.compat.releases import takes_before_step
+from everstep.engine.engine import AllReduce, Engine, Samples
+from everstep.engine.journal import Reduction
+from everstep.engine.recovering import Checkpoints, LiveState
+from everstep.engine.stepper import StepResult
+from everstep.engine.turns import BY_SCRIPT
+from everstep.engine.wrapped_modules import Reducer
+
+
+class _ShowsOnlyUsersMethods(type):
+    """`help()` and completion list what `dir()` of a class returns."""
+
+    def __dir__(cls) -> list[str]:
+        former = {name for name in vars(FormerMethods) if not name.startswith("_")}
+        return [name for name in super().__dir__() if name not in former]
+
+
+class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
+    """A base of the Manager, for programs of earlier releases."""
+
+    _engine: Engine
+
+    # ---- a step
+
+    @takes_before_step
+    def decide(self, objection: str = "", turn: str = BY_SCRIPT) -> StepResult:
+        return self._engine.decide(objection, turn)
+
+    def zero_gradients(self, place: tuple[CodeType, int]) -> None:
+        self._engine.zero_gradients(place)
+
+    def ends_loop(self, is_over: bool) -> bool:
+        return self._engine.ends_loop(is_over)
+
+    def skip_open_step(self) -> None:
+        self._engine.skip_open_step()
+
+    def issue(self, reduction: Reduction) -> AllReduce:
+        return self._engine.issue(reduction)
+
+    def reduce(self, reduction: Reduction) -> None:
+        self._engine.reduce(reduction)
+
+    def end_batches(self) -> None:
+        self._engine.end_batches()
+
+    def complete_reductions(self) -> None:
+        self._engine.complete_reductions()
+
+    def check_averaged(self, parameters: Iterable[torch.Tensor]) -> None:
+        self._engine.check_averaged(parameters)
+
+    # ---- what the script hands over
+
+    def add_optimizer(self, name: str, prepare: Callable[[], object]) -> str:
+        return self._engine.add_optimizer(name, prepare)
+
+    def add_reducer(self, name: str, reducer: Reducer) -> None:
+        self._engine.modules.add(name, reducer)
+
+    def set_samples(self, samples: Samples) -> None:
+        self._engine.set_samples(samples)
+
+    def set_checkpoints(self, checkpoints: Checkpoints) -> None:
+        self._engine.set_checkpoints(checkpoints)
+
+    # ---- what people are told
+
+    def loading(self) -> AbstractContextManager[None]:
+        return self._engine.loading()
+
+    def note_evaluation(self) -> None:
+        self._engine.note_evaluation()
+
+    def note_forward(self) -> None:
+        self._engine.note_forward()
+
+    def say_overruled(self, what: str) -> None:
+        self._engine.advice.overruled(what)
+
+    def say_undecided(self, passes: int) -> None:
+        self._engine.advice.undecided(passes)
+
+    def say_same_batches(self) -> None:
+        self._engine.advice.same_batches()
+
+    # ---- questions
+
+    def members(self) -> tuple[tuple[str, ...], str]:
+        return self._engine.members()
+
+    def group_place(self) -> tuple[int, int]:
+        return self._engine.group_place()
+
+    def lineage(self) -> str:
+        return self._engine.lineage()
+
+    def has_been_drained(self) -> bool:
+        return self._engine.has_been_drained()
+
+    @property
+    def live_state(self) -> LiveState:
+        return self._engine.live_state
+
+    @property
+    def rank_name(self) -> str:
+        return self._engine.rank_name
+
+    @property
+    def announced_groups(self) -> int:
+        return self._engine.announced_groups
+
+    @property
+    def has_open_step(self) -> bool:
+        return self._engine.has_open_step
+
+    @property
+    def has_begun(self) -> bool:
+        return self._engine.has_begun
+
+    @property
+    def has_begun_batch(self) -> bool:
+        return self._engine.has_begun_batch
+
+    @property
+    def has_one_reducer(self) -> bool:
+        return self._engine.modules.is_only_one
+
+    @property
+    def reducers_made(self) -> int:
+        return self._engine.modules.wrapped_so_far
+
+    @property
+    def shares_batches(self) -> bool:
+        return self._engine.modules.share_batches
+
+    @shares_batches.setter
+    def shares_batches(self, value: bool) -> None:
+        self._engine.modules.share_batches = value
+
+    @property
+    def accumulated(self) -> int:
+        return self._engine.step_so_far.accumulated
+
+    @accumulated.setter
+    def accumulated(self, value: int) -> None:
+        self._engine.step_so_far.accumulated = value
+
+    @property
+    def accumulates(self) -> bool:
+        return self._engine.step_so_far.accumulates
+
+    @accumulates.setter
+    def accumulates(self, value: bool) -> None:
+        self._engine.step_so_far.accumulates = value

@@ -1,0 +1,242 @@
+"""Gradient buckets of our own: fixed by parameter order, and reduced in that order.
+
+torch's Reducer rebuilds its buckets after the first iteration, which a joiner has not had; then members would issue
+different operations. These never change, so a joiner's equal the veterans', and a missing gradient costs no search.
+"""
+
+import zlib
+from collections.abc import Sequence
+from typing import TypeGuard
+
+import torch
+
+from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work
+from everstep.collectives.torch_private import copy_each
+from everstep.core.types import Quorum
+from everstep.engine.header import ROW_NUMBERS, StepHeader
+from everstep.engine.upload import upload
+from everstep.recovery.layout import is_sharded
+
+FIRST_BUCKET_BYTES = 1 << 20  # small, so that the first reduction starts early
+BUCKET_BYTES = 25 << 20
+# fewer get no bucket of their own: the operation would cost more than its overlap saves
+REST_BYTES = 64 << 10
+_LARGE_GRADIENT = 1 << 17  # elements
+_DENSE, _SPARSE = (
+    1.0,
+    2.0**-14,
+)  # 16,000 members' sparse gradients count less than one dense one, in any float
+
+
+class Bucket:
+    """Some parameters whose gradients are reduced together, and buffers for that, used from pass to pass.
+
+    `what` the members compare before the reduction; None where the bucket before has said it for all.
+    """
+
+    def __init__(
+        self, parameters: Sequence[torch.nn.Parameter], what: str | None = "gradients"
+    ) -> None:
+        self.parameters = list(parameters)
+        self.what = what
+        self.ids = frozenset(map(id, parameters))
+        self.is_sharded = any(map(is_sharded, parameters))
+        self._free: list[_Buffer] = []
+
+    def take(self, header_numbers: int) -> "_Buffer":
+        """With room for that many numbers of the step header."""
+        while self._free:
+            buffer = self._free.pop()
+            if buffer.fits(self.parameters[0], header_numbers):
+                buffer.cut(header_numbers)
+                return buffer
+        return _Buffer(self.parameters, header_numbers)
+
+    def give_back(self, buffer: "_Buffer") -> None:
+        """No operation writes to it any more."""
+        self._free.append(buffer)
+
+
+class _Buffer:
+    """Flat: the gradients, one number a parameter that says who used it, and room for the step header."""
+
+    def __init__(self, parameters: Sequence[torch.nn.Parameter], header_numbers: int) -> None:
+        parts = [local_part(parameter.detach()) for parameter in parameters]
+        numel = sum(part.numel() for part in parts)
+        self._own_numbers = numel + len(parts)
+        self._all = torch.zeros(
+            self._own_numbers + header_numbers, dtype=parts[0].dtype, device=parts[0].device
+        )
+        self._end = 0
+        self.gradients = self._all[:numel]
+        self.used = self._all[numel : self._own_numbers]
+        self.views: list[torch.Tensor] = []
+        offset = 0
+        # with autograd's own strides: copying between others takes ten times as long
+        for part in parts:
+            strides = torch.empty_like(part, device="meta").stride()
+            self.views.append(self._all.as_strided(part.shape, strides, offset))
+            offset += part.numel()
+        self.cut(header_numbers)
+
+    def fits(self, parameter: torch.nn.Parameter, header_numbers: int) -> bool:
+        """The module may have been moved or cast since; the quorum may have grown."""
+        is_alike = self._all.dtype == parameter.dtype and self._all.device == parameter.device
+        return is_alike and self._all.numel() >= self._own_numbers + header_numbers
+
+    def cut(self, header_numbers: int) -> None:
+        end = self._own_numbers + header_numbers
+        if end != self._end:
+            self._end = end
+            self.room = self._all[self._own_numbers : end]
+            self.reduced = (
+                torch.view_as_real(self._all[:end]) if self._all.is_complex() else self._all[:end]
+            )
+
+
+class GradientReduction:
+    """One bucket's part in one backward pass; a Reduction (engine/journal.py).
+
+    Its input stays where autograd put it, in the parameters' `.grad`, and the average is copied there when it is final.
+    A parameter that no member used keeps `.grad = None`. One whose gradients were sparse everywhere gets a sparse one.
+    """
+
+    def __init__(self, bucket: Bucket) -> None:
+        self._bucket = bucket
+        # says what this member's gradients count, and then everybody's
+        self.header: StepHeader | None = None
+        self._carries = False
+        self._header_numbers = 0
+        self._buffer: _Buffer | None = None
+        self._work: Work | None = None
+
+    def carry(self, header: StepHeader) -> bool:
+        """Let the step header ride along. False where smaller floats cannot hold its numbers: then it comes before."""
+        self.header = header
+        self._carries = self._bucket.parameters[0].dtype in (torch.float32, torch.float64)
+        return self._carries
+
+    def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:
+        self.release()
+        self._header_numbers = len(quorum.members) * ROW_NUMBERS if self._carries else 0
+        self._buffer = self._bucket.take(self._header_numbers)
+        if self.header is not None and self.header.is_weightless:
+            for parameter in self._bucket.parameters:
+                parameter.grad = None
+        with torch.no_grad():
+            self._fill(self._buffer, 1.0 / len(quorum.members))
+            if self._carries and self.header is not None:
+                self.header.write(self._buffer.room, quorum, group.rank)
+        self._work = group.allreduce(self.result(), ReduceOp.SUM, self._bucket.what)
+        return self._work
+
+    def _fill(self, buffer: _Buffer, share: float) -> None:
+        local, views = self._gradients(), buffer.views
+        if _are_all_dense(local):
+            gradients = local
+            buffer.used.fill_(_DENSE)
+        else:
+            gradients = [g.to_dense() if g.is_sparse else g for g in local if g is not None]
+            views = [
+                view for view, gradient in zip(views, local, strict=True) if gradient is not None
+            ]
+            buffer.gradients.zero_()
+            counts = [0.0 if g is None else _SPARSE if g.is_sparse else _DENSE for g in local]
+            upload(buffer.used, torch.tensor(counts, device="cpu"))
+        # worth a call each: one way through memory
+        if buffer.gradients.numel() >= _LARGE_GRADIENT * len(buffer.views):
+            for view, gradient in zip(views, gradients, strict=True):
+                torch.mul(gradient, share, out=view)
+        else:
+            copy_each(views, gradients)
+            buffer.gradients.mul_(share)
+
+    def result(self) -> torch.Tensor:
+        assert self._buffer is not None
+        return self._buffer.reduced
+
+    def clear(self) -> torch.Tensor:
+        """Always a fresh buffer, which is never used again: whoever writes to it does not tell when he is done."""
+        self.release()
+        self._buffer = _Buffer(self._bucket.parameters, self._header_numbers)
+        return self.result()
+
+    def hand_over(self) -> None:
+        assert self._buffer is not None
+        if self._carries and self.header is not None:
+            self.header.read(self._buffer.room)
+        scale = self.header.contributions.scale if self.header is not None else 1.0
+        with torch.no_grad():
+            self._copy_results(self._buffer)
+            if scale != 1.0:  # not in the buffer, which another member may still need as it is
+                for gradient in self._gradients():
+                    if gradient is not None:
+                        gradient.mul_(scale)
+
+    def _copy_results(self, buffer: _Buffer) -> None:
+        gradients = self._gradients()
+        if _are_all_dense(gradients):
+            copy_each(gradients, buffer.views)
+            return
+        counts = buffer.used.abs().tolist()
+        for parameter, view, count in zip(
+            self._bucket.parameters, buffer.views, counts, strict=True
+        ):
+            if 0.0 < count < _DENSE:
+                parameter.grad = view.to_sparse(1)  # as an embedding's: whole rows
+            elif count:
+                if parameter.grad is None or parameter.grad.is_sparse:
+                    parameter.grad = torch.empty_like(parameter)
+                local_part(parameter.grad).copy_(view)
+
+    def release(self) -> None:
+        """A buffer is used again when its operation has ended, and left to one that was given up."""
+        if self._buffer is not None and self._work is not None and self._work.is_completed():
+            self._bucket.give_back(self._buffer)
+        self._buffer = self._work = None
+
+    def _gradients(self) -> list[torch.Tensor | None]:
+        gradients = [parameter.grad for parameter in self._bucket.parameters]
+        if self._bucket.is_sharded:
+            return [None if gradient is None else local_part(gradient) for gradient in gradients]
+        return gradients
+
+
+def local_part(tensor: torch.Tensor) -> torch.Tensor:
+    """This rank's part of a DTensor (FSDP2, tensor parallelism): the same rank of every group holds the same part."""
+    if type(tensor) is torch.Tensor:
+        return tensor
+    return tensor.to_local() if hasattr(tensor, "to_local") else tensor
+
+
+def _are_all_dense(gradients: list[torch.Tensor | None]) -> TypeGuard[list[torch.Tensor]]:
+    return all(gradient is not None and not gradient.is_sparse for gradient in gradients)
+
+
+def make_buckets(
+    parameters: Sequence[torch.nn.Parameter], which: Sequence[bool] = ()
+) -> list[Bucket]:
+    """Last parameters first: their gradients come first. One dtype and device a bucket; same everywhere.
+
+    `which` of the module's they are.
+    """
+    buckets: list[list[torch.nn.Parameter]] = []
+    open_bucket: dict[tuple[torch.dtype, torch.device], int] = {}
+    sizes: list[int] = []
+    left = sum(local_part(parameter.detach()).nbytes for parameter in parameters)
+    for parameter in reversed(list(parameters)):
+        key = (parameter.dtype, parameter.device)
+        limit = FIRST_BUCKET_BYTES if len(buckets) <= 1 else BUCKET_BYTES
+        index = open_bucket.get(key)
+        if index is None or (sizes[index] >= limit and left >= REST_BYTES):
+            index = len(buckets)
+            open_bucket[key] = index
+            buckets.append([])
+            sizes.append(0)
+        buckets[index].append(parameter)
+        size = local_part(parameter.detach()).nbytes
+        sizes[index] += size
+        left -= size
+    sizes_and_place = [[parameter.numel() for parameter in bucket] for bucket in buckets], *which
+    what = f"gradients {zlib.crc32(repr(sizes_and_place).encode()):08x}"
+    return [Bucket(members, None if index else what) for index, members in enumerate(buckets)]

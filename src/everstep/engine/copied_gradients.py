@@ -1,0 +1,170 @@
+"""The average of gradients where every rank of a replica group holds a copy of the module.
+
+A bucket's gradients are laid out in as many rows as the group has ranks, and go three ways:
+
+1. Reduce-scatter within the group: rank r gets the group's average of row r.
+2. Rank r averages that row with rank r of the other groups. To the step, the row is the gradient of
+   one parameter, so this part survives the death of a group as any other reduction does.
+3. All-gather within the group: every rank gets all rows, and so the same bits.
+
+Each byte crosses the network between the groups once a group, not once a rank. Parts 1 and 3 are
+made whatever becomes of the step, so that the ranks of a group always issue the same operations.
+"""
+
+from collections.abc import Callable, Sequence
+
+import torch
+
+from everstep.collectives.process_group import Work
+from everstep.collectives.torch_private import copy_each
+from everstep.engine.buckets import Bucket
+from everstep.engine.siblings import Siblings
+from everstep.engine.upload import upload
+
+
+class CopiedGradients:
+    """Takes the buckets of a backward pass through the three parts.
+
+    `reduce` begins part 2 for a bucket of one row.
+    """
+
+    def __init__(self, siblings: Siblings, reduce: Callable[[Bucket], None]) -> None:
+        self._siblings = siblings
+        self._reduce = reduce
+        self._rows_of: dict[Bucket, _Rows] = {}
+        # The last bucket, while its part 1 runs beside the backward pass.
+        self._scattering: tuple[_Rows, Work] | None = None
+        self._between_groups: list[_Rows] = []
+
+    def add(self, bucket: Bucket) -> None:
+        """Begin part 1 for a bucket whose gradients are complete, and part 2 for the one before."""
+        rows = self._rows_of.get(bucket)
+        if rows is None or not rows.fits():
+            rows = self._rows_of[bucket] = _Rows(bucket, self._siblings.rank, self._siblings.size)
+        rows.fill()
+        with self._siblings.collectives() as group:
+            work = group.reduce_scatter(rows.as_real, bucket.what or "more gradients")
+        self.send_last()
+        self._scattering = rows, work
+
+    def send_last(self) -> None:
+        """Begin part 2 for the bucket that was added last."""
+        if self._scattering is None:
+            return
+        (rows, work), self._scattering = self._scattering, None
+        self._siblings.wait(work)
+        self._between_groups.append(rows)
+        self._reduce(rows.own)
+
+    def gather(self) -> None:
+        """Make part 3, once part 2 has ended for all buckets, and put the averages into `.grad`."""
+        buckets, self._between_groups = self._between_groups, []
+        works = []
+        with self._siblings.collectives() as group:
+            for rows in buckets:
+                rows.take_own()
+                works.append(group.all_gather(rows.as_real))
+        for rows, work in zip(buckets, works, strict=True):
+            self._siblings.wait(work)
+            rows.hand_out()
+
+
+class _Rows:
+    """The gradients of one bucket in one flat tensor, which is cut into a row for each rank.
+
+    After the gradients come two marks for each parameter: somebody has a dense gradient for it, and
+    somebody has a sparse one. Averaging keeps a mark above zero.
+    """
+
+    def __init__(self, bucket: Bucket, rank: int, ranks: int) -> None:
+        self._parameters = bucket.parameters
+        self._ranks = ranks
+        first = self._parameters[0]
+        numbers = sum(parameter.numel() for parameter in self._parameters)
+        marks = 2 * len(self._parameters)
+        row_length = -(-(numbers + marks) // ranks)
+        flat = torch.zeros(ranks * row_length, dtype=first.dtype, device=first.device)
+        self._flat = flat
+        self._gradients = flat[:numbers]
+        self._marks = flat[numbers : numbers + marks].view(2, -1)
+        self._views = _views_like(self._parameters, flat)
+        rows = flat.view(ranks, row_length)
+        self.as_real = torch.view_as_real(rows) if rows.is_complex() else rows
+        self._own_row = rows[rank]
+        # It stands for a parameter whose gradient is this rank's row.
+        self._stand_in = torch.nn.Parameter(self._own_row, requires_grad=False)
+        self.own = Bucket([self._stand_in], bucket.what)
+        self._are_all_dense = False
+
+    def fits(self) -> bool:
+        """Return whether the module was neither moved nor cast since these rows were made."""
+        first = self._parameters[0]
+        return self._flat.dtype == first.dtype and self._flat.device == first.device
+
+    @torch.no_grad()
+    def fill(self) -> None:
+        """Take this rank's share of the average from the parameters' `.grad`."""
+        gradients = [parameter.grad for parameter in self._parameters]
+        dense = [it for it in gradients if it is not None and not it.is_sparse]
+        self._are_all_dense = len(dense) == len(gradients)
+        if self._are_all_dense:
+            copy_each(self._views, dense)
+            self._marks[0].fill_(1)
+            self._marks[1].zero_()
+        else:
+            self._fill_with_gaps(gradients)
+        self._gradients.mul_(1 / self._ranks)
+        self._stand_in.grad = self._own_row
+
+    def _fill_with_gaps(self, gradients: Sequence[torch.Tensor | None]) -> None:
+        self._gradients.zero_()
+        for view, gradient in zip(self._views, gradients, strict=True):
+            if gradient is not None:
+                view.copy_(gradient.to_dense())
+        is_dense = [it is not None and not it.is_sparse for it in gradients]
+        is_sparse = [it is not None and it.is_sparse for it in gradients]
+        upload(self._marks, torch.tensor([is_dense, is_sparse], device="cpu"))
+
+    def take_own(self) -> None:
+        """Put the average over all groups into this rank's row, unless it has arrived there.
+
+        It is elsewhere when this group's batch did not count. Then the marks must be read, too.
+        """
+        average = self._stand_in.grad
+        if average is self._own_row:
+            return
+        self._are_all_dense = False
+        if average is None:
+            self._own_row.zero_()
+        else:
+            self._own_row.copy_(average)
+
+    @torch.no_grad()
+    def hand_out(self) -> None:
+        """Copy the averages into `.grad`. A parameter that nobody has used keeps None."""
+        if self._are_all_dense:
+            # To read the marks would make the host wait for a GPU.
+            gradients = [it.grad for it in self._parameters if it.grad is not None]
+            copy_each(gradients, self._views)
+            return
+        dense, sparse = self._marks.ne(0).tolist()
+        for parameter, view, is_dense, is_sparse in zip(
+            self._parameters, self._views, dense, sparse, strict=True
+        ):
+            if is_dense:
+                if parameter.grad is None or parameter.grad.is_sparse:
+                    parameter.grad = torch.empty_like(parameter)
+                parameter.grad.copy_(view)
+            else:
+                parameter.grad = view.to_sparse(1) if is_sparse else None
+
+
+def _views_like(parameters: Sequence[torch.Tensor], flat: torch.Tensor) -> list[torch.Tensor]:
+    """Return a piece of `flat` for each parameter, with the strides that autograd gives its `.grad`."""
+    views = []
+    offset = 0
+    for parameter in parameters:
+        strides = torch.empty_like(parameter, device="meta").stride()
+        views.append(flat.as_strided(parameter.shape, strides, offset))
+        offset += parameter.numel()
+    return views

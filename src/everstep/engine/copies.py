@@ -1,0 +1,129 @@
+"""Keeps the copies of a module equal on the ranks of a replica group.
+
+They begin with the weights of rank 0, take over its buffers in every step, and compare a part of
+their weights after every step. copied_gradients.py averages their gradients.
+"""
+
+import logging
+from collections.abc import Iterable, Sequence
+
+import torch
+
+from everstep.collectives.process_group import ReduceOp
+from everstep.collectives.torch_private import copy_each
+from everstep.engine.comparison import Comparison, Verdict, are_equal, extremes
+from everstep.engine.siblings import Siblings
+from everstep.engine.watched import batches, digest_of_all
+from everstep.errors import ReplicasDiffer
+from everstep.recovery.layout import as_bytes
+
+# Tensors travel together, in pieces of at most this size.
+PIECE_BYTES = 64 << 20
+
+_DIFFER = (
+    "the ranks of a replica group hold copies of one model, and these have come to differ: {}. "
+    "Usually the script changes weights or gradients on some ranks only, or by random numbers or "
+    "data of each rank's own: do the same on all. If the ranks are meant to hold different weights, "
+    'write es.DistributedDataParallel(manager, model, ranks="parts"). If neither is so, test the '
+    "machine's memory and GPUs."
+)
+_LEVELLED = (
+    "the copies of the model in this replica group differ: %s. All take over those of rank 0"
+)
+
+log = logging.getLogger("everstep")
+
+
+class Copies:
+    """All copied modules of one rank. Every rank of the group makes the same calls."""
+
+    def __init__(self, siblings: Siblings, comparison: Comparison) -> None:
+        self.siblings = siblings
+        self._comparison = comparison
+        self._has_said_levelled = False
+
+    @property
+    def is_open(self) -> bool:
+        """False once the Manager has ended. When it starts again, the ranks connect anew."""
+        return not self.siblings.is_closed
+
+    def add(self, name: str, module: torch.nn.Module) -> None:
+        """Compare this module's weights from now on."""
+        self._comparison.watch(name, module)
+
+    def make_equal(self, module: torch.nn.Module) -> bool:
+        """Give all ranks the weights and buffers of rank 0. Return whether any weight differed."""
+        ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
+        self.share([buffer for name, buffer in module.named_buffers() if name not in ignored])
+        weights = list(module.parameters())
+        if self._are_equal("the first weights", digest_of_all(weights)):
+            return False
+        self.share(weights)
+        return True
+
+    def share(self, tensors: Sequence[torch.Tensor | None]) -> None:
+        """Give all ranks the values of rank 0. A tensor that is None on any rank stays as it is."""
+        if not tensors:
+            return
+        sizes = torch.tensor([-1 if it is None else it.nbytes for it in tensors], device="cpu")
+        with self.siblings.collectives() as group:
+            is_everywhere = group.on_cpu.allgather(sizes).eq(sizes).all(0).tolist()
+        by_device: dict[torch.device, list[torch.Tensor]] = {}
+        for tensor, is_shared in zip(tensors, is_everywhere, strict=True):
+            if tensor is not None and is_shared and tensor.numel():
+                # Through `.data`, a graph that is kept for another backward pass stays valid.
+                by_device.setdefault(tensor.device, []).append(tensor.data)
+        for on_device in by_device.values():
+            self._broadcast(on_device)
+
+    def reduce(self, tensor: torch.Tensor, op: ReduceOp) -> torch.Tensor:
+        """Return a script's own tensor, combined over the ranks."""
+        combined = tensor.detach().clone(memory_format=torch.contiguous_format)
+        with self.siblings.collectives() as group:
+            work = group.allreduce(combined, op, "manager.allreduce")
+        self.siblings.wait(work)
+        return combined
+
+    def compare(self, step: int) -> None:
+        """Compare this step's part of the weights. Raises ReplicasDiffer on all ranks.
+
+        Call it after the step has committed and before the optimizer steps. By then the comparison
+        between the groups has had its turn, which can repair a whole group from the others.
+        """
+        if self._are_equal("the copies' weights", self._comparison.digest(step)):
+            return
+        names = [f"rank {rank}" for rank in range(self.siblings.size)]
+        with self.siblings.collectives() as group:
+            finding = self._comparison.investigate(group.on_cpu, step, names)
+        if finding.verdict is Verdict.EQUAL:
+            return
+        odd_ranks = ", ".join(names[rank] for rank in finding.differing)
+        what = f"{finding.what} ({odd_ranks})" if odd_ranks else finding.what
+        if finding.verdict is not Verdict.ROUNDING and not self._comparison.levels:
+            raise ReplicasDiffer(_DIFFER.format(what))
+        if self.siblings.rank == 0 and not self._has_said_levelled:
+            self._has_said_levelled = True
+            log.warning(_LEVELLED, what)
+        self.share(self._comparison.parameters())
+
+    def state_replaced(self) -> None:
+        """Forget what was compared: the weights have come from a checkpoint or another group."""
+        self._comparison.load_state_dict({"levelled_at": None})
+
+    def _are_equal(self, what: str, digest: int) -> bool:
+        with self.siblings.collectives() as group:
+            return are_equal(*group.on_cpu.least(what, extremes(digest), is_patient=True))
+
+    def _broadcast(self, tensors: Iterable[torch.Tensor]) -> None:
+        """Send the tensors as bytes, so that any dtype will do. All are on one device."""
+        packed = [(tensor, tensor.contiguous()) for tensor in tensors]
+        for pieces in batches((as_bytes(values) for _, values in packed), PIECE_BYTES):
+            flat = torch.cat(pieces)
+            with self.siblings.collectives() as group:
+                work = group.broadcast(flat)
+            self.siblings.wait(work)
+            if self.siblings.rank > 0:
+                copy_each(pieces, torch.split(flat, [len(piece) for piece in pieces]))
+        for tensor, values in packed:
+            if values is not tensor:
+                tensor.copy_(values)

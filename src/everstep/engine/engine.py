@@ -1,0 +1,658 @@
+"""The engine behind one Manager: it joins the job, begins and decides steps, and leaves the job.
+
+    start_step     be a settled member that holds the current state
+    reduce         add a reduction to the step: a bucket of gradients, or a tensor of the script's
+    decide         vote, and tell every part of the script what has become of the step
+
+The wrappers in train/ call these as the script reaches them. All calls belong to the training
+thread, except `drain` and `report_error`.
+"""
+
+import contextlib
+import dataclasses
+import secrets
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from types import CodeType
+from typing import Any, Protocol
+
+import torch
+import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+from everstep.collectives.process_group import ReduceOp
+from everstep.collectives.torch_private import backward_pass_id
+from everstep.core.member.replica_events import ReplicaConfig
+from everstep.engine.advice import BETWEEN_STEPS, SKIPPED, Advice
+from everstep.engine.comparison import Comparison
+from everstep.engine.copies import Copies
+from everstep.engine.evaluation import Evaluation
+from everstep.engine.group_presence import make_presence
+from everstep.engine.header import Contribution, Contributions
+from everstep.engine.holdings import Holdings
+from everstep.engine.job_time import JobTimes
+from everstep.engine.journal import Reduction, TensorReduction
+from everstep.engine.main_rank import MainRank, is_main_before_first_step
+from everstep.engine.own_count import OwnCount
+from everstep.engine.presence import DrainOnSigterm, Presence
+from everstep.engine.recovering import Checkpoints, LiveState, Recovery
+from everstep.engine.regrouping import start_again_as_groups
+from everstep.engine.stepper import Stepper, StepResult
+from everstep.engine.turns import ANYBODYS, BETWEEN, BY_SCRIPT, STEPS_KEPT, Turns
+from everstep.engine.wrapped_modules import WrappedModules
+from everstep.errors import ConfigError
+from everstep.inprocess.interrupt import at_early_end
+from everstep.settings.config import ManagerSettings, manager_settings
+from everstep.settings.worker_environment import has_lighthouse
+
+# With none of these arguments, the launcher alone says where this process stands in the job.
+PLACE_ARGUMENTS = ("lighthouse", "replica_group_id", "group_size")
+_REDUCE_OPS = {"avg": ReduceOp.SUM, "sum": ReduceOp.SUM, "min": ReduceOp.MIN, "max": ReduceOp.MAX}
+# This stands for the line of the first `zero_grad()` if the script has made a step before it.
+_AFTER_A_STEP = "after a step"
+_NOT_STARTED = "the Manager is not started: use `with es.Manager() as manager:`, or call start()"
+_SITS_OUT = "this group joins the others when its next iteration begins"
+
+
+class Samples(Protocol):
+    """What shares the samples out among the groups: a DistributedSampler or a ShardedLoader."""
+
+    def contribution(self) -> Contribution:
+        """Return what this rank has drawn for the step at hand."""
+
+    def before_vote(self) -> None:
+        """Issue the reductions that it needs in this step."""
+
+    def check(self, contributions: Contributions) -> str:
+        """Return why these contributions must not commit together, or ""."""
+
+    def step_decided(self, decision: StepResult) -> None:
+        """Move on past the samples that have committed."""
+
+
+@dataclasses.dataclass
+class StepSoFar:
+    """What the script has done since the last vote."""
+
+    # A wrapped module has reduced gradients.
+    has_gradients: bool = False
+    # The script has reduced a tensor of its own.
+    reduces_itself: bool = False
+    # The first error that the script has reported. This group then votes no.
+    error: Exception | None = None
+    # How many batches `sampler.steps()` has handed out, and whether more follow in this step.
+    accumulated: int = 0
+    accumulates: bool = False
+
+
+class AllReduce:
+    """A script's own reduction that is under way."""
+
+    def __init__(self, stepper: Stepper | None, reduction: Reduction) -> None:
+        """`stepper` is None while this group sits out: then nothing is reduced."""
+        self._stepper = stepper
+        self._reduction = reduction
+
+    def wait(self) -> None:
+        """Block until the tensor holds the result, or the step is aborted, which `step()` says."""
+        if self._stepper is not None:
+            self._stepper.wait_for(self._reduction)
+
+
+class Engine:
+    """This process's part in the job, from `start` to `end`. It may be started again after that."""
+
+    def __init__(
+        self,
+        arguments: Mapping[str, Any],
+        comparison: Comparison,
+        *,
+        init_sync: bool,
+        host: str | None,
+        drain_on_sigterm: bool,
+    ) -> None:
+        """`arguments` are those of `manager_settings`. The others are the Manager's."""
+        self._arguments = arguments
+        self._init_sync = init_sync
+        self._host = host
+        self._sigterm = DrainOnSigterm(self._on_sigterm) if drain_on_sigterm else None
+
+        # These exist from the start on. The presence goes again at the end.
+        self._settings: ManagerSettings | None = None
+        self._presence: Presence | None = None
+        self._stepper: Stepper | None = None
+        self._optimizer_hook: RemovableHandle | None = None
+
+        # These hold what the script has wrapped and registered.
+        self.comparison = comparison
+        self.live_state = LiveState()
+        self.modules = WrappedModules()
+        self.holdings = Holdings(comparison)
+        self._samples: Samples | None = None
+        self._preparations: list[Callable[[], object]] = []
+
+        # These follow the script's loop.
+        self.step_so_far = StepSoFar()
+        self.advice = Advice(self)
+        self.own_count = OwnCount()
+        self._turns = Turns()
+        self._first_zero_grad: object = None
+        # A group that was left out in the middle of an iteration takes no part in the rest of it.
+        # This is how many more steps it sits out at most.
+        self._sits_out = 0
+
+        # These say how far the job is.
+        self.times = JobTimes()
+        self.batches_committed = 0
+        self._main_rank = MainRank()
+        self._last_step = 0
+        self._has_made_last_step = False
+        self._evaluations_since_step = 0
+
+        self.live_state.register("everstep", self._save_own, self._load_own, may_replace=False)
+
+    # ---- start and end
+
+    def start(self) -> None:
+        """Connect to the lighthouse. The group joins the job later, at its first step."""
+        if self._presence is not None:
+            raise ConfigError("the Manager is started already")
+        is_placed_by_launcher = all(self._arguments[name] is None for name in PLACE_ARGUMENTS)
+        if is_placed_by_launcher and has_lighthouse() and not dist.is_initialized():
+            # The workers of a world have no group's name to give to that lighthouse.
+            start_again_as_groups()
+        settings = manager_settings(**self._arguments)
+        self._settings = settings
+        presence = make_presence(settings, self._replica_config(settings), self._host)
+        presence.__enter__()
+        self._presence = presence
+        self.holdings.start(presence.siblings, is_one_world=is_placed_by_launcher)
+        self.own_count.manager_starts()
+        self.times.begin(presence.replica)
+        recovery = Recovery(presence, self.live_state)
+        self._stepper = Stepper(
+            presence, recovery, self.comparison, self._contribution, self._turns.ends_iteration
+        )
+        self._optimizer_hook = register_optimizer_step_pre_hook(self._before_any_optimizer_steps)
+        if self._sigterm is not None:
+            self._sigterm.install()
+        self._open_checkpoints()
+        at_early_end(self._abandon)
+
+    def _replica_config(self, settings: ManagerSettings) -> ReplicaConfig:
+        return ReplicaConfig(
+            replica_id=settings.replica_group_id,
+            nonce=secrets.token_hex(8),
+            expected_replicas=settings.replica_groups,
+            min_replicas=settings.min_replicas,
+            init_sync=self._init_sync,
+            start_step=self._last_step,
+            aborts_on_notice=settings.proactive_recovery,
+            collective_timeout_s=settings.collective_timeout_s,
+        )
+
+    def end(self, error: BaseException | None) -> None:
+        """Leave the job. `error` is the exception that ends the script, if one does."""
+        self._last_step = self.known_step()
+        if self._optimizer_hook is not None:
+            self._optimizer_hook.remove()
+        presence = self._presence
+        self._presence = None
+        self.holdings.end()
+        try:
+            if presence is None:
+                return
+            presence.__exit__(None, error, None)
+            # A script that has failed may have left its weights half updated.
+            if error is None or (isinstance(error, SystemExit) and not error.code):
+                self._end_well(presence)
+        finally:
+            if self._sigterm is not None:
+                self._sigterm.remove()
+
+    def _end_well(self, presence: Presence) -> None:
+        """Write the last checkpoint, unless other groups go on with the job."""
+        if self._preparations and not self.has_begun:
+            presence.log.warning(
+                "the script ends without a step: its loop got no batch. With drop_last=True a "
+                "dataset that is smaller than a batch has none"
+            )
+        # The first group of the last step may have left earlier. The first of the rest writes.
+        is_first = self._main_rank.participating_rank(presence) == 0
+        checkpoints = self.live_state.checkpoints
+        checkpoints.step_committed(self._last_step, is_due=False, is_first=is_first)
+        checkpoints.end(None if presence.replica.others_stay else self.live_state.save)
+
+    def _abandon(self, error: BaseException) -> None:
+        """End a Manager that has no `with` block, when its restartable function fails."""
+        if self._presence is not None:
+            self.end(error)
+
+    def drain(self) -> None:
+        """Ask to leave the job at a step boundary. Any thread may call this."""
+        self.presence.ask_to_leave(self._arguments["drain_grace_s"])
+
+    def _on_sigterm(self) -> None:
+        # If the group has left already, it is writing the last checkpoint.
+        if self._presence is not None:
+            self.drain()
+
+    # ---- what the script hands over
+
+    def add_optimizer(self, name: str, prepare: Callable[[], object]) -> str:
+        """Return the name of this optimizer's turn, for `decide`.
+
+        `prepare` is called before this group joins, while no other group waits for it.
+        """
+        self._preparations.append(prepare)
+        return self._turns.add(name)
+
+    def set_samples(self, samples: Samples) -> None:
+        if self._samples is not None:
+            raise ConfigError("this manager has a DistributedSampler or a ShardedLoader already")
+        self._samples = samples
+
+    def set_checkpoints(self, checkpoints: Checkpoints) -> None:
+        if self._has_checkpointer:
+            raise ConfigError("this manager has a Checkpointer already")
+        if self.has_begun:
+            raise ConfigError(
+                "make the Checkpointer before the first step: the job may begin with a checkpoint"
+            )
+        self.live_state.checkpoints = checkpoints
+        if self._presence is not None:
+            self._open_checkpoints()
+
+    @property
+    def _has_checkpointer(self) -> bool:
+        return type(self.live_state.checkpoints) is not Checkpoints
+
+    def _open_checkpoints(self) -> None:
+        if self._has_checkpointer:
+            self.holdings.ask_for_groups()
+        self.live_state.checkpoints.open(*self.group_place())
+        self._last_step = self.live_state.checkpoints.newest() or self._last_step
+
+    def resume_at(self, step: int, batches_committed: int) -> None:
+        """Note that the script has loaded a checkpoint of its own. Call it before the start."""
+        self._last_step = step
+        self.batches_committed = batches_committed
+
+    # ---- a step begins
+
+    def start_step(self) -> None:
+        """Be a settled member with the current state: join, recover and wait as needed.
+
+        Within a step this returns at once.
+        """
+        if not self.has_begun:
+            for prepare in self._preparations:
+                prepare()
+        elif self._is_left_out_within_iteration():
+            self._sits_out = self._sits_out or STEPS_KEPT
+        if self._sits_out:
+            return
+        if self.stepper.begin():
+            self._main_rank.step_begun(self.presence, self.stepper.drawn_among())
+        self.live_state.load_late()
+
+    def _is_left_out_within_iteration(self) -> bool:
+        """Several ranks notice that at different times, so they all wait for `decide` to say it."""
+        has_one_rank = self.presence.group_size == 1
+        return self.stepper.is_left_out and has_one_rank and not self._turns.ends_iteration()
+
+    def zero_gradients(self, place: tuple[CodeType, int]) -> None:
+        """Begin a step if this `zero_grad()` stands at the same line as the script's first one.
+
+        At another line the iteration may go on, such as with an average of the weights after
+        `step()` and `zero_grad()`. A joiner must take over what is there after that, so there the
+        next step begins with its forward pass.
+        """
+        self._first_zero_grad = self._first_zero_grad or place
+        if self._first_zero_grad == place:
+            self.start_step()
+
+    def step_to_make(self, count: int) -> int:
+        """Return the job's step, and begin the next one unless the job has made `count`."""
+        if not self.step_so_far.has_gradients:
+            # The script may have reduced something for its log, after the last step.
+            self.skip_open_step()
+        if not self.ends_loop(self.known_step() >= count):
+            self.start_step()
+        return self.known_step()
+
+    def ends_loop(self, is_over: bool) -> bool:
+        """Return whether a loop ends here. `is_over` says so by what this group knows.
+
+        A group that has made the last step can be sure. So it need not meet the other groups, which
+        may have left by now, or be busy with what comes after the loop.
+        """
+        if not is_over or not self._has_made_last_step:
+            return False
+        self.stepper.recovery.save_if_due()
+        return True
+
+    # ---- reductions
+
+    def reduce(self, reduction: Reduction) -> None:
+        """Add gradients to the step. `complete_reductions` waits for them."""
+        self.step_so_far.has_gradients = True
+        if not self._sits_out:
+            self.stepper.append(reduction)
+
+    def complete_reductions(self) -> None:
+        """Block until every reduction so far has its result, or the step is aborted."""
+        if not self._sits_out:
+            self.stepper.complete()
+
+    def end_batches(self) -> None:
+        """Average now, if the step's last batch had no backward pass."""
+        # Without a begun batch, the script has only listed the batches.
+        if self.has_begun_batch:
+            self.modules.average()
+
+    def allreduce(self, tensor: torch.Tensor, op: str, copies: Copies | None = None) -> AllReduce:
+        """Reduce a tensor of the script's with the same rank of the other groups.
+
+        With `copies`, the ranks of this group combine their tensors first.
+        """
+        if op not in _REDUCE_OPS:
+            raise ConfigError(f"op={op!r} is no reduction; use one of {', '.join(_REDUCE_OPS)}")
+        is_average = op == "avg"
+        if is_average and not (tensor.is_floating_point() or tensor.is_complex()):
+            raise ConfigError(
+                f"the average of {tensor.dtype} is no {tensor.dtype}; reduce a float, or use "
+                "op='sum'"
+            )
+        of_group = None
+        if copies is not None:
+            # A sibling may need this rank to settle in a new quorum first.
+            self.start_step()
+            of_group = copies.reduce(tensor, _REDUCE_OPS[op])
+            if is_average:
+                of_group /= copies.siblings.size
+        return self.issue(TensorReduction(tensor, _REDUCE_OPS[op], is_average, of_group))
+
+    def issue(self, reduction: Reduction) -> AllReduce:
+        """Add a reduction to the step that the script may wait for by itself."""
+        self.step_so_far.reduces_itself = True
+        if self._sits_out:
+            return AllReduce(None, reduction)
+        self.stepper.append(reduction)
+        self.stepper.end_unit(is_awaited=False)
+        return AllReduce(self.stepper, reduction)
+
+    # ---- a step is decided
+
+    def report_error(self, error: Exception) -> None:
+        """Vote no on the step at hand. Any thread may call this, and the first error counts."""
+        if self.step_so_far.error is None:
+            self.step_so_far.error = error
+
+    def decide(self, objection: str = "", turn: str = BY_SCRIPT) -> StepResult:
+        """End the step: vote, survive whatever fails, and return what every member returns.
+
+        `objection` says why the script makes no update. Its samples then count with the next step.
+        `turn` names the optimizer whose step it is, as `add_optimizer` has returned it.
+        """
+        self._prepare_vote(turn)
+        decision = self._sit_out() if self._sits_out else self._vote(objection)
+        if self._sits_out and self._turns.ends_iteration():
+            self._sits_out = 0
+        self._last_step = decision.step
+        self._has_made_last_step = decision.committed
+        if decision.committed:
+            self._note_commit(decision)
+        if decision.is_left_out:
+            self._main_rank.left_out()
+        self.advice.step_decided(decision)
+
+        # A script that skips an update, as a GradScaler does, keeps its batch and its buffers.
+        is_skipped = bool(objection) and not decision.is_left_out
+        self.modules.step_decided(keeps_buffers=decision.committed or is_skipped)
+        if self._samples is not None and not is_skipped:
+            self._samples.step_decided(decision)
+        self.step_so_far = StepSoFar()
+        if decision.committed:
+            self.holdings.step_committed(decision.step - 1)
+        return decision
+
+    def skip_open_step(self) -> None:
+        """Vote no on a step that was reduced and never decided, since a new one begins.
+
+        A GradScaler leaves such a step, and so does a script that reduces between its steps.
+        """
+        so_far = self.step_so_far
+        has_sat_one_out = self._sits_out > 0 and (so_far.reduces_itself or so_far.has_gradients)
+        if not self.has_open_step and not has_sat_one_out:
+            return
+        if so_far.has_gradients:
+            self.decide(objection=SKIPPED, turn=ANYBODYS)
+        else:
+            self.decide(objection=BETWEEN_STEPS, turn=BETWEEN)
+
+    def _prepare_vote(self, turn: str) -> None:
+        """Issue all that belongs to this step and that the script has not caused yet."""
+        self.live_state.end_first_step()
+        self._first_zero_grad = self._first_zero_grad or _AFTER_A_STEP
+        self._turns.take(turn)
+        self.own_count.look(self.known_step(), self.presence)
+        self.modules.average()
+        self.modules.flush()
+        if self._samples is not None:
+            self._samples.before_vote()
+
+    def _sit_out(self) -> StepResult:
+        self._sits_out -= 1
+        return StepResult(False, self.known_step(), 0, _SITS_OUT, is_left_out=True)
+
+    def _vote(self, objection: str) -> StepResult:
+        decision = self.stepper.decide(lambda: objection or self._find_objection())
+        if decision.is_left_out:
+            self._sits_out = STEPS_KEPT
+        return decision
+
+    def _find_objection(self) -> str:
+        error = self.step_so_far.error
+        if error is not None:
+            return f"{type(error).__name__}: {error}"
+        if self._samples is not None:
+            return self._samples.check(self.stepper.contributions)
+        return ""
+
+    def _note_commit(self, decision: StepResult) -> None:
+        presence = self.presence
+        checkpoints = self.live_state.checkpoints
+        self.batches_committed += decision.participants
+        self._evaluations_since_step = 0
+        is_first = self._main_rank.step_committed(presence, tuple(decision.contributions))
+        checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first)
+        all_groups = max(decision.participants, self.announced_groups)
+        self.times.step_committed(decision.participants / all_groups)
+        presence.replica.saved_at = checkpoints.saved_at
+
+    def check_averaged(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Raise ConfigError for a parameter that is about to be stepped, and that nobody averages."""
+        # A script that reduces tensors by itself may have averaged any of them.
+        if not self.step_so_far.reduces_itself:
+            self.modules.check_averaged(parameters)
+
+    def _before_any_optimizer_steps(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Raise ConfigError if it would change wrapped weights before the groups have voted."""
+        is_within_backward = backward_pass_id() >= 0
+        if self.has_open_step or is_within_backward:
+            self.modules.refuse_early_step(optimizer)
+
+    def _contribution(self) -> Contribution:
+        return self._samples.contribution() if self._samples is not None else Contribution()
+
+    # ---- between steps
+
+    def evaluate(self, batches: Iterable[Any], measure: Callable[[Any], Any]) -> torch.Tensor:
+        """Return the sum of `measure(batch)`, with the batches shared out over the groups."""
+        self._evaluations_since_step += 1
+        name = f"{self.current_step()}.{self._evaluations_since_step}"
+        copies = self.holdings.copies_of_all()
+        siblings = None if copies is None else copies.siblings
+        members = self._main_rank.last_members
+        evaluation = Evaluation(self.presence, members, name, self._settle, siblings)
+        return evaluation.run(batches, measure)
+
+    def _settle(self) -> None:
+        if not self._sits_out:
+            self.stepper.settle()
+
+    # ---- what the script's time goes to, for people and for the judges of hangs
+
+    @contextlib.contextmanager
+    def section(self, name: str) -> Iterator[None]:
+        """While the block runs, this group may keep the others waiting."""
+        with self.presence.phases.section(name), self.presence.section(name):
+            yield
+
+    @contextlib.contextmanager
+    def loading(self) -> Iterator[None]:
+        """While the block runs, the script waits for a batch."""
+        replica = self.presence.replica
+        replica.load(time.monotonic(), is_over=False)
+        try:
+            yield
+        finally:
+            replica.load(time.monotonic(), is_over=True)
+
+    def note_forward(self) -> None:
+        """Note that a forward pass in training mode begins."""
+        self.presence.replica.train(time.monotonic())
+
+    def note_evaluation(self) -> None:
+        """Note that a forward pass in eval mode begins. That may happen outside of a job, too."""
+        if self._presence is not None:
+            self._presence.evaluate()
+
+    # ---- questions
+
+    @property
+    def presence(self) -> Presence:
+        """This process in the job. Raises ConfigError before the start and after the end."""
+        if self._presence is None:
+            raise ConfigError(_NOT_STARTED)
+        return self._presence
+
+    @property
+    def stepper(self) -> Stepper:
+        """What carries a step through the protocol. Raises as `presence` does."""
+        if self._presence is None or self._stepper is None:
+            raise ConfigError(_NOT_STARTED)
+        return self._stepper
+
+    @property
+    def is_running(self) -> bool:
+        return self._presence is not None
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether this group has begun its first step, and so has taken over the job's state."""
+        return self._stepper is not None and self._stepper.has_begun
+
+    @property
+    def has_open_step(self) -> bool:
+        """Whether something was reduced since the last vote."""
+        return self._stepper is not None and self._stepper.is_open
+
+    @property
+    def has_begun_batch(self) -> bool:
+        """Whether a module was trained, or something was reduced, since the last vote."""
+        return self.has_open_step or self.modules.are_used
+
+    def current_step(self) -> int:
+        """Return the job's step. If the script has an optimizer, join the job to learn it."""
+        if self._presence is not None and not self.has_begun and self._preparations:
+            self.start_step()
+        return self.known_step()
+
+    def known_step(self) -> int:
+        """Return how many committed steps this group knows of. This never joins."""
+        if self._presence is None or not self.has_begun:
+            return self._last_step
+        with self._presence.changed:
+            step = self._presence.replica.step
+        return step if step >= 0 else self._last_step
+
+    def num_participants(self) -> int:
+        presence = self.presence
+        with presence.changed:
+            quorum = presence.replica.quorum
+            return len(quorum.members) if quorum is not None else 0
+
+    def participating_rank(self) -> int | None:
+        return self._main_rank.participating_rank(self.presence)
+
+    def is_main(self) -> bool:
+        is_main = self._main_rank.is_main
+        return is_main_before_first_step(self._place()) if is_main is None else is_main
+
+    def members(self) -> tuple[tuple[str, ...], str]:
+        """Return the groups that share the samples out, in rank order, and this group.
+
+        Each is named `replica#incarnation`. Within a step they are the groups that it was begun
+        with, on every rank, whichever has died since.
+        """
+        begun = self.stepper.drawn_among()
+        return tuple(map(str, begun.members)), str(begun.member)
+
+    def group_place(self) -> tuple[int, int]:
+        """Return this rank's number within its replica group, and how many ranks that has."""
+        return self.presence.group_rank, self.presence.group_size
+
+    def lineage(self) -> str:
+        """Return history, step and digest. They are equal on members with equal weights."""
+        with self.presence.changed:
+            return str(self.presence.replica.lineage)
+
+    def has_been_drained(self) -> bool:
+        """Return whether this group has left the quorum, as it was asked to."""
+        with self.presence.changed:
+            return self.presence.replica.has_left
+
+    @property
+    def announced_groups(self) -> int:
+        """How many replica groups the job has when all are there."""
+        return max(1, self._place().replica_groups)
+
+    @property
+    def announced_ranks(self) -> int:
+        """How many ranks each replica group has."""
+        return self._place().group.size
+
+    @property
+    def rank_name(self) -> str:
+        """`GROUP/RANK`, which stays the same when this rank is started again."""
+        try:
+            return self._place().rank_name
+        except ConfigError:
+            # The start says what is wrong, or has the launcher start this process with a name.
+            return ""
+
+    def _place(self) -> ManagerSettings:
+        """Return the settings. Before the start they are read anew, since they may still change."""
+        return self._settings or manager_settings(**self._arguments)
+
+    # ---- the engine's own part of the state that a joiner takes over
+
+    def _save_own(self) -> dict[str, object]:
+        return {
+            "batches_committed": self.batches_committed,
+            "comparison": self.comparison.state_dict(),
+            "since_checkpoint_s": self.live_state.checkpoints.since_due_s,
+            "turns": self._turns.state_dict(),
+            "time": self.times.state_dict(),
+        }
+
+    def _load_own(self, state: dict[str, Any]) -> None:
+        self.comparison.load_state_dict(state["comparison"])
+        self.holdings.state_replaced()
+        self._turns.load_state_dict(state["turns"])
+        self.batches_committed = state["batches_committed"]
+        self.times.load_state_dict(state["time"])
+        self.live_state.checkpoints.state_replaced(state["since_checkpoint_s"])

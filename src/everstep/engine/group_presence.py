@@ -1,0 +1,362 @@
+"""The presence of a rank in a replica group of several ranks, for the leader and for followers (docs/groups.md).
+
+The group fails as a whole. When a rank ends without leaving, the others at once abort their collectives and close the
+link, so that the lighthouse sees the group fail, and raise GroupFailed in the script. A script that hangs elsewhere is
+killed a little later.
+"""
+
+import dataclasses
+import datetime
+import functools
+import logging
+import os
+import secrets
+import threading
+import time
+from collections.abc import Callable
+
+import torch.distributed
+from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
+
+from everstep.collectives.store import HostedStore
+from everstep.collectives.torch_private import default_store
+from everstep.compat.releases import leaders_store
+from everstep.core.lighthouse.agents import DETAIL_CHARS_MAX
+from everstep.core.member.group import Follower, Leader
+from everstep.core.member.replica_events import (
+    AskToLeave,
+    Beginning,
+    FromRank,
+    GroupEnds,
+    Leave,
+    Outcome,
+    RankBeat,
+    RankDid,
+    ReplicaConfig,
+    ToFollower,
+    ToLeader,
+)
+from everstep.core.messages import Goodbye
+from everstep.core.types import QuorumId, host_and_port
+from everstep.engine.presence import Presence, address_towards
+from everstep.engine.siblings import Siblings
+from everstep.errors import ConfigError, GroupFailed
+from everstep.link.group_channel import GroupClient, GroupServer
+from everstep.link.local_lighthouses import token_for
+from everstep.settings.config import ManagerSettings
+
+MEET_S = 60.0  # beyond the time to connect: ranks import, build and load at different speeds
+LEAVE_S = 60.0
+EXIT_GRACE_S = 5.0
+WAIT_SLICE_S = 0.5  # so that Python runs signal handlers while it waits
+EVERY_QUORUM = QuorumId((1 << 31) - 1, (1 << 32) - 1)
+
+log = logging.getLogger("everstep")
+ASK_S = 2.0  # of one question; the one who asks repeats it
+
+
+def make_presence(settings: ManagerSettings, replica: ReplicaConfig, host: str | None) -> Presence:
+    if settings.token is None and settings.lighthouse is not None:
+        # A worker that was started by hand may join a job that its user runs here.
+        settings = dataclasses.replace(settings, token=token_for(settings.lighthouse))
+    if settings.group.size == 1:
+        return Presence(settings, replica, host)
+    if settings.group.rank == 0:
+        return LeaderPresence(settings, replica, host)
+    return FollowerPresence(settings, replica, host)
+
+
+class RankPresence(Presence):
+    """What the leader's presence and the followers' have in common."""
+
+    _channel: GroupServer | GroupClient | None = None
+    _exit_timer: threading.Timer | None = None
+    _asked_grace_s: float | None = None
+    # Address and key, as a follower has read them last.
+    _leaders_store: tuple[str, bytes]
+
+    def _own_host(self) -> str:
+        if self._host is not None:
+            return self._host
+        if self._settings.lighthouse is not None:
+            return address_towards(self._settings.lighthouse)
+        store = self._settings.group.store
+        return (
+            address_towards(f"http://{store[0]}:{store[1]}") if store is not None else "127.0.0.1"
+        )
+
+    # ---- where the ranks find their leader
+
+    @functools.cached_property
+    def _store_of_ranks(self) -> Store:
+        group = self._settings.group
+        if group.store is not None:
+            timeout = datetime.timedelta(seconds=ASK_S)
+            if group.hosts_store and group.rank == 0:
+                return leaders_store(*group.store, timeout)
+            # The agent's store answers once its process has imported torch, and asked the DNS.
+            patience = datetime.timedelta(seconds=MEET_S)
+            store = TCPStore(*group.store, timeout=patience, wait_for_workers=False)
+            store.set_timeout(timeout)
+            return store
+        if torch.distributed.is_initialized():
+            return default_store()
+        raise ConfigError(
+            f"the {self.group_size} ranks of this replica group have nowhere to meet: start them with torchrun, or "
+            "call torch.distributed.init_process_group() before the Manager starts"
+        )
+
+    @property
+    def _name_there(self) -> str:
+        return f"everstep/{self._settings.group.namespace}/{self._settings.replica_group_id}"
+
+    def _key(self, secret: str) -> bytes:
+        """Of their connections. It contains the group's name: an address may be that of another group's leader."""
+        return b"\0".join((self.token, self._settings.replica_group_id.encode(), secret.encode()))
+
+    def _locate_leader(self) -> tuple[str, int, bytes]:
+        """Its host, port and key. After a restart they may be the old leader's. Raises OSError while there are none."""
+        try:
+            address, secret, store = self._store_of_ranks.get(self._name_there).decode().split()
+        except RuntimeError as error:  # torch's DistStoreError among them
+            raise TimeoutError(f"the leader has published no address: {str(error)[:200]}") from None
+        self._leaders_store = store, self._key(secret)
+        return (*host_and_port(address), self._key(secret))
+
+    def _meet_siblings(self, store: str, key: bytes) -> None:
+        self.siblings = Siblings(
+            self,
+            store=store,
+            key=key,
+            host=self._own_host(),
+            timeout_s=self._settings.collective_timeout_s,
+            environ=self._settings.nccl_environment,
+        )
+
+    # ---- life
+
+    def _wait_until(self, is_reached: Callable[[], bool], timeout_s: float) -> bool:
+        """Call it without the lock. Raises the error that ended this process's part in the job."""
+        deadline = time.monotonic() + timeout_s
+        with self.changed:
+            while not is_reached():
+                self.check()
+                left = deadline - time.monotonic()
+                if left <= 0:
+                    return False
+                self.changed.wait(min(left, WAIT_SLICE_S))
+        return True
+
+    @property
+    def _has_everyone_left(self) -> bool:
+        return isinstance(self._replica, Leader | Follower) and self._replica.has_everyone_left
+
+    def _leave(self, reason: str) -> None:
+        """Wait until every rank has left. Then the leader says Goodbye for the group."""
+        self.feed(Leave(reason))
+        if not self._wait_until(lambda: self._has_everyone_left, LEAVE_S):
+            raise GroupFailed(
+                f"the other ranks of this replica group were not done within {LEAVE_S:g} s of this one"
+            )
+
+    def ask_to_leave(self, grace_s: float) -> None:
+        """Any thread, and signal handlers. The channel's thread asks, at the next heartbeat of a follower."""
+        self._asked_grace_s = grace_s
+
+    # ---- the channel's thread
+
+    def _take_message(self, message: FromRank | ToFollower | None = None) -> None:
+        """And the wish to leave, if there is one."""
+        assert self._driver is not None
+        grace_s, self._asked_grace_s = self._asked_grace_s, None
+        try:
+            if grace_s is not None:
+                self.feed(AskToLeave(grace_s))
+            if message is not None:
+                self._driver.receive(message)
+        except Exception as error:
+            # Thread boundary: a bug must reach the training thread instead of leaving it without an answer.
+            self.on_failed(error)
+
+    def _fail_group(self, detail: str) -> None:
+        """Abort everything and make the script raise GroupFailed; once."""
+        with self.changed:
+            if self._error is not None:
+                return
+            self._error = GroupFailed(f"this replica group has failed: {detail}")
+            self.group.abort(EVERY_QUORUM)
+            if self.siblings is not None:
+                self.siblings.abort()
+            if self._fetch is not None:
+                self._fetch.abort()
+            self.changed.notify_all()
+        self.log.error(
+            "replica group failed cause=%s; this process ends; whatever started the group starts it again",
+            detail,
+        )
+        self._exit_timer = threading.Timer(EXIT_GRACE_S, _exit)
+        self._exit_timer.daemon = True
+        self._exit_timer.start()
+
+    def _close_servers(self) -> None:
+        if self._exit_timer is not None:
+            self._exit_timer.cancel()
+        super()._close_servers()
+        if self._channel is not None:
+            self._channel.close()
+        if self.siblings is not None:
+            self.siblings.close()
+
+
+class LeaderPresence(RankPresence):
+    """Rank 0. It takes part in the protocol for the group, and has the link to the lighthouse."""
+
+    _channel: GroupServer | None = None
+    _ended_by: BaseException | None = None
+    _siblings_store: HostedStore | None = None
+
+    def _start(self) -> None:
+        secret = secrets.token_hex(16)
+        self._channel = GroupServer(self.group_size, self._key(secret), self)
+        address = self._channel.listen(self._own_host())
+        self._siblings_store = HostedStore(self._own_host(), self._key(secret))
+        store = self._siblings_store.address
+        self._meet_siblings(store, self._key(secret))
+        # who knows the secret has read it there
+        self._store_of_ranks.set(self._name_there, f"{address} {secret} {store}")
+        missing = self._channel.wait_complete(self._settings.connect_timeout_s + MEET_S)
+        if missing:
+            raise GroupFailed(
+                f"ranks {missing} of this replica group did not come; is WORLD_SIZE={self.group_size}?"
+            )
+        workers = (self._worker, *self._channel.workers())
+        releases = tuple(sorted({*self._config.releases, *self._channel.releases}))
+        self._config = dataclasses.replace(
+            self._config, workers=workers if any(workers) else (), releases=releases
+        )
+        super()._start()
+
+    def _machine(self, config: ReplicaConfig) -> Leader:
+        return Leader(config, self.group_size, time.monotonic())
+
+    @property
+    def leader(self) -> Leader:
+        assert isinstance(self._replica, Leader)
+        return self._replica
+
+    def begin_batch(self) -> Beginning:
+        with self.changed:
+            self.run(lambda _: self.leader.begin_batch())
+            return self.leader.beginning()
+
+    def agree(self, outcome: Outcome) -> Outcome:
+        self.run(lambda _: self.leader.end_batch(outcome))
+        return outcome
+
+    def _tell(self, message: object) -> None:
+        assert self._channel is not None
+        assert isinstance(message, ToFollower)
+        self._channel.send(message)
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._ended_by = error
+        super().__exit__(kind, error, trace)
+
+    def _close_servers(self) -> None:
+        if self._channel is not None and not self._has_everyone_left:
+            why = self._ended_by or self._error
+            detail = (
+                f"rank 0 ended: {type(why).__name__}: {why}" if why is not None else "rank 0 ended"
+            )
+            self._channel.send(GroupEnds(detail[:500]))
+        super()._close_servers()
+        if self._siblings_store is not None:
+            self._siblings_store.close()
+
+    # ---- LeaderHandler: the channel's thread
+
+    def on_rank(self, rank: int, message: ToLeader) -> None:
+        if self._driver is not None:
+            self._take_message(FromRank(rank, message))
+        elif isinstance(message, RankDid) and isinstance(
+            message.event, AskToLeave
+        ):  # the machine is not made yet
+            self._asked_grace_s = message.event.grace_s
+
+    def on_rank_lost(self, rank: int, detail: str) -> None:
+        if self._has_everyone_left:
+            return
+        detail = f"rank {rank} ended ({detail})"
+        self._fail_group(detail)
+        if self._client is not None:
+            self._client.close(Goodbye(detail[:DETAIL_CHARS_MAX], is_failure=True), timeout_s=0.2)
+        assert self._channel is not None
+        self._channel.send(GroupEnds(detail))
+
+
+class FollowerPresence(RankPresence):
+    """Any other rank. It follows the leader, and has no link to the lighthouse."""
+
+    _channel: GroupClient | None = None
+
+    def _start(self) -> None:
+        if self._settings.lighthouse is not None:
+            self.own_recovery = self._open_servers(self._own_host())
+        self._begin(self._config)
+        self._channel = GroupClient(self.group_rank, self, self._worker)
+        timeout_s = self._settings.connect_timeout_s + MEET_S
+        try:
+            self._channel.connect(self._locate_leader, timeout_s)
+        except OSError as error:
+            raise GroupFailed(
+                f"the leader (rank 0) of this replica group was not found: {error}"
+            ) from error
+        self._meet_siblings(*self._leaders_store)
+        if not self._wait_until(lambda: self.follower.has_view, 2 * timeout_s):
+            raise GroupFailed("the leader (rank 0) of this replica group never joined the job")
+
+    def _machine(self, config: ReplicaConfig) -> Follower:
+        return Follower(config)
+
+    @property
+    def follower(self) -> Follower:
+        assert isinstance(self._replica, Follower)
+        return self._replica
+
+    def begin_batch(self) -> Beginning:
+        with self.changed:
+            return self.follower.begin_batch()
+
+    def agree(self, outcome: Outcome) -> Outcome:  # noqa: ARG002 - the leader's counts
+        with self.changed:
+            while (told := self.follower.end_batch()) is None:
+                self.check()
+                self.changed.wait(WAIT_SLICE_S)
+            return told
+
+    def _tell(self, message: object) -> None:
+        if self._channel is not None:
+            assert isinstance(message, ToLeader)
+            self._channel.send(message)
+
+    # ---- FollowerHandler: the channel's thread
+
+    def beat(self) -> tuple[RankBeat, float]:
+        self._take_message()
+        return self.follower.beat(time.monotonic()), self.follower.beat_after_s
+
+    def on_leader(self, message: ToFollower) -> None:
+        self._take_message(message)
+        if isinstance(message, GroupEnds) and not self._has_everyone_left:
+            self._fail_group(message.detail)
+
+    def on_leader_lost(self, detail: str) -> None:
+        if not self._has_everyone_left:
+            self._fail_group(f"the leader (rank 0) ended ({detail})")
+
+
+def _exit() -> None:
+    log.error(
+        "the script did not end within %g s of the failure of its group: exiting", EXIT_GRACE_S
+    )
+    os._exit(1)

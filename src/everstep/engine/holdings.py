@@ -1,0 +1,260 @@
+"""Tells what the ranks of a replica group hold of each wrapped module: copies of it, or parts.
+
+Pipeline stages and hand-made shards look like copies, and a wrong guess would overwrite their
+weights. So `ranks="copies"` or `"parts"` decides. Without that argument:
+
+    one rank in the group                                   nothing to decide
+    DTensors, FSDP or torch's DDP in the module             parts: torch averages within the group
+    other names or shapes on another rank                   parts
+    `--replica-groups auto`                                 copies
+    no torch.distributed at the first forward pass          copies: parts could not talk
+    else                                                    in doubt
+
+A module in doubt is treated as parts. If its weights turn out to differ between the ranks, a
+warning says so, for then the script may train one model on each rank.
+"""
+
+import atexit
+import dataclasses
+import enum
+import logging
+import sys
+from collections.abc import Iterable
+
+import torch
+import torch.distributed as dist
+import xxhash
+
+from everstep.collectives.store import MEMBERS_MAX
+from everstep.engine.comparison import Comparison
+from everstep.engine.copies import Copies
+from everstep.engine.inner_parallelism import has_parameters_of_each_rank, spans_ranks
+from everstep.engine.regrouping import start_again_as_groups
+from everstep.engine.siblings import Siblings
+from everstep.engine.watched import digest_of_all
+from everstep.errors import ConfigError
+from everstep.monitor import agent_notes
+from everstep.settings.worker_environment import Grouping, grouping
+
+# After so many steps of this process the ranks compare the modules that are in doubt. Equal seeds
+# and a learning rate that starts at zero hide a difference at first.
+DOUBT_AFTER_STEPS = (1, 2, 3, 10, 100)
+
+_MAY_BE_SEVERAL_MODELS = (
+    "the {size} ranks of this replica group have different weights in {names}, and Everstep "
+    "averages nothing between them, since the script has a process group of its own. If each rank "
+    'holds the whole model, {size} models are trained: write ranks="copies" in '
+    "es.DistributedDataParallel(manager, model, ...), or start the job with --replica-groups auto. "
+    'If the ranks hold stages or shards, write ranks="parts", and this warning goes'
+)
+_TAKEN_FOR_COPIES = (
+    "%r has the same names and shapes on all %d ranks of this replica group, so they train one "
+    'model. If they hold stages or shards, write ranks="parts" in es.DistributedDataParallel'
+)
+
+log = logging.getLogger("everstep")
+
+
+class Holding(enum.Enum):
+    """What each rank of a replica group holds of a module."""
+
+    COPIES = "copies"
+    PARTS = "parts"
+    IN_DOUBT = "in doubt"
+
+
+@dataclasses.dataclass
+class _Held:
+    """A module that trains."""
+
+    module: torch.nn.Module
+    # What the script or the module itself has said, if anything.
+    said: Holding | None
+    # None until the ranks have decided.
+    holding: Holding | None = None
+
+    @property
+    def looks_like_copies(self) -> bool:
+        """Whether it is a copy, provided that it has the same shapes on all ranks."""
+        known = self.holding or self.said
+        if known is not None:
+            return known is Holding.COPIES
+        return grouping() is Grouping.AUTOMATIC or not dist.is_initialized()
+
+
+class Holdings:
+    """The modules that this rank trains. All ranks of the group make the same calls."""
+
+    def __init__(self, comparison: Comparison) -> None:
+        """`comparison` is the one between the groups, which knows all that is registered."""
+        self._comparison = comparison
+        self._held: dict[str, _Held] = {}
+        # None where the group has one rank, and while the Manager does not run.
+        self._copies: Copies | None = None
+        self._is_one_world = False
+        self._may_doubt = False
+        self._commits = 0
+
+    def start(self, siblings: Siblings | None, *, is_one_world: bool) -> None:
+        """`is_one_world`: the ranks were started as torchrun starts them, without replica groups."""
+        self._is_one_world = is_one_world
+        self._copies = None if siblings is None else Copies(siblings, self._comparison.another())
+        self._may_doubt = siblings is not None and siblings.size <= MEMBERS_MAX
+        self._commits = 0
+        for held in self._held.values():
+            held.holding = None
+
+    def end(self) -> None:
+        self._copies = None
+
+    def add(self, name: str, module: torch.nn.Module, ranks: str | None) -> None:
+        """Note a module that is being wrapped. Raises ConfigError where `ranks` cannot be right.
+
+        Where nothing can change the answer any more, copies are made equal at once, as by torch's
+        DDP: the script may derive a target network or an average from them next.
+        """
+        held = self._held[name] = _Held(module, _said(ranks, module))
+        if held.said is not None or grouping() is Grouping.AUTOMATIC:
+            self.copies_of(name)
+
+    def copies_of(self, name: str) -> Copies | None:
+        """Return the Copies if the ranks hold copies of this module. The first call decides it."""
+        held = self._held[name]
+        if self._copies is None:
+            return None
+        if held.holding is None:
+            held.holding = self._decide(name, held, self._copies)
+        return self._copies if held.holding is Holding.COPIES else None
+
+    def begin_training(self, name: str) -> Copies | None:
+        """Do as `copies_of`, right before the module's first pass.
+
+        A checkpoint, or the script itself, may have loaded other weights since it was wrapped.
+        """
+        held = self._held[name]
+        if self._copies is not None and held.holding is Holding.COPIES:
+            self._make_equal(held.module, self._copies)
+        return self.copies_of(name)
+
+    def copies_of_all(self) -> Copies | None:
+        """Return the Copies if the ranks hold nothing but copies: then they are alike to a script."""
+        if self._copies is None:
+            return None
+        self._add_registered()
+        if not self._held or not all(held.looks_like_copies for held in self._held.values()):
+            return None
+        decided = [self.copies_of(name) for name in self._held]
+        return self._copies if all(decided) else None
+
+    def ask_for_groups(self) -> None:
+        """Let the agent start the workers again as replica groups, if they can only be copies."""
+        has_parts = any(held.said is Holding.PARTS for held in self._held.values())
+        if self._is_one_world and not has_parts and not dist.is_initialized():
+            start_again_as_groups()
+
+    def state_replaced(self) -> None:
+        """Note that the weights have come from a checkpoint or from another group."""
+        if self._copies is not None:
+            self._copies.state_replaced()
+
+    def step_committed(self, step: int) -> None:
+        """Compare the ranks' weights. Raises ReplicasDiffer where copies differ."""
+        if self._copies is None:
+            return
+        self._commits += 1
+        if any(held.holding is Holding.COPIES for held in self._held.values()):
+            self._copies.compare(step)
+        if self._may_doubt and self._commits in DOUBT_AFTER_STEPS:
+            self._compare_in_doubt(self._copies.siblings)
+
+    def _add_registered(self) -> None:
+        """A script that wraps nothing averages by itself, and trains what it has registered."""
+        if not self._held:
+            for name, module in self._comparison.modules().items():
+                self._held[name] = _Held(module, _said(None, module))
+
+    def _decide(self, name: str, held: _Held, copies: Copies) -> Holding:
+        """Wait for the other ranks only if it may be a copy: a pipeline's stages come in turn."""
+        if not held.looks_like_copies:
+            return held.said or Holding.IN_DOUBT
+        self.ask_for_groups()
+        siblings = copies.siblings
+        shapes = siblings.gather(_shapes_of([held.module]))
+        other = next((rank for rank, theirs in enumerate(shapes) if theirs != shapes[0]), None)
+        if other is not None and held.said is None:
+            return Holding.PARTS
+        if other is not None:
+            raise ConfigError(
+                f"ranks='copies', but {name!r} has other names or shapes on rank {other} than on "
+                "rank 0: build it alike on all ranks, or write ranks='parts'"
+            )
+        if held.said is None and grouping() is Grouping.AUTOMATIC and siblings.rank == 0:
+            log.warning(_TAKEN_FOR_COPIES, name, siblings.size)
+        copies.add(name, held.module)
+        self._make_equal(held.module, copies)
+        return Holding.COPIES
+
+    def _make_equal(self, module: torch.nn.Module, copies: Copies) -> None:
+        """A checkpoint in which each rank has its own weights has its own momentum for each, too."""
+        if copies.make_equal(module):
+            copies.share(self._comparison.optimizer_state(module))
+
+    def _compare_in_doubt(self, siblings: Siblings) -> None:
+        """A rank without such a module takes part, too: it cannot know that the others have none."""
+        self._add_registered()
+        in_doubt = {
+            name: held.module
+            for name, held in self._held.items()
+            if (held.holding or held.said) in (None, Holding.IN_DOUBT)
+        }
+        shapes = _shapes_of(in_doubt.values())
+        weights = digest_of_all(it for module in in_doubt.values() for it in module.parameters())
+        found = siblings.gather(shapes + weights.to_bytes(8, "little"))
+        self._may_doubt = bool(in_doubt) and all(theirs.startswith(shapes) for theirs in found)
+        if self._may_doubt and len(set(found)) > 1:
+            self._may_doubt = False
+            names = ", ".join(map(repr, in_doubt))
+            text = _MAY_BE_SEVERAL_MODELS.format(size=siblings.size, names=names)
+            _warn_now_and_last(text, siblings.rank)
+
+
+def _said(ranks: str | None, module: torch.nn.Module) -> Holding | None:
+    """Return what the argument `ranks` or the module itself says, or None. Raises ConfigError."""
+    if ranks not in (None, "copies", "parts"):
+        raise ConfigError(
+            f"ranks={ranks!r} is unknown; use 'copies' where each rank of a replica group holds "
+            "the whole module, or 'parts' for stages and shards"
+        )
+    if ranks == "parts":
+        return Holding.PARTS
+    if spans_ranks(module):
+        holding, why = Holding.PARTS, "DTensors, FSDP or torch's DDP in it"
+    elif has_parameters_of_each_rank(module):
+        holding, why = Holding.IN_DOUBT, "parameters that torch's DDP is told to ignore"
+    else:
+        return None if ranks is None else Holding.COPIES
+    if ranks == "copies":
+        raise ConfigError(
+            f"ranks='copies', but this module has {why}: leave the argument out, or wrap a plain "
+            "module"
+        )
+    return holding
+
+
+def _warn_now_and_last(text: str, rank: int) -> None:
+    """Say it now, and again when the job ends: a line in the first steps scrolls away."""
+    is_left_with_agent = agent_notes.leave_last_line(text)
+    if rank == 0:
+        log.warning("%s", text)
+        if not is_left_with_agent:
+            atexit.register(sys.stderr.write, f"everstep: {text}\n")
+
+
+def _shapes_of(modules: Iterable[torch.nn.Module]) -> bytes:
+    """Return a digest of the parameters' names, shapes and dtypes."""
+    described = [
+        (name, tuple(parameter.shape), parameter.dtype)
+        for module in modules
+        for name, parameter in module.named_parameters()
+    ]
+    return xxhash.xxh3_64_digest(repr(described).encode())

@@ -1,0 +1,62 @@
+"""Which rank of the job is the main one: rank 0 of the first group that made the last step."""
+
+from everstep.core.member.replica_events import Beginning
+from everstep.core.types import Lineage, MemberId, genesis
+from everstep.engine.presence import Presence
+from everstep.settings.config import ManagerSettings
+
+
+def is_main_before_first_step(settings: ManagerSettings) -> bool:
+    """Return whether this is rank 0 of group 0, or of the only group."""
+    is_only_group = settings.lighthouse is None or settings.replica_groups == 1
+    return settings.group.rank == 0 and (is_only_group or settings.replica_group_id == "0")
+
+
+class MainRank:
+    """Follows the steps of this group.
+
+    The answer changes only where a step begins or ends. If it followed the quorum at once, the
+    group that finishes last would become the main one by that, and write the final model again.
+    """
+
+    def __init__(self) -> None:
+        # The groups that made the last committed step, in rank order.
+        self.last_members: tuple[MemberId, ...] = ()
+        # It is None before this group's first step.
+        self.is_main: bool | None = None
+
+    def step_begun(self, presence: Presence, begun: Beginning) -> None:
+        """A group that has just joined does not know who made the last step, and is not main."""
+        first = next((member for member in self.last_members if member in begun.members), None)
+        if first is None:
+            with presence.changed:
+                lineage = presence.replica.lineage
+            if lineage is not None and _has_no_step(lineage):
+                first = next(iter(begun.members), None)
+        self.is_main = first == begun.member and presence.group_rank == 0
+
+    def step_committed(self, presence: Presence, members: tuple[MemberId, ...]) -> bool:
+        """Return whether this group is the first of the `members` that have made the step."""
+        self.last_members = members
+        is_first = members[:1] == (presence.replica.member,)
+        self.is_main = is_first and presence.group_rank == 0
+        return is_first
+
+    def left_out(self) -> None:
+        self.is_main = False
+
+    def participating_rank(self, presence: Presence) -> int | None:
+        """Return this group's rank among the quorum's members that made the last step, or None."""
+        with presence.changed:
+            replica = presence.replica
+            if replica.quorum is None or replica.lineage is None:
+                return None
+            if _has_no_step(replica.lineage):
+                return replica.rank if replica.is_settled else None
+            made_it = [it for it in replica.quorum.member_ids if it in self.last_members]
+            return made_it.index(replica.member) if replica.member in made_it else None
+
+
+def _has_no_step(lineage: Lineage) -> bool:
+    """Return whether this history has only just begun, at step 0 or at a checkpoint."""
+    return lineage == genesis(lineage.history, lineage.step)

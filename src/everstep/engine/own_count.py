@@ -1,0 +1,120 @@
+"""Warns of a loop that counts its steps by itself, such as `for step in range(1000)`.
+
+Such a count begins anew when the process does: after a return or a restart the script trains past
+its end. Nothing but the script's source shows such a loop, so this module reads the call stack and
+the source. It only ever writes a line to the log, and says nothing where it cannot read them.
+"""
+
+import ast
+import linecache
+import os
+import sys
+import sysconfig
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from everstep.engine.presence import Presence
+
+_Place = tuple[str, int]  # file and line
+_COUNTERS = ("range", "trange")
+# A loop that has one of these names in its head, or in a condition that leaves it, asks the job.
+_OF_THE_JOB = ("current_step", "step", "batches_committed")
+_LIBRARIES = (
+    os.path.dirname(os.path.dirname(__file__)),
+    *(sysconfig.get_path(name) for name in ("stdlib", "purelib")),
+)
+_WARNING = (
+    "%s:%d: this loop counts by itself, from the start, and the job is at step %d already: it will "
+    "train past its end. Write `for step in manager.steps(%s):`, or for epochs `for epoch in "
+    "sampler.epochs(%s):`"
+)
+
+
+class OwnCount:
+    """Looks at the script's loop once, in the first step of this process."""
+
+    def __init__(self) -> None:
+        self._has_looked = False
+        self._started_at: list[_Place] = []
+
+    def manager_starts(self) -> None:
+        """A loop around this place counts Managers, not steps."""
+        self._started_at = list(_script_places())
+
+    def follows_job(self) -> None:
+        """The script takes its steps from the Manager."""
+        self._has_looked = True
+
+    def look(self, step: int, presence: "Presence") -> None:
+        """Warn if this process begins at a later step than 0, within a bare `range`."""
+        if self._has_looked:
+            return
+        self._has_looked = True
+        if step == 0 or presence.group_rank > 0:
+            return
+        for file, loop in _loops_around(_script_places()):
+            if any(_is_within(place, file, loop) for place in self._started_at):
+                continue
+            if end := _end_of_bare_range(loop):
+                presence.log.warning(_WARNING, file, loop.lineno, step, end, end)
+            return
+
+
+def _script_places() -> Iterator[_Place]:
+    """Yield where the script's own functions stand now, the innermost first."""
+    frame = sys._getframe()
+    while frame.f_back is not None:
+        frame = frame.f_back
+        file = frame.f_code.co_filename
+        if not file.startswith(_LIBRARIES) and "site-packages" not in file:
+            yield file, frame.f_lineno
+
+
+def _loops_around(places: Iterator[_Place]) -> Iterator[tuple[str, ast.For | ast.While]]:
+    """Yield the loops in which these places lie, the outermost first."""
+    for file, line in reversed(list(places)):
+        try:
+            tree = ast.parse("".join(linecache.getlines(file)))
+        except (SyntaxError, ValueError):  # the file has changed since the script began
+            continue
+        for node in ast.walk(tree):
+            if isinstance(node, ast.For | ast.While) and _is_within((file, line), file, node):
+                yield file, node
+
+
+def _is_within(place: _Place, file: str, loop: ast.For | ast.While) -> bool:
+    return place[0] == file and loop.lineno <= place[1] <= (loop.end_lineno or loop.lineno)
+
+
+def _end_of_bare_range(loop: ast.For | ast.While) -> str:
+    """Return the source of N in `for ... in range(N)`, also within tqdm or zip; else ""."""
+    if isinstance(loop, ast.While) or _asks_job(loop):
+        return ""
+    for call in ast.walk(loop.iter):
+        if isinstance(call, ast.Call) and _name(call.func) in _COUNTERS and call.args:
+            begins_at_constant = len(call.args) == 1 or isinstance(call.args[0], ast.Constant)
+            return ast.unparse(call.args[:2][-1]) if begins_at_constant else ""
+    return ""
+
+
+def _asks_job(loop: ast.For) -> bool:
+    """Return whether the job's step or epoch decides where the loop ends, after all."""
+    conditions = [
+        node.test
+        for node in ast.walk(loop)
+        if isinstance(node, ast.If)
+        and any(isinstance(it, ast.Break | ast.Return) for it in node.body)
+    ]
+    asked = {_attribute(it) for part in (loop.iter, *conditions) for it in ast.walk(part)}
+    called = {_attribute(it) for it in ast.walk(loop)}
+    # With our sampler an epoch that the job has done is empty.
+    return bool(asked & {*_OF_THE_JOB}) or {"set_epoch", "batches"} <= called
+
+
+def _name(node: ast.AST) -> str:
+    return node.id if isinstance(node, ast.Name) else _attribute(node)
+
+
+def _attribute(node: ast.AST) -> str:
+    return node.attr if isinstance(node, ast.Attribute) else ""

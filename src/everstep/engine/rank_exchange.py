@@ -1,0 +1,60 @@
+"""Lets the ranks of a replica group agree on a checkpoint, without torch.distributed."""
+
+import time
+
+from everstep.engine.presence import Presence
+from everstep.errors import GroupDrained, GroupFailed, StepInterrupted
+
+# One rank may read its part of a large checkpoint for much longer than another.
+WAIT_MAX_S = 3600.0
+SAY_AFTER_S = 30.0
+
+
+class RankExchange:
+    """Gathers values among siblings, also while the group is on its way into a quorum.
+
+    That is safe where a history begins: no rank gets into the quorum before all have read their
+    checkpoint, and one that waits stops when the group loses its place.
+    """
+
+    def __init__(self, presence: Presence) -> None:
+        self._presence = presence
+
+    def exchange(self, name: str, value: bytes) -> list[bytes]:
+        """Give a value under a name that was not used before, and return those of all ranks.
+
+        Raises GroupFailed, and StepInterrupted if the group loses its place in the job meanwhile.
+        """
+        presence = self._presence
+        if presence.siblings is None:
+            return [value]
+        began_at = time.monotonic()
+        with presence.changed:
+            evictions = presence.replica.evictions
+        has_said = False
+
+        def meanwhile() -> None:
+            nonlocal has_said
+            with presence.changed:
+                if presence.replica.has_left:
+                    raise GroupDrained
+                if presence.replica.evictions != evictions:
+                    raise _Interrupted
+            waited_s = time.monotonic() - began_at
+            if waited_s > WAIT_MAX_S:
+                raise GroupFailed("the other ranks of this replica group did not answer")
+            if waited_s > SAY_AFTER_S and not has_said:
+                has_said = True
+                presence.log.warning(
+                    "waiting: the other ranks of this group, to make their Checkpointer or to read "
+                    "their part of a checkpoint"
+                )
+
+        try:
+            return presence.siblings.gather(value, meanwhile, name=name)
+        except _Interrupted:
+            raise StepInterrupted("this group has lost its place in the job") from None
+
+
+class _Interrupted(Exception):
+    """Passes through `Siblings`, which would take StepInterrupted for a rank that is lost."""

@@ -1,0 +1,28 @@
+"""Lets `everstep run` start a world of workers again as replica groups.
+
+Without options the agent starts one world, as torchrun does, since a model may be sharded over all
+of it. Only the script can tell that its ranks hold copies, of which some may die.
+"""
+
+import threading
+
+from everstep.errors import ConfigError
+from everstep.monitor import agent_notes
+from everstep.settings.worker_environment import Grouping, grouping
+
+AGENT_ANSWERS_S = 120.0
+
+
+def start_again_as_groups() -> None:
+    """Ask the agent for replica groups, and wait for it to end this process.
+
+    Returns only where no agent has started this process in a world of several. The process does not
+    end by itself: the other nodes would take that for a failure.
+    """
+    if grouping() is not Grouping.WORLD or not agent_notes.ask_for_groups():
+        return
+    threading.Event().wait(AGENT_ANSWERS_S)
+    raise ConfigError(
+        "this script needs replica groups, and its agent has not started it again with them: "
+        "add --replica-groups auto to `everstep run`"
+    )

@@ -1,0 +1,149 @@
+"""How the training thread of a rank talks to its siblings: the other ranks of its replica group.
+
+The leader hosts a store, where they gather small values. A process group for tensors is built only
+when it is needed, which is where they hold copies of a module.
+
+A rank must never wait here while a sibling waits for it in a new quorum. So these calls are made
+only where a script may use collectives of its own: not from within the Stepper's moves.
+"""
+
+import contextlib
+import itertools
+import select
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING
+
+from everstep.collectives.process_group import Membership, Work, nothing
+from everstep.collectives.store import connect_store
+from everstep.collectives.within_group import WithinGroup
+from everstep.core.messages import Activity
+from everstep.core.types import QuorumId, host_and_port
+from everstep.errors import (
+    ConfigError,
+    GroupDrained,
+    GroupFailed,
+    OperationsDiffer,
+    StepInterrupted,
+)
+
+if TYPE_CHECKING:
+    from everstep.engine.presence import Presence
+
+# The lighthouse and the agent find a rank that hangs. This limit is for a job that has neither.
+TIMEOUT_MIN_S = 1800.0
+_STORE_TIMEOUT_S = 10.0
+_LOOK_MS = 50
+# The group's channel tells within this time which rank has ended, and how.
+_CAUSE_S = 1.0
+_KEYS = "siblings "
+
+_DO_ALIKE = (
+    "the ranks of this replica group hold copies of one model, and their scripts differ: this one "
+    "is about to do {}. Call backward(), manager.allreduce() and step() on all ranks alike, and "
+    "freeze the same layers"
+)
+
+
+class Siblings:
+    """The ranks of this replica group, for its training thread. All make the same calls."""
+
+    def __init__(
+        self,
+        presence: "Presence",
+        *,
+        store: str,
+        key: bytes,
+        host: str,
+        timeout_s: float,
+        environ: Mapping[str, str],
+    ) -> None:
+        """`store` is the leader's, and takes only those who know `key`."""
+        self.rank = presence.group_rank
+        self.size = presence.group_size
+        self._presence = presence
+        self._membership = Membership(
+            quorum_id=QuorumId(0, 1),
+            rank=self.rank,
+            size=self.size,
+            store=store,
+            timeout_s=max(TIMEOUT_MIN_S, 2 * timeout_s),
+            token=key,
+        )
+        self._group = WithinGroup(self._membership, host, environ)
+        self._is_connected = False
+        self.is_closed = False
+        self._gatherings = itertools.count()
+
+    def gather(
+        self, value: bytes, meanwhile: Callable[[], object] = nothing, *, name: str = ""
+    ) -> list[bytes]:
+        """Return every rank's value. `meanwhile` is called again and again while one is missing.
+
+        A gathering with a `name` of its own is not counted, so some ranks may never come to it.
+        """
+        key = f"{_KEYS}{name or next(self._gatherings)}"
+        me = self._membership
+        with self._errors(), self._waiting():
+            client = connect_store(
+                host_and_port(me.store), lambda: False, token=me.token, keys=_KEYS
+            )
+            with contextlib.closing(client):
+                client.bring(key, self.rank, self.size, value, _STORE_TIMEOUT_S)
+                poll = select.poll()
+                poll.register(client.fileno(), select.POLLIN)
+                while not poll.poll(_LOOK_MS):
+                    self._presence.check()
+                    meanwhile()
+                return client.take(key, self.size, _STORE_TIMEOUT_S)
+
+    @contextlib.contextmanager
+    def collectives(self) -> Iterator[WithinGroup]:
+        """Use the ranks' process group. Its errors become GroupFailed and ConfigError."""
+        with self._errors():
+            if not self._is_connected:
+                with self._waiting():
+                    self._group.connect()
+                self._is_connected = True
+            yield self._group
+
+    def wait(self, work: Work) -> None:
+        """Wait for an operation of the ranks' process group."""
+        with self._errors():
+            if work.is_completed():
+                work.wait()
+                return
+            with self._waiting():
+                work.wait(self._check)
+
+    def abort(self) -> None:
+        """End whatever waits for a sibling. Any thread."""
+        self._group.abort()
+
+    def close(self) -> None:
+        self.is_closed = True
+        self._group.close()
+
+    def _check(self) -> None:
+        self._presence.check()
+        if self._presence.replica.has_left:
+            raise GroupDrained
+
+    @contextlib.contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """Show that this rank is not the one that holds the others up."""
+        self._presence.mark(Activity.WAITING)
+        try:
+            yield
+        finally:
+            self._presence.mark(Activity.COMPUTING)
+
+    @contextlib.contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OperationsDiffer as error:
+            raise ConfigError(_DO_ALIKE.format(error)) from None
+        except StepInterrupted as error:
+            with self._presence.changed:
+                self._presence.changed.wait_for(self._presence.check, _CAUSE_S)
+            raise GroupFailed(f"this replica group has failed: a rank is lost ({error})") from None

@@ -1,0 +1,100 @@
+"""The modules that a script has wrapped, and checks that its optimizers step only their weights."""
+
+from collections.abc import Iterable
+from typing import Protocol
+
+import torch
+
+from everstep.errors import ConfigError
+
+
+class Reducer(Protocol):
+    """Follows one module's passes, and averages its gradients. train/ddp.py has the only one."""
+
+    # A forward pass has trained the module since the last vote.
+    is_used: bool
+
+    def averages(self, parameter: torch.Tensor) -> bool:
+        """Return whether this is one of the module's parameters."""
+
+    def average(self) -> None:
+        """Average the gradients, unless a backward pass has done so in this step."""
+
+    def flush(self) -> None:
+        """Issue what else the step needs before its vote."""
+
+    def step_decided(self, is_committed: bool) -> None:
+        """Keep the step's buffers, or return to those before it."""
+
+    def let_go(self) -> None:
+        """Stop following the module."""
+
+
+class WrappedModules:
+    """The reducers of all wrapped modules, in the order in which they were wrapped."""
+
+    def __init__(self) -> None:
+        self._reducers: dict[str, Reducer] = {}
+        # How many modules were ever wrapped, also those that others have replaced.
+        self.wrapped_so_far = 0
+        # A module is tensor parallel, so all ranks of the group need the same samples.
+        self.share_batches = False
+
+    def add(self, name: str, reducer: Reducer) -> None:
+        """A module of the same name is replaced."""
+        if name in self._reducers:
+            self._reducers[name].let_go()
+        self._reducers[name] = reducer
+        self.wrapped_so_far += 1
+
+    @property
+    def are_used(self) -> bool:
+        """Whether a forward pass has trained any of them since the last vote."""
+        return any(reducer.is_used for reducer in self._reducers.values())
+
+    @property
+    def is_only_one(self) -> bool:
+        return len(self._reducers) == 1
+
+    def average(self) -> None:
+        for reducer in self._reducers.values():
+            reducer.average()
+
+    def flush(self) -> None:
+        for reducer in self._reducers.values():
+            reducer.flush()
+
+    def step_decided(self, *, keeps_buffers: bool) -> None:
+        for reducer in self._reducers.values():
+            reducer.step_decided(keeps_buffers)
+
+    def check_averaged(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Raise ConfigError for a parameter whose gradient is this group's own."""
+        for parameter in parameters:
+            if parameter.grad is None or self._averages(parameter):
+                continue
+            if not self._reducers:
+                raise ConfigError(
+                    "nothing averages the gradients over the replica groups: wrap the model, "
+                    "model = es.DistributedDataParallel(manager, model)"
+                )
+            raise ConfigError(
+                f"the optimizer steps a parameter of shape {tuple(parameter.shape)} that no "
+                "DistributedDataParallel averages, so the replica groups would drift apart: wrap "
+                "the module that it belongs to as well (a loss with weights of its own, say), with "
+                "a name of its own"
+            )
+
+    def refuse_early_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Raise ConfigError if this optimizer, which is about to step, trains a wrapped module."""
+        stepped = (parameter for group in optimizer.param_groups for parameter in group["params"])
+        first = next(stepped, None)
+        if first is not None and self._averages(first):
+            raise ConfigError(
+                f"{type(optimizer).__name__} steps weights that Everstep trains, before the replica "
+                "groups have agreed on the step: wrap it, optimizer = es.Optimizer(manager, "
+                "optimizer), and step it after backward()"
+            )
+
+    def _averages(self, parameter: torch.Tensor) -> bool:
+        return any(reducer.averages(parameter) for reducer in self._reducers.values())

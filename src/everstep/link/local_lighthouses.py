@@ -1,0 +1,175 @@
+"""Lighthouses that agents of this user run on this machine: the address and job of each, and how jobs ended.
+
+`everstep run` has a token for the lighthouse that it starts, or else every user of the machine could end the job. The
+job's other agents and `everstep status` read it in a folder that only this user can open. It has a file for each port.
+"""
+
+import contextlib
+import hashlib
+import os
+import secrets
+import socket
+import stat
+import tempfile
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import msgspec
+
+from everstep.errors import ConfigError
+from everstep.settings.config import is_loopback
+
+CONNECT_S = 1.0
+REPORTS_MAX = 20
+
+
+class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
+    url: str
+    job_id: str
+    # The process that has it.
+    pid: int = msgspec.field(default_factory=os.getpid)
+
+
+def own_token() -> str:
+    """What the lighthouses let in that this user's agents run on this machine. Raises ConfigError."""
+    path = _folder() / "token"
+    if not path.exists():
+        mine = _written(path, secrets.token_urlsafe(32).encode())
+        with contextlib.suppress(FileExistsError):  # of two agents the first one decides
+            os.link(mine, path)
+        mine.unlink()
+    return path.read_text(encoding="utf-8")
+
+
+def is_own(token: bytes) -> bool:
+    """Say whether this is the token that `own_token` has made, and not one that the user gave."""
+    try:
+        return (_folder() / "token").read_bytes() == token
+    except (ConfigError, OSError):
+        return False
+
+
+def announce(here: LocalLighthouse) -> None:
+    """The lighthouse is listening now. Raises ConfigError."""
+    path = _path(here.url)
+    _written(path, msgspec.json.encode(here)).replace(path)
+
+
+def forget(here: LocalLighthouse) -> None:
+    _path(here.url).unlink(missing_ok=True)
+
+
+def find(url: str) -> LocalLighthouse | None:
+    """This user's lighthouse at this address, if it is on this machine. Several addresses are never an agent's own."""
+    if "," in url or not is_loopback(urlsplit(url).hostname or ""):
+        return None
+    return _read(_path(url))
+
+
+def token_for(url: str) -> bytes | None:
+    """Return this user's token if an agent of this user lives and has the lighthouse at `url`."""
+    try:
+        here = find(url)
+    except ConfigError:
+        # No agent can have announced itself in a folder that is of no use.
+        return None
+    # An agent that was killed leaves its entry, and another lighthouse may have the port by now.
+    if here is None or not Path(f"/proc/{here.pid}").exists():
+        return None
+    return own_token().encode()
+
+
+def running(job_id: str | None = None) -> list[LocalLighthouse]:
+    """The lighthouses that answer, of this job or any. Entries of those that do not are removed."""
+    found = []
+    for path in sorted(_folder().glob("[0-9]*[0-9]")):
+        here = _read(path)
+        if here is not None and _answers(here.url):
+            found.append(here)
+        elif here is not None:
+            path.unlink(missing_ok=True)
+    return [here for here in found if job_id in (None, here.job_id)]
+
+
+def keep_report(job_id: str, report: str) -> None:
+    """The web page of a job that ends; those of the last REPORTS_MAX jobs are kept. Raises ConfigError."""
+    path = _report_path(job_id)
+    _written(path, report.encode()).replace(path)
+    for old in sorted(_folder().glob("*.html"), key=_written_at)[:-REPORTS_MAX]:
+        old.unlink(missing_ok=True)
+
+
+def kept_report(job_id: str | None) -> str:
+    """Of this job, or of the one that ended last. Raises ConfigError."""
+    kept = _folder().glob("*.html") if job_id is None else [_report_path(job_id)]
+    newest = max(kept, key=_written_at, default=None)
+    if newest is None or not newest.exists():
+        name = f"job {job_id}" if job_id is not None else "job of yours"
+        raise ConfigError(
+            f"no {name} runs or has ended here: set EVERSTEP_LIGHTHOUSE, or give --lighthouse HOST:PORT"
+        )
+    return newest.read_text(encoding="utf-8")
+
+
+def _report_path(job_id: str) -> Path:
+    return _folder() / f"{hashlib.sha256(job_id.encode()).hexdigest()[:16]}.html"
+
+
+def _written_at(path: Path) -> int:
+    """In ns; 0: it is gone, since another job that ended has removed it."""
+    try:
+        return path.stat().st_mtime_ns
+    except FileNotFoundError:
+        return 0
+
+
+def _answers(url: str) -> bool:
+    parts = urlsplit(url)
+    try:
+        socket.create_connection((parts.hostname, parts.port or 0), CONNECT_S).close()
+    except OSError:
+        return False
+    return True
+
+
+def _path(url: str) -> Path:
+    return _folder() / str(urlsplit(url).port)
+
+
+def _folder() -> Path:
+    """Only this user may write here: else others could redirect this user's commands to their own lighthouse."""
+    folder = Path(tempfile.gettempdir()) / f"everstep-{os.getuid()}"
+    try:
+        folder.mkdir(mode=0o700, exist_ok=True)
+        status = folder.lstat()
+    except OSError as error:
+        raise ConfigError(
+            f"{folder} cannot be made: {error.strerror}; set TMPDIR to a folder of yours"
+        ) from error
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or status.st_mode & 0o077:
+        raise ConfigError(
+            f"{folder} must be a folder that is yours alone: remove it, or set TMPDIR to another"
+        )
+    return folder
+
+
+def _written(path: Path, content: bytes) -> Path:
+    """Write it to a new file beside `path`, with mode 0600. Raises ConfigError, and leaves nothing then."""
+    name = ""
+    try:
+        descriptor, name = tempfile.mkstemp(dir=path.parent, prefix="new-")
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(content)
+    except OSError as error:
+        if name:
+            os.unlink(name)
+        why = f"{path.parent} cannot be written: {error.strerror}; free space there, or set TMPDIR"
+        raise ConfigError(why) from error
+    return Path(name)
+
+
+def _read(path: Path) -> LocalLighthouse | None:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=LocalLighthouse)
+    except (OSError, msgspec.MsgspecError):
+        return None

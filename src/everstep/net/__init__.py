@@ -1,0 +1,1 @@
+"""What all private connections need: a proof of the job token, and care for forked children."""

@@ -1,0 +1,180 @@
+"""Addresses as people write them. Nothing here asks the resolver or opens a connection.
+
+A request must never go to a host that nobody wrote. The resolver takes `29777` for 0.0.116.81 and
+`010.0.0.1` for 8.0.0.1, and it looks `None` up in the search domain. So a number alone is a port
+on this machine, and a host must be a proper name or a whole IP address.
+"""
+
+import contextlib
+import ipaddress
+import re
+import socket
+import unicodedata
+from typing import NamedTuple
+from urllib.parse import unquote, urlsplit
+
+from everstep.settings.spelling import SHOWN_CHARS_MAX, Kind, Misspelled, bare, count
+
+THIS_MACHINE = "127.0.0.1"
+PORT_MAX = 65535
+# Programs and templates write these where they have no value.
+WORDS_FOR_NOTHING = ("none", "null", "nil", "undefined", "false", "off")
+# The resolver reads such a text as numbers, some of them octal or hexadecimal.
+NUMBERS_WITH_DOTS = re.compile(r"(\d+|0x[\da-f]*)(\.(\d+|0x[\da-f]*))*\.?", re.IGNORECASE)
+
+
+class Address(NamedTuple):
+    """A host, without brackets, and its port. The port is None where none was written."""
+
+    host: str
+    port: int | None
+
+
+class Page(NamedTuple):
+    """What the address of a job's web page consists of."""
+
+    lighthouse: str
+    job_id: str
+
+
+def host(text: str) -> str:
+    """Read a host's name or IP address. Raises ValueError."""
+    name = _plain(text)
+    if name.startswith("[") and name.endswith("]"):
+        name = name[1:-1].strip()
+    if ":" in name:
+        return _ipv6(name)
+    if name.lower() in WORDS_FOR_NOTHING:
+        raise Misspelled("leave it out if there is none")
+    if name.lower() in ("http", "https"):
+        raise Misspelled("a URL begins with http:// or https://")
+    if name.lower().removesuffix(".") == "localhost":
+        return "localhost"
+    if NUMBERS_WITH_DOTS.fullmatch(name):
+        return _ipv4(name)
+    if not re.fullmatch(r"\w[\w-]{0,62}(\.\w[\w-]{0,62})*\.?", name):
+        raise Misspelled("a host's name has letters, digits, dashes and dots")
+    return name
+
+
+def address(text: str) -> Address:
+    """Read HOST:PORT, a host alone, or a port of this machine. Raises ValueError."""
+    said = _plain(text)
+    if said.isdecimal():
+        return Address(THIS_MACHINE, _port(said))
+    if "://" in said:
+        raise Misspelled(f"leave {said.partition('://')[0]}:// out")
+    is_ipv6_alone = said.endswith("]") or (said.count(":") > 1 and not said.startswith("["))
+    if ":" not in said or is_ipv6_alone:
+        return Address(host(said), None)
+    name, _, digits = said.rpartition(":")
+    if not name:
+        raise Misspelled(f"the host is missing; on this machine it is {THIS_MACHINE}:{digits}")
+    return Address(host(name), _port(digits) if digits else None)
+
+
+def lighthouse_urls(text: str, default_port: int) -> list[str]:
+    """Read addresses or URLs with commas between them. Raises ValueError.
+
+    Each URL comes back once, and without a final slash.
+    """
+    entries = [bare(entry) for entry in bare(text).removesuffix(",").split(",")]
+    ports = [entry for entry in entries if entry.isdecimal()]
+    if ports and len(ports) < len(entries):
+        # The second port of `node1:29520,29521` is hardly meant to be on this machine.
+        raise Misspelled(f"write the host before {ports[0]}, too")
+    return list(dict.fromkeys(_lighthouse_url(entry, default_port) for entry in entries))
+
+
+def as_page(url: str) -> Page | None:
+    """Return the lighthouse and the job if the URL has the form of a job's web page.
+
+    The form is no proof: a proxy may serve a lighthouse under such a path.
+    """
+    found = re.fullmatch(r"(https?://[^/,]+(?:/[^,]*)?)/jobs/([^/,]+)", url)
+    return Page(found[1], unquote(found[2])) if found else None
+
+
+def shortest(url: str) -> str:
+    """Return HOST:PORT where that means the same as the URL, and else the URL."""
+    return url.removeprefix("http://") if re.fullmatch(r"http://[^/]+:\d+", url) else url
+
+
+def without_secrets(text: str) -> str:
+    """Return an address that may be shown: short, and without a page's key or a password."""
+    return re.sub(r"(?<=#key=)[^,]*|(?<=://)[^/@]*(?=@)", "...", text)[:SHOWN_CHARS_MAX]
+
+
+def _lighthouse_url(text: str, default_port: int) -> str:
+    # What follows the # in the address of a web page is the key for the browser.
+    said = text.partition("#key=")[0]
+    has_scheme = "://" in said
+    parts = urlsplit(said if has_scheme else f"http://{said}")
+    has_more = "@" in parts.netloc or parts.query or parts.fragment or re.search(r"\s", said)
+    if parts.scheme not in ("http", "https") or has_more:
+        raise ValueError(text)
+    if has_scheme and parts.netloc.isdecimal():
+        raise Misspelled(f"on this machine it is {parts.scheme}://{THIS_MACHINE}:{parts.netloc}")
+    before, _, last = parts.netloc.rpartition(":")
+    if ":" in before and not before.startswith("[") and last.isdecimal() and len(last) >= 4:
+        raise Misspelled("an IPv6 address needs brackets, as in [::1]:29520")
+    name, port = address(parts.netloc)
+    if port == 0:
+        raise Misspelled("give the port that the lighthouse has printed, not 0")
+    if port is None and not has_scheme:
+        port = default_port
+    # The name of an IPv6 address's interface, behind the %, keeps its case.
+    place = f"[{name}]" if ":" in name else name.lower()
+    if port is not None:
+        place += f":{port}"
+    return f"{parts.scheme}://{place}{parts.path.rstrip('/')}"
+
+
+def _plain(text: str) -> str:
+    """Return the text as the resolver would see it, to which a wide digit is a digit."""
+    return bare(unicodedata.normalize("NFKC", text).replace("\u3002", "."))
+
+
+def _port(digits: str) -> int:
+    if not digits.isdecimal() or len(digits) > 10 or int(digits) > PORT_MAX:
+        raise Misspelled(f"a port is a number up to {PORT_MAX}")
+    return int(digits)
+
+
+def _port_number(text: str) -> int:
+    port = count(text)
+    if port > PORT_MAX:
+        raise ValueError(text)
+    return port
+
+
+def _ipv6(name: str) -> str:
+    try:
+        ipaddress.IPv6Address(name)
+    except ValueError:
+        raise Misspelled("a host has no colon, unless it is an IPv6 address") from None
+    return name
+
+
+def _ipv4(name: str) -> str:
+    """Accept numbers only where the resolver makes of them what their writer did."""
+    try:
+        resolved = socket.inet_ntoa(socket.inet_aton(name))
+    except OSError:
+        resolved = ""
+    if not resolved and len(name) >= 12 and name.isdecimal():
+        # Docker names a container by 12 hexadecimal digits, and these may all be decimal.
+        return name
+    with contextlib.suppress(ValueError):
+        in_decimal = ".".join(str(int(part)) for part in name.split("."))
+        # `0` and `127.1` are usual short forms, and both stay on this machine.
+        if resolved and (in_decimal in (resolved, "0") or name.startswith("127.")):
+            return resolved
+    if name.isdecimal():
+        raise Misspelled("a number alone is a port, and no host")
+    raise Misspelled("an IPv4 address has four numbers up to 255, without leading zeros")
+
+
+PORT = Kind(f"a port, up to {PORT_MAX}", _port_number)
+HOST = Kind("a host's name or address", host)
+ADDRESS = Kind("HOST:PORT", address)

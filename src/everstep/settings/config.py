@@ -1,0 +1,468 @@
+"""Settings of a trainer and of a lighthouse: explicit arguments first, then the environment, then the default.
+
+Every wrong value is a ConfigError that names the argument or variable, the value, and what to do. Nothing else in the
+package reads the environment, and nothing writes it, but for what `worker_environment` does in a worker's interpreter.
+docs/api.md explains every variable.
+"""
+
+import contextlib
+import dataclasses
+import ipaddress
+import math
+import os
+import socket
+import stat
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from everstep.compat.releases import NO_CRASH_LOOPS, say_outdated
+from everstep.core.commands import shell_command
+from everstep.core.types import JOB_ID_CHARS_MAX, REPLICA_ID_CHARS_MAX
+from everstep.errors import ConfigError
+from everstep.settings import addresses, spelling
+
+LIGHTHOUSE_PORT = 29520
+TOKEN_BYTES_MIN = 8
+TOKEN_BYTES_MAX = 4096
+# A file in UTF-32 has four bytes for each character.
+TOKEN_FILE_BYTES_MAX = 8 * TOKEN_BYTES_MAX
+REPLICA_GROUPS_MAX = 100_000
+GROUP_RANKS_MAX = 10_000
+WORKER_CHARS_MAX = 128
+CRASH_LOOP_LIMIT = 8
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class GroupSettings:
+    """This process among the ranks of its replica group. Rank 0 is the leader.
+
+    The leader publishes its address under a key of `namespace`, in torchrun's store (`store`) or in that of the
+    script's own process group. With `hosts_store` the leader opens `store` itself.
+    """
+
+    rank: int = 0
+    size: int = 1
+    store: tuple[str, int] | None = None
+    hosts_store: bool = False
+    namespace: str = ""
+
+    def __post_init__(self) -> None:
+        check_count("group_size (WORLD_SIZE)", self.size, 1, GROUP_RANKS_MAX)
+        check_count("group_rank (RANK)", self.rank, 0, self.size - 1)
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class ManagerSettings:
+    """Settings of a trainer. `lighthouse` is as in `lighthouse_url`; None: train alone, without network."""
+
+    lighthouse: str | None = None
+    job_id: str = "default"
+    token: bytes | None = dataclasses.field(default=None, repr=False)
+    # The file that the token was read from. Commands that are printed for people name it.
+    token_file: Path | None = dataclasses.field(default=None, compare=False)
+    tls_ca: Path | None = None
+    replica_group_id: str = "0"
+    replica_groups: int = 0  # 0: not known
+    min_replicas: int = 1
+    connect_timeout_s: float = 30.0
+    collective_timeout_s: float = 300.0
+    drain_grace_s: float = 20.0
+    proactive_recovery: bool = True
+    backend: str = "gloo"
+    recovery_transport: object = "http"  # or an object that is one (engine/transports.py)
+    # TORCH_*
+    nccl_environment: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
+    group: GroupSettings = dataclasses.field(default_factory=GroupSettings)
+    worker: str = ""  # the token that its agent gave this process; "": no agent
+    steps_file: str = ""  # where that agent reads how many steps it has committed
+
+    def __post_init__(self) -> None:
+        if self.backend not in ("gloo", "nccl"):
+            raise ConfigError(
+                f"backend={self.backend!r} is unknown; use gloo, or nccl for tensors on GPUs"
+            )
+        check_flag("proactive_recovery", self.proactive_recovery)
+        for name in ("collective_timeout_s", "drain_grace_s", "connect_timeout_s"):
+            check_duration(name, getattr(self, name))
+        check_job_id("job_id", self.job_id)
+        check_token("token", self.token)
+        check_name(
+            "replica_group_id (REPLICA_GROUP_ID)", self.replica_group_id, REPLICA_ID_CHARS_MAX
+        )
+        check_name("EVERSTEP_WORKER", self.worker or "none", WORKER_CHARS_MAX)
+        check_count(
+            "replica_groups (NUM_REPLICA_GROUPS)", self.replica_groups, 0, REPLICA_GROUPS_MAX
+        )
+        check_count("min_replicas", self.min_replicas, 1, REPLICA_GROUPS_MAX)
+        if 0 < self.replica_groups < self.min_replicas:
+            raise ConfigError(
+                f"min_replicas={self.min_replicas} is above the number of replica groups, {self.replica_groups}: no "
+                "step would ever commit; lower min_replicas or raise NUM_REPLICA_GROUPS"
+            )
+        leader = self.group.store if self.group.hosts_store else None
+        if leader is not None and self.token is None and not is_loopback(leader[0]):
+            raise ConfigError(
+                f"EVERSTEP_GROUP_LEADER opens the group to the network at {leader[0]}, and there "
+                "is no job token: set EVERSTEP_TOKEN_FILE, or use 127.0.0.1"
+            )
+
+    @property
+    def rank_name(self) -> str:
+        return f"{self.replica_group_id}/{self.group.rank}"
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class LighthouseSettings:
+    """Settings of a lighthouse. Durations are in seconds; port 0 takes any free one."""
+
+    bind: str = "127.0.0.1"
+    port: int = LIGHTHOUSE_PORT
+    min_replicas: int = 1
+    join_timeout_s: float = 10.0
+    heartbeat_timeout_s: float = 2.0
+    link_grace_s: float = 0.02
+    node_timeout_s: float = 6.0  # of silence, until a node is held to be dead
+    stuck_timeout_s: float | None = None  # None: learned from each job's steps
+    stuck_floor_s: float = 10.0  # the least that is learned
+    stuck_initial_s: float = 300.0  # for the first steps of a process
+    # without it, or `state`, the lighthouse's memory ends with its process
+    state_dir: Path | None = None
+    # etcd://HOST:PORT/PREFIX: remember jobs there, and stand by while another lighthouse does
+    state: str = ""
+    token: bytes | None = dataclasses.field(default=None, repr=False)
+    tls_cert: Path | None = None
+    tls_key: Path | None = None
+    jobs: tuple[str, ...] = ()  # the only jobs that are served; (): any
+    jobs_max: int = 1000
+    events_kept_max: int = 4096  # of each job, for readers that come late or fall behind
+    # Processes of this user on this machine read over HTTP without the token.
+    own_user_reads: bool = False
+    # It has no effect. Programs of release 0.1.0 may give it.
+    crash_loop_limit: int = CRASH_LOOP_LIMIT
+
+    def __post_init__(self) -> None:
+        if self.crash_loop_limit != CRASH_LOOP_LIMIT:
+            say_outdated("crash_loop_limit", NO_CRASH_LOOPS)
+        self._read_as_written()
+        check_count("port", self.port, 0, 65535)
+        check_count("min_replicas", self.min_replicas, 1, REPLICA_GROUPS_MAX)
+        check_count("jobs_max", self.jobs_max, 1, 1_000_000)
+        check_count("events_kept_max", self.events_kept_max, 1, 1_000_000)
+        for name, value in vars(self).items():
+            if name.endswith("_s") and value is not None:
+                check_duration(name, value)
+        check_token("token", self.token)
+        for job_id in self.jobs:
+            check_job_id("jobs", job_id)
+        if self.state and self.state_dir is not None:
+            raise ConfigError(
+                "--state and --state-dir are two places to remember jobs in: give one of them"
+            )
+        if self.token is None and not is_loopback(self.bind):
+            raise ConfigError(
+                f"bind={self.bind} opens the lighthouse to the network, and there is no job token: give --token-file "
+                "(EVERSTEP_TOKEN_FILE), or bind 127.0.0.1"
+            )
+        if (self.tls_cert is None) != (self.tls_key is None):
+            raise ConfigError("--tls-cert and --tls-key belong together: give both, or neither")
+
+    def _read_as_written(self) -> None:
+        """Make `localhost` of `LOCALHOST`, `::1` of `[::1]`, and the home folder of `~`."""
+        if not spelling.bare(self.bind):
+            raise ConfigError("bind is empty: give an address, 127.0.0.1 or 0.0.0.0, say")
+        object.__setattr__(self, "bind", addresses.HOST.of(self.bind, "bind"))
+        for name in ("state_dir", "tls_cert", "tls_key"):
+            if getattr(self, name) is not None:
+                object.__setattr__(self, name, path_of(getattr(self, name)))
+
+    @property
+    def heartbeat_interval_s(self) -> float:
+        return self.heartbeat_timeout_s / 4
+
+
+# Torch's NCCL watchdog ends the process when a peer dies, unless it finds these when a process group is made. torchrun
+# sets the first to 1 for every job, so what stands there is nobody's wish.
+#
+# With more ranks than the third says (128 by default), several of them make an id for NCCL each. Everstep tells the
+# others the id of rank 0 alone.
+NCCL_VARIABLES = {
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+    "TORCH_NCCL_ENABLE_MONITORING": "0",
+    "TORCH_NCCL_RANKS_PER_ROOT": "4096",
+}
+# These give way to the user's values. With a flight recorder torch's watchdog imports Python
+# modules on its own thread after an error. Without a timeout a communicator that never connects
+# keeps a thread for half an hour. Both are so up to torch 2.14.
+NCCL_DEFAULTS = {"TORCH_FR_BUFFER_SIZE": "0", "TORCH_NCCL_NONBLOCKING_TIMEOUT": "300"}
+
+
+def _missing_nccl_defaults(environ: Mapping[str, str]) -> dict[str, str]:
+    given = set(environ)
+    # This is the older name of that variable, and torch prefers the newer one.
+    if "TORCH_NCCL_TRACE_BUFFER_SIZE" in given:
+        given.add("TORCH_FR_BUFFER_SIZE")
+    return {name: value for name, value in NCCL_DEFAULTS.items() if name not in given}
+
+
+def with_nccl_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment for a worker of a replica group, whose script may make NCCL groups.
+
+    torch reads some variables once, for its first group. And an error in one of Everstep's groups
+    alarms the monitor of that first group. An error within the script's own group may still end
+    the process, as under torchrun.
+    """
+    needed = dict(NCCL_VARIABLES)
+    del needed["TORCH_NCCL_ASYNC_ERROR_HANDLING"]
+    return {**environ, **_missing_nccl_defaults(environ), **needed}
+
+
+def manager_settings(
+    *,
+    lighthouse: str | None = None,
+    job_id: str | None = None,
+    token: bytes | None = None,
+    token_file: str | Path | None = None,
+    tls_ca: str | Path | None = None,
+    replica_group_id: str | int | None = None,
+    replica_groups: int | None = None,
+    proactive_recovery: bool | None = None,
+    group_rank: int | None = None,
+    group_size: int | None = None,
+    environ: Mapping[str, str] | None = None,
+    **others: Any,
+) -> ManagerSettings:
+    """Settings from these arguments or, where they are None, from the environment. Raises ConfigError.
+
+    `others`: fields of ManagerSettings that no variable is for.
+    """
+    env = os.environ if environ is None else environ
+    # The groups that the script has made already were made with these values.
+    nccl_environment = {name: value for name, value in env.items() if name.startswith("TORCH_")}
+    if others.get("backend") == "nccl" and environ is None:
+        os.environ.update(NCCL_VARIABLES | _missing_nccl_defaults(os.environ))
+    address = lighthouse
+    if address is None:
+        address = spelling.variable(env, "EVERSTEP_LIGHTHOUSE") or None
+    named = "lighthouse" if lighthouse is not None else "EVERSTEP_LIGHTHOUSE"
+    authorities = tls_ca if tls_ca is not None else spelling.variable(env, "EVERSTEP_TLS_CA")
+    if address is None and spelling.variable(env, "TORCHFT_LIGHTHOUSE"):
+        raise ConfigError(
+            f"TORCHFT_LIGHTHOUSE={env['TORCHFT_LIGHTHOUSE']} is the address of torchft's lighthouse: start `everstep "
+            "lighthouse`, and set EVERSTEP_LIGHTHOUSE"
+        )
+    group = (
+        str(replica_group_id) if replica_group_id is not None else name_in(env, "REPLICA_GROUP_ID")
+    )
+    if address is not None and not group:
+        raise ConfigError(
+            "this replica group has no name: set REPLICA_GROUP_ID (0, 1, 2, …), or pass replica_group_id"
+        )
+    return ManagerSettings(
+        lighthouse=lighthouse_url(address, named) if address is not None else None,
+        job_id=job_id if job_id is not None else name_in(env, "EVERSTEP_JOB_ID") or "default",
+        token=job_token(token, token_file, env),
+        token_file=token_path(token_file, env) if token is None else None,
+        tls_ca=path_of(authorities) if authorities else None,
+        replica_group_id=group or "0",
+        replica_groups=replica_groups
+        if replica_groups is not None
+        else count_in(env, "NUM_REPLICA_GROUPS"),
+        nccl_environment=nccl_environment,
+        proactive_recovery=(
+            proactive_recovery
+            if proactive_recovery is not None
+            else _flag_in(env, "EVERSTEP_PROACTIVE_RECOVERY", "1")
+        ),
+        group=own_group(group_rank, group_size, env),
+        worker=env.get("EVERSTEP_WORKER", ""),
+        steps_file=env.get("EVERSTEP_STEPS_FILE", ""),
+        **others,
+    )
+
+
+def own_group(
+    rank: int | None = None, size: int | None = None, environ: Mapping[str, str] | None = None
+) -> GroupSettings:
+    """This process among the ranks that were started together. Raises ConfigError."""
+    env = os.environ if environ is None else environ
+    if (rank is None) != (size is None):
+        raise ConfigError(
+            f"group_rank={rank} and group_size={size} belong together: give both, or neither"
+        )
+    if rank is None or size is None:
+        if not (env.get("RANK") and env.get("WORLD_SIZE")):
+            return GroupSettings()
+        rank, size = count_in(env, "RANK"), count_in(env, "WORLD_SIZE")
+    store = None
+    if (
+        env.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+        and env.get("MASTER_ADDR")
+        and env.get("MASTER_PORT")
+    ):
+        store = addresses.HOST.of(env["MASTER_ADDR"], "MASTER_ADDR"), count_in(env, "MASTER_PORT")
+    if leader := spelling.variable(env, "EVERSTEP_GROUP_LEADER"):
+        host, port = addresses.ADDRESS.of(leader, "EVERSTEP_GROUP_LEADER")
+        if not port:
+            raise ConfigError(f"EVERSTEP_GROUP_LEADER={leader} has no port: give HOST:PORT")
+        store = host, port
+    return GroupSettings(
+        rank=rank,
+        size=size,
+        store=store,
+        hosts_store=bool(leader),
+        # Not the restart count: the agents of several nodes count differently, as each counts only failures of its own.
+        namespace=env.get("TORCHELASTIC_RUN_ID", ""),
+    )
+
+
+def job_token(
+    token: bytes | None = None,
+    token_file: str | Path | None = None,
+    environ: Mapping[str, str] | None = None,
+) -> bytes | None:
+    """The job token: the argument, else from the given file, EVERSTEP_TOKEN_FILE or EVERSTEP_TOKEN; else None."""
+    env = os.environ if environ is None else environ
+    if token is not None:
+        return token
+    path = token_path(token_file, env)
+    if path is not None:
+        return read_token_file(path)
+    text = spelling.variable(env, "EVERSTEP_TOKEN").strip()
+    if not text:
+        return None
+    found = _token_in(os.fsencode(text))  # the very bytes that were set, UTF-8 or not
+    check_token("EVERSTEP_TOKEN", found)
+    return found
+
+
+def token_path(token_file: str | Path | None, environ: Mapping[str, str]) -> Path | None:
+    """Return the file of the job token: the given one, else that of EVERSTEP_TOKEN_FILE, or None."""
+    if token_file is None:
+        token_file = spelling.variable(environ, "EVERSTEP_TOKEN_FILE")
+    return path_of(token_file) if token_file else None
+
+
+def read_token_file(path: Path) -> bytes:
+    """Return the token that the file has. Raises ConfigError, also if others can read the file."""
+    try:
+        with path.open("rb") as file:
+            mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
+            content = file.read(TOKEN_FILE_BYTES_MAX)
+    except OSError as error:
+        raise ConfigError(f"token file {path} cannot be read: {error.strerror}") from error
+    if mode & 0o077:
+        remedy = shell_command("chmod", "600", path.absolute())
+        raise ConfigError(f"token file {path} has mode {mode:04o}, so others can read it: {remedy}")
+    token = _token_in(content)
+    check_token(f"token file {path}", token)
+    return token
+
+
+def _token_in(content: bytes) -> bytes:
+    """Return the token without what editors and container runtimes have put around it.
+
+    A token of random bytes is no text, and loses only the blanks around it.
+    """
+    try:
+        text = spelling.bare(spelling.decoded(content)).replace("\r\n", "\n")
+    except UnicodeDecodeError:
+        return content.strip()
+    is_text = "".join(text.split()).isprintable()
+    # A token that is long enough only with its quotes has been valid, and stays so.
+    needs_its_quotes = 0 < len(text.encode()) < TOKEN_BYTES_MIN and content[:1] in (b'"', b"'")
+    return text.encode() if is_text and not needs_its_quotes else content.strip()
+
+
+def path_of(path: str | os.PathLike[str]) -> Path:
+    """Return a path as its writer meant it, with the home folder in place of `~`."""
+    return Path(spelling.path(os.fspath(path)))
+
+
+def lighthouse_url(address: str, name: str = "lighthouse") -> str:
+    """Turn `host:port`, a port alone or an http(s) URL into a URL without a final slash.
+
+    A comma separates several. Raises ConfigError, which begins with `name`.
+    """
+    try:
+        return ",".join(addresses.lighthouse_urls(str(address), LIGHTHOUSE_PORT))
+    except ValueError as error:
+        is_explained = isinstance(error, spelling.Misspelled)
+        advice = error if is_explained else "give host:port or http://host:port"
+        shown = addresses.without_secrets(str(address))
+        raise ConfigError(f"{name}={shown!r} is no address of a lighthouse; {advice}") from None
+
+
+def is_ipv6(host: str) -> bool:
+    """Whether this is an IPv6 address, or a name that has no other."""
+    with contextlib.suppress(OSError):
+        return {found[0] for found in socket.getaddrinfo(host, None)} == {socket.AF_INET6}
+    return ":" in host
+
+
+def is_loopback(host: str) -> bool:
+    """Say whether only this machine can reach the host, however its name is spelled."""
+    try:
+        name = addresses.host(host)
+        return name == "localhost" or ipaddress.ip_address(name).is_loopback
+    except ValueError:
+        return False
+
+
+# ---- checks, for settings here and for arguments elsewhere
+
+
+def check_duration(name: str, value: object) -> None:
+    """Finite and above zero, in seconds."""
+    if (
+        isinstance(value, bool)
+        or not isinstance(value, (int, float))
+        or not math.isfinite(value)
+        or value <= 0
+    ):
+        raise ConfigError(f"{name}={value!r} is no duration: give seconds, a finite number above 0")
+
+
+def check_flag(name: str, value: object) -> None:
+    """Accept only True and False: the text "no" would count as true."""
+    if not isinstance(value, bool):
+        raise ConfigError(f"{name}={value!r} must be True or False")
+
+
+def check_count(name: str, value: object, lowest: int, highest: int) -> None:
+    if not isinstance(value, int) or isinstance(value, bool) or not lowest <= value <= highest:
+        raise ConfigError(f"{name}={value!r} must be a whole number from {lowest} to {highest}")
+
+
+def check_job_id(name: str, value: str) -> None:
+    check_name(f"{name} (EVERSTEP_JOB_ID)", value, JOB_ID_CHARS_MAX)
+
+
+def check_token(name: str, token: bytes | None) -> None:
+    """The error message never contains the value."""
+    if token is not None and not TOKEN_BYTES_MIN <= len(token) <= TOKEN_BYTES_MAX:
+        raise ConfigError(
+            f"{name} has {len(token)} bytes; a job token has {TOKEN_BYTES_MIN} to {TOKEN_BYTES_MAX}. Make one with: "
+            "(umask 077; head -c 32 /dev/urandom | base64 > token)"
+        )
+
+
+def check_name(name: str, value: str, chars_max: int) -> None:
+    if not 0 < len(value) <= chars_max or not value.isprintable() or value != value.strip():
+        raise ConfigError(
+            f"{name}={value[:chars_max]!r} must have 1 to {chars_max} printable characters"
+        )
+
+
+def count_in(env: Mapping[str, str], variable: str) -> int:
+    """Return the variable's whole number, or 0 where it is not set. Raises ConfigError."""
+    return spelling.COUNT.of(spelling.variable(env, variable) or "0", variable)
+
+
+def name_in(env: Mapping[str, str], variable: str) -> str:
+    """Return the name that the variable has, or "" where it is not set."""
+    return spelling.NAME.of(spelling.variable(env, variable), variable)
+
+
+def _flag_in(env: Mapping[str, str], variable: str, default: str) -> bool:
+    return spelling.FLAG.of(spelling.variable(env, variable) or default, variable)
