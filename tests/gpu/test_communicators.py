@@ -6,16 +6,16 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 import torch
-from everstep.torch_version import release_of
-from everstep.train.module_buffers import ModuleBuffers
 
 from everstep.collectives.nccl import NcclProcessGroup, check_nccl
 from everstep.collectives.process_group import Membership, ReduceOp
 from everstep.collectives.store import HostedStore, connect_store
 from everstep.core.types import QuorumId, host_and_port
 from everstep.engine.buckets import BUCKET_BYTES
+from everstep.engine.module_buffers import ModuleBuffers
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
 from everstep.settings.config import NCCL_VARIABLES
+from everstep.settings.torch_version import release_of
 from tests import fakegpu
 from tests.gpu import EMULATED
 from tests.support.waiting import wait_until
