@@ -22,7 +22,7 @@ from everstep.core.status.ledger import Spent
 from tests.link.parties import hello
 
 OLD, NEW = "0.3.0", "0.4.0"
-GRACE_S = 20.0
+WAITS_S = 60.0
 CONFIG = JobConfig(job_id="job", lighthouse="lh", history="h", heartbeat_timeout_s=1000.0)
 
 
@@ -41,7 +41,7 @@ class Job:
 
     def come(self, name: str, *releases: str) -> int:
         self._links += 1
-        fields = {"nonce": str(self._links), "releases": releases, "drain_grace_s": GRACE_S}
+        fields = {"nonce": str(self._links), "releases": releases, "drain_grace_s": 20.0}
         said = msgspec.structs.replace(
             hello(name), expected_replicas=self._groups, store="host:1", **fields
         )
@@ -127,7 +127,7 @@ def test_the_last_group_that_an_operator_drains_waits_for_a_successor_but_not_fo
     job = Job()
     last = job.come("a", OLD)
     job.receive(DrainGroup("a"))
-    job.wait(GRACE_S - 1)
+    job.wait(WAITS_S - 1)
     assert not leaves(job, last)
     job.wait(2.0)
     assert leaves(job, last)
@@ -137,9 +137,9 @@ def test_a_successor_enters_beside_the_group_that_was_drained() -> None:
     job = Job()
     last = job.come("a", OLD)
     job.receive(DrainGroup("a"))
-    job.wait(GRACE_S / 2)
+    job.wait(WAITS_S / 2)
     job.come("b", OLD)
-    job.wait(GRACE_S)
+    job.wait(WAITS_S)
     (proposal,) = job.sent(last, Proposal)
     assert (proposal.members.removed, len(proposal.members.added)) == ((), 1)
 

@@ -31,7 +31,7 @@ def release_of(name: str) -> str:
 class OfARelease(Process):
     def __init__(self, world: World, name: str, config: ReplicaConfig, initial: Weights) -> None:
         # With a grace, a last group that the operator drains waits for a successor, too.
-        config = dataclasses.replace(config, releases=(release_of(name),), drain_grace_s=1.0)
+        config = dataclasses.replace(config, releases=(release_of(name),), drain_grace_s=1 / 3)
         super().__init__(world, name, config, initial)
         if release_of(name) == "0.4.0":
             world.after(TAKEN_BACK_AFTER_S, lambda: world.exited(self))

@@ -118,7 +118,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     round: FailureRound = NO_ROUND  # the newest that it has answered; it ignores older ones
     # The releases of Everstep that its ranks run, sorted, each once. Release 0.2.0 names none.
     releases: tuple[str, ...] = ()
-    # So long it stays for a successor, if an operator drains it and it alone holds the state.
+    # It sets how long the group stays for a successor, if an operator drains it as the last one.
     drain_grace_s: Seconds = 0.0
 
 

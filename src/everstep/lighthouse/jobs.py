@@ -140,8 +140,8 @@ class Jobs:
             case "drain":
                 job.receive(DrainGroup(name))
                 said = (
-                    f"group {name} leaves at a step boundary; if it is the last one, it waits its "
-                    "drain_grace_s (20 s) for a group to take its state over, and else the job ends"
+                    f"group {name} leaves at a step boundary; if it is the last one, it waits a "
+                    "minute by default for a group to take its state over, and else the job ends"
                 )
             case "stop":
                 for group in members:

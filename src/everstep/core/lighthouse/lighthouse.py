@@ -72,6 +72,8 @@ class KeepState(msgspec.Struct, frozen=True):
 
 Event = LinkClosed | LinkMessage | StartNewHistory | DrainGroup | KeepState
 
+# A successor has to start first, so the last group waits this many times its grace for one.
+SUCCESSOR_GRACES = 3
 ENDED_MEANWHILE = Refused(RefusalCode.JOB_ENDED, "the job ended while this group was joining it")
 
 
@@ -326,7 +328,8 @@ class LighthouseMachine:
                 out += self._changes.try_grant(now)
             else:
                 peer = None if request.is_stop else self._roster.of(member)
-                out += self._drain(member, now, peer.hello.drain_grace_s if peer else 0.0)
+                grace_s = peer.hello.drain_grace_s if peer else 0.0
+                out += self._drain(member, now, SUCCESSOR_GRACES * grace_s)
         return out
 
     def _drain(self, member: MemberId, now: float, successor_s: float = 0.0) -> list[Effect]:
