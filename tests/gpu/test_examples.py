@@ -5,6 +5,7 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
 import torch
 
 from tests.gpu import EMULATED
@@ -27,7 +28,11 @@ def start(spawn: Spawner, folder: Path, example: str, *arguments: str, **environ
 
 def kill_a_worker(agent: Spawned) -> None:
     """Both must be using NCCL, whose emulation has sockets with this name."""
-    workers = [it.pid for it in proc.descendants(agent.pid) if "-u " in proc.command_line(it.pid)]
+    workers = [
+        it.pid
+        for it in proc.descendants(agent.pid)
+        if f"-u {ROOT}/examples/" in proc.command_line(it.pid)
+    ]
     assert len(workers) == 2, agent.output()
     sockets = Path("/proc/net/unix").read_text()
     assert any(f"@fakegpu-{pid}-" in sockets for pid in workers)
@@ -51,10 +56,29 @@ def test_the_lightning_example_trains_on_gpus(spawn: Spawner, tmp_path: Path) ->
     assert all(tensor.is_cuda for tensor in saved["state_dict"].values())
 
 
-def test_the_hugging_face_example_trains_on_gpus(spawn: Spawner, tmp_path: Path) -> None:
+def save_small_gpt2(folder: Path) -> None:
+    from tokenizers.pre_tokenizers import ByteLevel
+    from transformers import GPT2Config, GPT2LMHeadModel, GPT2Tokenizer
+    from transformers.utils.logging import disable_progress_bar
+
+    disable_progress_bar()  # it would leave a thread behind
+    words = ["<|endoftext|>", *sorted(ByteLevel.alphabet())]
+    vocabulary = {word: number for number, word in enumerate(words)}
+    GPT2Tokenizer(vocab=vocabulary, merges=[]).save_pretrained(folder)
+    sizes = {"n_positions": 64, "n_embd": 32, "n_layer": 1, "n_head": 2}
+    config = GPT2Config(vocab_size=len(words), bos_token_id=0, eos_token_id=0, **sizes)
+    GPT2LMHeadModel(config).save_pretrained(folder)
+
+
+def test_the_hugging_face_example_trains_on_gpus(
+    spawn: Spawner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The real model is too slow here. transformers prefers a folder of that name to a download.
+    save_small_gpt2(tmp_path / "distilbert/distilgpt2")
+    monkeypatch.chdir(tmp_path)
     text, tuned = tmp_path / "text.txt", tmp_path / "tuned"
     song = "{} green bottles are hanging on the wall, and if one of them should accidentally fall\n"
-    text.write_text("".join(map(song.format, range(72))))
+    text.write_text("".join(map(song.format, range(480))))
     cache = {"HF_DATASETS_CACHE": str(tmp_path / "datasets")}
     agent = start(spawn, tmp_path, "huggingface.py", str(tuned), str(text), **cache)
     agent.expect_line("'loss'", DEADLINE_S)
