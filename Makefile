@@ -138,7 +138,7 @@ compat: ## the tests on each of COMPAT_PYTHONS that is installed (pythonX.Y, or 
 	echo "== the tests pass on Python$$ran"
 
 BENCHES := steady_state checkpoints comparison sharded recovery live_recovery failures lighthouse rendezvous restart monitor inprocess
-bench: $(STAMP) ## print the README's tables again; `make bench-rival` beside torchft
+bench: $(STAMP) ## measure the tables of docs/benchmarks.md again; `make bench-rival` beside torchft
 	@for bench in $(BENCHES); do echo "== bench/$$bench.py"; $(PY) bench/$$bench.py; done
 	@echo "== python -m tests.simulator --groups 100000"; $(PY) -m tests.simulator --groups 100000
 
@@ -177,21 +177,20 @@ gpu-emulated: $(EMULATED_TORCHES:%=.venv-gpu/%/.installed) ## the GPU tests and 
 gpu-wheels: $(STAMP) ## fill wheels/ with what `make gpu` may miss on a machine without a network
 	$(PY) bench/gpu.py --fetch-wheels
 
-docs: $(STAMP) ## regenerate the tables of docs/ from the code
+docs: $(STAMP) ## regenerate the API page and the tables of docs/ from the code
 	$(PY) docs/generate.py
 
 # An environment of its own: what builds the pages is no dependency of Everstep.
 .venv-site/.installed: pyproject.toml
 	rm -rf .venv-site
 	python3 -m venv .venv-site
-	.venv-site/bin/python -m pip install --quiet --disable-pip-version-check 'mkdocs-material>=9.5,<10' 'mkdocstrings-python>=1.12'
+	.venv-site/bin/python -m pip install --quiet --disable-pip-version-check 'mkdocs-material>=9.5,<10'
 	touch $@
 
 # The pages link to each other as they do in the repository, so the site is made of links to its files.
-site: $(STAMP) .venv-site/.installed ## the documentation as a web site with search, in build/site
+site: .venv-site/.installed ## the documentation as a web site with search, in build/site
 	rm -rf build/pages && mkdir -p build/pages
 	ln -s $(addprefix $(CURDIR)/,README.md CHANGELOG.md CONTRIBUTING.md LICENSE docs examples) build/pages
-	$(PY) docs/generate.py --reference build/pages/reference.md
 	NO_MKDOCS_2_WARNING=1 .venv-site/bin/mkdocs build --strict --quiet
 	@echo "build/site is ready: python3 -m http.server -d build/site"
 

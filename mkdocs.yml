@@ -19,55 +19,38 @@ markdown_extensions:
       slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # anchors as GitHub makes them
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [src]
-          options: { show_root_heading: true, show_root_full_path: false, show_source: false, members_order: source, heading_level: 2 }
 validation: { links: { anchors: warn } }
 nav:
-  - Start: README.md
+  - Start:
+      - README.md
+      - docs/how-it-works.md
   - Write a script:
-      - docs/rules.md
+      - docs/training-loop.md
       - docs/data.md
-      - docs/validation.md
       - docs/checkpoints.md
       - docs/sharded.md
       - docs/diloco.md
-      - docs/huggingface.md
-      - docs/lightning.md
-      - docs/torchtitan.md
-      - docs/in-process.md
-      - docs/gpu.md
-      - docs/gpu-emulation.md
-      - docs/migrating-from-torchft.md
+      - docs/trainers.md
+      - docs/restart-in-process.md
   - Run a job:
-      - docs/deploy.md
-      - docs/launcher.md
-      - docs/values.md
-      - docs/groups.md
-      - docs/clusters.md
-      - docs/scale.md
-      - docs/security.md
+      - docs/run.md
+      - docs/gpu.md
+      - docs/lighthouse.md
       - docs/observability.md
-      - docs/troubleshooting.md
-      - docs/upgrade.md
   - When something fails:
       - docs/failures.md
       - docs/hangs.md
-      - docs/restarts.md
-      - docs/exit-codes.md
-      - docs/comparison.md
-      - docs/promises.md
+      - docs/troubleshooting.md
   - Look up:
+      - docs/command-line.md
       - docs/api.md
-      - Reference: reference.md
       - docs/benchmarks.md
-      - Changelog: CHANGELOG.md
+      - docs/from-torchft.md
+      - docs/from-torchrun-and-nvidia.md
+      - CHANGELOG.md
   - Change Everstep:
       - CONTRIBUTING.md
       - docs/ARCHITECTURE.md
       - docs/protocol.md
-      - docs/rendezvous.md
       - docs/recovery.md
-      - docs/soak.md
+      - docs/testing.md

@@ -1,6 +1,7 @@
-"""Regenerates the tables of documents from the code: `make docs`, or `python docs/generate.py [--check]`.
+"""Regenerates parts of the manual from the code: `make docs`, or `python docs/generate.py`.
 
-A table stands between `<!-- generated: NAME -->` and `<!-- end -->`; everything else in the file is written by hand.
+A generated part stands between `<!-- generated: NAME -->` and `<!-- end -->`. Everything else in a
+page is written by hand.
 """
 
 import argparse
@@ -8,52 +9,75 @@ import ast
 import inspect
 import re
 import sys
+import textwrap
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 import everstep
-from everstep import exit_codes
-from everstep.core import messages, recovery, types
+from everstep import cli, exit_codes
+from everstep.core import messages, types
 from everstep.core.lighthouse import agents, lighthouse_state
 from everstep.core.lighthouse.decision import resolve
-from everstep.core.member import replica, replica_events
+from everstep.core.member import replica
 from everstep.core.member.replica_state import TRANSITIONS, Turn
 from everstep.core.rendezvous import node as nodes
-from everstep.core.rendezvous import node_messages, rendezvous_nodes
-from everstep.core.status import ledger
+from everstep.core.rendezvous import rendezvous_nodes
 from everstep.core.types import Action, LineageEntry, MemberId, Phase, QuorumId, Report, genesis
 from everstep.launcher.option_table import OPTIONS, Option
 from everstep.link import auth, client, codec, server
 
 DOCS = Path(__file__).parent
 BLOCK = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+SIGNATURE_WIDTH = 100
+
+# The public names in the order of the API page, each with the methods that are for users.
+API = {
+    "Manager": (
+        "steps is_main current_step register register_state_dict_fn section evaluate allreduce "
+        "process_group metrics report_error errored num_participants participating_rank "
+        "is_participating batches_committed start_step should_commit state_dict load_state_dict "
+        "start drain shutdown"
+    ),
+    "DistributedDataParallel": "no_sync",
+    "Optimizer": "step",
+    "StepResult": "",
+    "DistributedSampler": "epochs batches steps epoch set_epoch",
+    "ShardedLoader": "steps",
+    "Checkpointer": "",
+    "RngState": "",
+    "DiLoCo": "step",
+    "LocalSGD": "",
+    "restartable": "",
+    "Attempt": "",
+    "heartbeat": "",
+    "section": "",
+    "subscribe_events": "",
+    "subscribe_failures": "",
+    "Subscription": "next cursor close",
+    "JobEvent": "",
+    "EventKind": "",
+    "Lighthouse": "in_thread",
+    "LighthouseSettings": "",
+    "configure_logging": "",
+}
+# Everstep makes these objects itself, so users need their fields and not their constructors.
+RESULTS = ("StepResult", "Attempt", "Subscription", "JobEvent", "EventKind")
 
 
 def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
-        "--check", action="store_true", help="change nothing; exit 1 when the file is stale"
-    )
-    parser.add_argument(
-        "--reference", type=Path, help="write the page of all public names for `make site`, and end"
+        "--check", action="store_true", help="Change nothing, and exit with 1 if a page is stale."
     )
     args = parser.parse_args(argv)
-    if args.reference:
-        names = "".join(
-            f"::: everstep.{name}\n\n" for name in everstep.__all__ if not name.startswith("_")
-        )
-        args.reference.write_text(
-            f"# Reference\n\n`import everstep as es`\n\n{names}", encoding="utf-8"
-        )
-        return 0
     is_stale = False
     for name, blocks in DOCUMENTS.items():
         path = DOCS / name
         text = path.read_text(encoding="utf-8")
         fresh = rendered(name, text, blocks)
         if args.check and text != fresh:
-            sys.stderr.write(f"{name} is stale: run `make docs`\n")
+            sys.stderr.write(f"{name} is stale: run `python docs/generate.py`\n")
             is_stale = True
         elif not args.check:
             path.write_text(fresh, encoding="utf-8")
@@ -61,7 +85,7 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def rendered(name: str, text: str, blocks: dict[str, Callable[[], Iterator[str]]]) -> str:
-    """`text` with every generated block made anew. A block that nobody knows, or that is missing, is an error."""
+    """Return `text` with all generated parts replaced. An unknown or missing part is an error."""
     seen = [block for _, block, _ in BLOCK.findall(text)]
     if sorted(seen) != sorted(blocks):
         raise SystemExit(f"{name} has the blocks {sorted(seen)}, expected {sorted(blocks)}")
@@ -72,102 +96,147 @@ def rendered(name: str, text: str, blocks: dict[str, Callable[[], Iterator[str]]
     return BLOCK.sub(fill, text)
 
 
-# ---- messages and values
+# ---- the API
 
 
-def _handshake() -> Iterator[str]:
-    yield from _structs([auth.Challenge, auth.Answer, auth.Accepted])
-
-
-def _to_lighthouse() -> Iterator[str]:
-    yield from _structs(messages.ToLighthouse.__args__)
-
-
-def _to_member() -> Iterator[str]:
-    yield from _structs(messages.ToMember.__args__)
-
-
-def _from_node() -> Iterator[str]:
-    yield from _structs(node_messages.FromNode.__args__)
-
-
-def _to_node() -> Iterator[str]:
-    yield from _structs(node_messages.ToNode.__args__)
-
-
-def _node_values() -> Iterator[str]:
-    yield from _structs(
-        [
-            node_messages.NodeSpec,
-            node_messages.RoundInfo,
-            node_messages.ExcludedNode,
-            types.RendezvousRound,
-        ]
-    )
-    for kind in (
-        node_messages.NodeRefusal,
-        node_messages.RankNews,
-    ):
+def _api() -> Iterator[str]:
+    for name, methods in API.items():
+        yield from _public_name(name, methods.split())
         yield ""
-        yield f"### {kind.__name__}"
+    others = [name for name in everstep.__all__ if name not in API and not name.startswith("_")]
+    rows = []
+    for name in others:
+        error = getattr(everstep, name)
+        if not (inspect.isclass(error) and issubclass(error, BaseException)):
+            raise SystemExit(f"es.{name} is missing in the table API of docs/generate.py")
+        rows.append((f"`{name}`", " ".join(_documented(error, name).split())))
+    yield from ("## Exceptions", "")
+    yield from _table(("exception", "meaning"), rows)
+
+
+def _public_name(name: str, methods: list[str]) -> Iterator[str]:
+    public = getattr(everstep, name)
+    yield from (f"## {name}", "")
+    if name not in RESULTS:
+        call = f"es.{name}{_parameters(public)}"
+        yield "```text"
+        yield from textwrap.wrap(call, SIGNATURE_WIDTH, subsequent_indent="    ")
+        yield from ("```", "")
+    yield _documented(public, name)
+    if name == "EventKind":
+        kinds = ", ".join(f"`{kind.value}`" for kind in public)
+        yield ""
+        yield from textwrap.wrap(f"The values are {kinds}.", 120, break_on_hyphens=False)
+    if methods:
         yield ""
         yield from _table(
-            ("value", ""), [(f"`{value}`", comment) for _, value, comment in _choices(kind)]
+            ("method or property", "meaning"), [_member(public, it) for it in methods]
         )
 
 
-def _values() -> Iterator[str]:
-    kinds = [
-        "Report",
-        "Quorum",
-        "Member",
-        "MemberId",
-        "QuorumId",
-        "FailureRound",
-        "Lineage",
-        "LineageEntry",
+def _member(owner: type, name: str) -> tuple[str, str]:
+    """Return how a method or a property is written, and the first paragraph of its docstring."""
+    member = getattr(owner, name)
+    written = name + _parameters(member) if callable(member) else name
+    summary, _, _ = _documented(member, f"{owner.__name__}.{name}").partition("\n\n")
+    return f"`{written}`", " ".join(summary.split())
+
+
+def _documented(thing: object, name: str) -> str:
+    text = inspect.getdoc(thing)
+    if not text:
+        raise SystemExit(f"es.{name} is for users, so it needs a docstring")
+    return text
+
+
+def _parameters(function: Callable[..., object]) -> str:
+    """Return the parameters with their defaults, but without annotations."""
+    parameters = [
+        parameter.replace(annotation=inspect.Parameter.empty, default=_shown(parameter.default))
+        for parameter in inspect.signature(function).parameters.values()
+        if parameter.name != "self"
     ]
-    told = [ledger.Spent, recovery.RecoveryReport]
-    yield from _structs([messages.MembersChange, *(getattr(types, kind) for kind in kinds), *told])
+    return str(inspect.Signature(parameters)).replace("=Ellipsis", "=...")
 
 
-def _structs(kinds: Iterable[Any]) -> Iterator[str]:
-    for index, kind in enumerate(kinds):
-        if index:
-            yield ""
-        config = kind.__struct_config__
-        tag = f', `type: "{config.tag}"`' if config.tag is not None else ""
-        form = "array" if config.array_like else f"map{tag}"
-        yield f"### {kind.__name__} ({form})"
-        yield ""
-        if _docstring(kind):
-            yield _docstring(kind)
-            yield ""
-        rows = [
-            (f"`{name}`", f"`{kind_}`", default, comment)
-            for name, kind_, default, comment in _fields(kind)
-        ]
-        if rows:
-            yield from _table(("field", "type", "default", ""), rows)
-        else:
-            yield "No fields."
+def _shown(default: object) -> object:
+    """Replace a function by dots, because its `repr` has an address in it."""
+    return ... if callable(default) and default is not inspect.Parameter.empty else default
 
 
-def _fields(kind: Any) -> Iterator[tuple[str, str, str, str]]:
-    """Name, type, default and the comment beside it, as they stand in the source."""
-    lines = inspect.getsource(kind).splitlines()
-    for node in _body(kind):
-        if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
-            default = f"`{ast.unparse(node.value)}`" if node.value is not None else "required"
-            yield (
-                node.target.id,
-                ast.unparse(node.annotation).strip("'"),
-                default,
-                _comment(lines, node),
-            )
+# ---- the command line
 
 
-# ---- the member
+def _our_options() -> Iterator[str]:
+    ours = [option for option in OPTIONS if option.of == "everstep"]
+    rows = [(_flags(it), f"`{it.variable}`", _default(it), it.explained) for it in ours]
+    yield from _table(("option", "variable", "default", "meaning"), rows)
+
+
+def _torchrun_options() -> Iterator[str]:
+    yield from _options_of("torchrun")
+    needless = [_flags(it) for it in OPTIONS if it.of == "torchrun" and not it.has_effect]
+    yield from ("", f"These have no effect: {', '.join(needless)}.")
+
+
+def _options_of(owner: str) -> Iterator[str]:
+    options = [option for option in OPTIONS if option.of == owner and option.has_effect]
+    rows = [(_flags(it), _default(it), it.explained) for it in options]
+    yield from _table(("option", "default", "meaning"), rows)
+
+
+def _flags(option: Option) -> str:
+    return ", ".join(f"`{flag}`" for flag in option.usual_flags)
+
+
+def _default(option: Option) -> str:
+    if option.otherwise or option.is_switch or not option.default:
+        return option.otherwise
+    return f"`{option.default}`"
+
+
+def _commands() -> Iterator[str]:
+    """Yield a table of all commands, and the options that many share, and the lighthouse's."""
+    rows = []
+    for name, (command, options) in cli.COMMANDS.items():
+        if name in cli.FORMER_COMMANDS:
+            continue
+        is_of_a_job = all(option in options for option in cli.OF_A_JOB)
+        own = [it for it in options if not (is_of_a_job and it in cli.OF_A_JOB)]
+        positionals = [_written(it) for it in own if not it[0][0].startswith("-")]
+        usage = " ".join(["everstep", name, *positionals, *["[JOB OPTIONS]"] * is_of_a_job])
+        flags = [f"`{_written(it)}`: {it[1]['help']}" for it in own if it[0][0].startswith("-")]
+        said = "See [below](#everstep-lighthouse)." if name == "lighthouse" else " ".join(flags)
+        rows.append((f"`{usage}`", " ".join(_documented(command, name).split()), said))
+    yield from _table(("command", "what it does", "options"), rows)
+    yield from ("", "### Job options", "")
+    yield from _argparse_options(cli.OF_A_JOB)
+    yield from ("", "### everstep lighthouse", "")
+    yield from _argparse_options(cli.COMMANDS["lighthouse"][1])
+
+
+def _argparse_options(options: Iterable[cli.Option]) -> Iterator[str]:
+    shown = [option for option in options if option[1]["help"] != argparse.SUPPRESS]
+    yield from _table(("option", "meaning"), [(f"`{_written(it)}`", it[1]["help"]) for it in shown])
+
+
+def _written(option: cli.Option) -> str:
+    """Return an option or an argument as a line of usage shows it."""
+    flags, how = option
+    value = how.get("metavar") or "|".join(how.get("choices", ())) or flags[-1].strip("-").upper()
+    if not flags[0].startswith("-"):
+        return f"[{value}]" if "nargs" in how else value
+    return flags[-1] if how.get("action") == "store_true" else f"{flags[-1]} {value}"
+
+
+def _exit_codes() -> Iterator[str]:
+    kind = exit_codes.ExitCode
+    rows = [(str(value), f"`{name}`", comment) for name, value, comment in _choices(kind)]
+    signals = "Signal n killed the process: 137 is SIGKILL, 139 is SIGSEGV, and 143 is SIGTERM."
+    yield from _table(("code", "`ExitCode`", "meaning"), [*rows, ("128+n", "", signals)])
+
+
+# ---- the protocol
 
 
 def _phases() -> Iterator[str]:
@@ -184,21 +253,6 @@ def _transitions() -> Iterator[str]:
         ]
         rows.append((f"`{turn.name}`", *cells, turn.value))
     yield from _table(("turn", *(f"in {phase.name}" for phase in Phase), "when"), rows)
-
-
-def _moves() -> Iterator[str]:
-    rows = [(f"`{kind.__name__}`", _docstring(kind)) for kind in replica_events.Move.__args__]
-    yield from _table(("move", "the training thread"), rows)
-
-
-def _events() -> Iterator[str]:
-    rows = [
-        (f"`{kind.__name__}`", _docstring(kind)) for kind in replica_events.ReplicaEvent.__args__
-    ]
-    yield from _table(("event", "when"), rows)
-
-
-# ---- decisions
 
 
 def _actions() -> Iterator[str]:
@@ -295,52 +349,6 @@ def _limits() -> Iterator[str]:
     yield from _table(("limit", "value", "of what"), rows)
 
 
-# ---- the launcher
-
-
-def _torchrun_options() -> Iterator[str]:
-    rows = [(_flags(o), _default(o), _explained(o)) for o in OPTIONS if o.of == "torchrun"]
-    yield from _table(("option", "default", "under `everstep run`"), rows)
-
-
-def _our_options() -> Iterator[str]:
-    ours = [option for option in OPTIONS if option.of == "everstep"]
-    rows = [(_flags(o), f"`{o.variable}`", _default(o), _explained(o)) for o in ours]
-    yield from _table(("option", "variable", "default", ""), rows)
-
-
-def _ft_launcher_options() -> Iterator[str]:
-    """Those of which the same is to be said share a row."""
-    flags: dict[tuple[str, str, str], list[str]] = {}
-    for option in (one for one in OPTIONS if one.of == "ft_launcher"):
-        flags.setdefault((option.kind.said, _default(option), _explained(option)), []).append(
-            _flags(option)
-        )
-    rows = [(", ".join(names), *said) for said, names in flags.items()]
-    yield from _table(("option", "value", "default", ""), rows)
-
-
-def _flags(option: Option) -> str:
-    return ", ".join(f"`{flag}`" for flag in option.usual_flags)
-
-
-def _explained(option: Option) -> str:
-    return option.explained if option.has_effect else f"Without effect. {option.explained}"
-
-
-def _default(option: Option) -> str:
-    return f"`{option.default}`" if option.default and not option.is_switch else option.otherwise
-
-
-def _exit_codes() -> Iterator[str]:
-    kind = exit_codes.ExitCode
-    rows = [(str(value), f"`{name}`", comment) for name, value, comment in _choices(kind)]
-    rows.append(
-        ("128+n", "", "signal n ended it: 137 is SIGKILL, 143 SIGTERM, 139 a segmentation fault")
-    )
-    yield from _table(("code", "`ExitCode`", "means"), rows)
-
-
 # ---- reading source, writing Markdown
 
 
@@ -373,12 +381,6 @@ def _comment(lines: list[str], node: ast.stmt) -> str:
     return " ".join(above)
 
 
-def _docstring(kind: Any) -> str:
-    """In one line; a generated one (a dataclass's signature) is none."""
-    text = kind.__doc__ or ""
-    return "" if text.startswith(f"{kind.__name__}(") else " ".join(text.split())
-
-
 def _table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> Iterator[str]:
     yield "| " + " | ".join(head) + " |"
     yield "|" + "---|" * len(head)
@@ -386,29 +388,24 @@ def _table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> Iterator[s
         yield "| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |"
 
 
-PROTOCOL: dict[str, Callable[[], Iterator[str]]] = {
-    "handshake": _handshake,
-    "to_lighthouse": _to_lighthouse,
-    "to_member": _to_member,
-    "values": _values,
-    "from_node": _from_node,
-    "to_node": _to_node,
-    "node_values": _node_values,
-    "phases": _phases,
-    "transitions": _transitions,
-    "moves": _moves,
-    "events": _events,
-    "actions": _actions,
-    "resolutions": _resolutions,
-    "causes": _causes,
-    "refusals": _refusals,
-    "limits": _limits,
-}
-DOCUMENTS = {
-    "protocol.md": PROTOCOL,
-    "launcher.md": {"torchrun_options": _torchrun_options, "our_options": _our_options},
-    "hangs.md": {"ft_launcher_options": _ft_launcher_options},
-    "exit-codes.md": {"exit_codes": _exit_codes},
+DOCUMENTS: dict[str, dict[str, Callable[[], Iterator[str]]]] = {
+    "api.md": {"api": _api},
+    "command-line.md": {
+        "exit_codes": _exit_codes,
+        "our_options": _our_options,
+        "torchrun_options": _torchrun_options,
+        "ft_launcher_options": lambda: _options_of("ft_launcher"),
+        "commands": _commands,
+    },
+    "protocol.md": {
+        "phases": _phases,
+        "transitions": _transitions,
+        "actions": _actions,
+        "resolutions": _resolutions,
+        "causes": _causes,
+        "refusals": _refusals,
+        "limits": _limits,
+    },
 }
 
 if __name__ == "__main__":

@@ -2,7 +2,6 @@
 
 import ast
 import dataclasses
-import inspect
 import json
 import os
 import re
@@ -10,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from everstep.settings import config
+import everstep
+from everstep.manual import pages
+from everstep.settings.rendezvous_conf import RendezvousConf
 from tests.support.processes import Spawner
 
 ROOT = Path(__file__).parents[1]
@@ -18,10 +19,12 @@ DOCS = [
     ROOT / "README.md",
     ROOT / "CHANGELOG.md",
     ROOT / "CONTRIBUTING.md",
-    *sorted((ROOT / "docs").rglob("*.md")),
+    *sorted((ROOT / "docs").glob("*.md")),
+    *sorted((ROOT / "examples").glob("*/README.md")),
 ]
 IDS = [path.relative_to(ROOT).as_posix() for path in DOCS]
-GUIDE = "\n".join(path.read_text(encoding="utf-8") for path in DOCS if path.name != "CHANGELOG.md")
+# Their Python blocks run, each after the first block of the first page.
+PAGES_THAT_RUN = ("training-loop", "data", "checkpoints", "diloco", "from-torchft")
 STEPS = 20
 CORE = [ROOT / "src/everstep/core", *(ROOT / "src/everstep/core").glob("*/")]
 
@@ -77,7 +80,7 @@ def test_links_between_documents_lead_somewhere(path: Path) -> None:
 def test_files_and_names_of_the_source_that_a_document_mentions_exist(path: Path) -> None:
     text = path.read_text(encoding="utf-8")
     for name in re.findall(r"`((?:[\w-]+/)*[\w-]+\.py)(?:`|: )", text):
-        places = [ROOT, ROOT / "src/everstep", ROOT / "src", *CORE]
+        places = [ROOT, path.parent, ROOT / "src/everstep", ROOT / "src", *CORE]
         assert any((place / name).is_file() for place in places), f"{path.name} mentions {name}"
     for name, function in re.findall(r"`([\w/]+\.py): (\w+)`", text):
         file = next(
@@ -88,11 +91,40 @@ def test_files_and_names_of_the_source_that_a_document_mentions_exist(path: Path
         )
 
 
-def test_the_documents_list_every_variable_that_the_settings_read() -> None:
-    of_ours = r'"((?:EVERSTEP|REPLICA|NUM|MASTER)_[A-Z_]+|RANK|WORLD_SIZE)"'
-    names = {*re.findall(of_ours, inspect.getsource(config))}
-    assert {"EVERSTEP_LIGHTHOUSE", "REPLICA_GROUP_ID", "WORLD_SIZE"} <= names
-    assert {name for name in names if f"`{name}`" not in GUIDE} == set()
+def test_the_command_line_page_lists_every_variable_and_every_key_of_the_rendezvous() -> None:
+    of_ours = r'"((?:EVERSTEP|REPLICA|NUM|MASTER)_[A-Z_]*[A-Z]|RANK|WORLD_SIZE)"'
+    source = "".join(file.read_text(encoding="utf-8") for file in (ROOT / "src").rglob("*.py"))
+    names = {*re.findall(of_ours, source), *RendezvousConf.__dataclass_fields__}
+    assert {"EVERSTEP_LIGHTHOUSE", "REPLICA_GROUP_ID", "WORLD_SIZE", "join_timeout"} <= names
+    page = (ROOT / "docs/command-line.md").read_text(encoding="utf-8")
+    assert {name for name in names if f"`{name}`" not in page} == set()
+
+
+def test_every_page_is_in_the_readmes_table_and_in_the_sites_menu() -> None:
+    table = (ROOT / "README.md").read_text(encoding="utf-8").partition("## The manual")[2]
+    files = {f"docs/{page.name}" for page in (ROOT / "docs").glob("*.md")}
+    for text in (table, (ROOT / "mkdocs.yml").read_text()):
+        assert set(re.findall(r"docs/[\w-]+\.md", text)) == files
+
+
+def test_every_page_and_topic_that_the_source_names_exists() -> None:
+    files = [*(ROOT / "examples").rglob("*.py"), *DOCS]
+    for file in [file for file in files if file.name != "api.md"]:
+        text = file.read_text(encoding="utf-8")
+        for page in re.findall(r"docs/[\w/-]+\.md", text):
+            assert (ROOT / page).is_file(), f"{file.name} names {page}"
+        for topic in re.findall(r"`everstep help ([a-z][\w -]*)`", text):
+            assert pages.look_up(topic, 80)
+
+
+@pytest.mark.parametrize("path", DOCS, ids=IDS)
+def test_a_page_has_no_private_words_and_tells_no_history(path: Path) -> None:
+    if path.name in ("ARCHITECTURE.md", "CHANGELOG.md"):
+        return
+    not_by_hand = r"<!-- generated.*?<!-- end -->|```.*?```|`[^`]*`"
+    prose = re.sub(not_by_hand, "", path.read_text(encoding="utf-8"), flags=re.DOTALL)
+    words = r"\b(mend(?:s|ed)?|vouch\w*|makes? way|anew|for ever|as above|since then|at first)\b"
+    assert re.findall(words, " ".join(prose.lower().split())) == []
 
 
 def test_every_make_target_of_the_readme_exists() -> None:
@@ -100,7 +132,7 @@ def test_every_make_target_of_the_readme_exists() -> None:
     mentioned = {
         name
         for path in DOCS
-        for name in re.findall(r"`?make (\w+)`", path.read_text(encoding="utf-8"))
+        for name in re.findall(r"(?:`|\n)make (\w+)(?:`|  )", path.read_text(encoding="utf-8"))
     }
     assert {"demo", "test"} <= mentioned <= targets
 
@@ -115,13 +147,10 @@ def test_the_readme_shows_the_loop_of_the_example() -> None:
         assert not line or line in example, f"README: {line!r} is not in examples/train.py"
 
 
-def test_every_public_name_is_in_the_documents() -> None:
-    import everstep
-
-    missing = [
-        name for name in everstep.__all__ if not name.startswith("_") and f"`{name}`" not in GUIDE
-    ]
-    assert missing == []
+def test_every_public_name_is_on_the_api_page() -> None:
+    page = (ROOT / "docs/api.md").read_text(encoding="utf-8")
+    entries = re.findall(r"^(?:## |\| `)(\w+)", page, flags=re.MULTILINE)
+    assert set(everstep.__all__) - set(entries) == {"__version__"}
 
 
 # ---- generated tables
@@ -136,6 +165,8 @@ def test_the_generated_tables_are_what_the_code_says(spawn: Spawner) -> None:
 
 # integrations/test_streams.py has their like
 ELSEWHERE = r"(from|import) (webdataset|datasets|streaming)"
+# Inductor needs a C++ compiler, and half a minute.
+WITHOUT_A_COMPILER = ("torch.compile(model)", 'torch.compile(model, backend="eager")')
 RUN_SNIPPETS = """
 import json, sys, traceback
 import torch
@@ -152,7 +183,7 @@ for line in sys.stdin:
 
 
 def test_every_snippet_runs_and_the_example_trains_alone(spawn: Spawner) -> None:
-    """One process runs them all, one after another; the first block of rules.md is the frame of those after it."""
+    """One process runs them all, one after another."""
     runner = spawn(
         ["-c", RUN_SNIPPETS], env={"EVERSTEP_LIGHTHOUSE": None, "TORCH_CPP_LOG_LEVEL": "ERROR"}
     )
@@ -162,12 +193,11 @@ def test_every_snippet_runs_and_the_example_trains_alone(spawn: Spawner) -> None
         f"runpy.run_path('{example}', run_name='__main__')"
     )
     programs = {example.name: run_example}
-    frame = fences(ROOT / "docs/rules.md", "python")[0].text
-    for name in ("rules", "data", "checkpoints", "validation", "migrating-from-torchft"):
+    frame = fences(ROOT / "docs/training-loop.md", "python")[0].text
+    for name in PAGES_THAT_RUN:
         path = ROOT / f"docs/{name}.md"
         programs |= {
-            f"{path.name}:{snippet.line}": frame
-            + snippet.text.replace("from torchft", "from everstep.compat.torchft")
+            f"{path.name}:{snippet.line}": frame + snippet.text.replace(*WITHOUT_A_COMPILER)
             for snippet in fences(path, "python")
             if not re.search(ELSEWHERE, snippet.text)
         }
@@ -202,7 +232,7 @@ def test_every_test_that_a_document_names_exists_and_soaks_where_it_says_so() ->
     for path in DOCS:
         for name, soak in re.findall(r"`(test_\w+)`( \(soak\))?", path.read_text(encoding="utf-8")):
             assert name in written, f"{path.name} names {name}"
-            assert path.name != "promises.md" or bool(soak) == written[name], (
+            assert path.name != "testing.md" or bool(soak) == written[name], (
                 f"{path.name}: is {name} a soak test?"
             )
             named += 1
@@ -225,18 +255,21 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
         r"kill -9 \$\(pgrep -n -f -- '-u examples/train_ddp\.py'\)",
         r"export( [A-Z_]+=\S+)+",  # test_examples, and the next
         r"REPLICA_GROUP_ID=\d (python|torchrun --standalone --nproc-per-node 1) examples/train_ddp\.py --steps \d+",
-        r"everstep (status|admit \S+)( --lighthouse \S+)?",  # lighthouse/test_command
+        r"everstep status( --(lighthouse|job) \S+)?",  # lighthouse/test_command
         # lighthouse/test_events
         r'curl -N "localhost:29520/api/v1/events\?job=default&after=oldest"',
         # lighthouse/test_command, test_status
-        r"everstep (status|top|why 1|page --token-file TOKEN( --operate)?)",
+        r"everstep (top|why 1|page)",
+        # launcher/test_launcher_documents
+        r"until everstep run .* train\.py; do|case \$\? in [\d |]+\) break ;; esac|sleep \d+|done",
         r"python -m tests\.simulator --seed 7 --trace",  # below
         # sim/test_rendezvous
         r"python -m tests\.simulator --rendezvous --(seeds 0:1000|nodes 10000)",
         r"torchrun --rdzv-backend=everstep .* script\.py",  # integrations
         r"\(umask 077; head -c 32 /dev/urandom \| base64 > token\)",
     )
-    for path in DOCS:
+    # test_example_readmes and clusters/ run the commands of the examples.
+    for path in [path for path in DOCS if "examples" not in path.relative_to(ROOT).parts]:
         for fence in fences(path, "sh"):
             for line in fence.text.splitlines():
                 command = line.partition("  #")[0].strip()
@@ -252,7 +285,7 @@ def test_the_lighthouse_takes_every_flag_that_the_documents_use(spawn: Spawner) 
     used = {
         flag
         for path in DOCS
-        for line in re.findall(r"everstep lighthouse (.*)", path.read_text(encoding="utf-8"))
+        for line in re.findall(r"everstep lighthouse ([^`\n]*)", path.read_text(encoding="utf-8"))
         for flag in re.findall(r"--[\w-]+", line)
     }
     assert {"--token-file", "--state-dir"} <= used <= offered

@@ -1,4 +1,4 @@
-"""The commands of docs/deploy.md, as they stand there, in shells: two plain groups, two under torchrun."""
+"""The commands of docs/run.md, as they stand there, in shells: a plain group, and one under torchrun."""
 
 import re
 from pathlib import Path
@@ -10,7 +10,7 @@ from tests.test_docs import fences
 
 ROOT = Path(__file__).parents[1]
 STEPS = 20
-# torchrun's agent imports torch, and so does its worker; with four groups at once that may take a while.
+# torchrun's agent imports torch, and so does its worker, which may take a while.
 DEADLINE_S = 90.0
 
 # In place of the test's python: a shell, in which the commands find this environment's programs.
@@ -23,12 +23,12 @@ os.execvp("bash", ["bash", "-euc", sys.argv[1]])
 
 
 class Shells:
-    """Runs blocks of docs/deploy.md; the only changes are the lighthouse's address, its folder, and fewer steps."""
+    """Runs blocks of docs/run.md; the only changes are the lighthouse's address, its folder, and fewer steps."""
 
     def __init__(self, spawn: Spawner, folder: Path) -> None:
         self._spawn = spawn
         self._folder = folder
-        self.blocks = [fence.text for fence in fences(ROOT / "docs/deploy.md", "sh")]
+        self.blocks = [fence.text for fence in fences(ROOT / "docs/run.md", "sh")]
         self.address = ""
 
     def find(self, pattern: str) -> list[str]:
@@ -59,18 +59,16 @@ def test_groups_train_by_the_documented_commands_plain_and_under_torchrun(
     lighthouse = shells.start_lighthouse()
     plain = shells.find(r"^REPLICA_GROUP_ID=\d python examples/train_ddp.py")
     torchrun = shells.find(r"^REPLICA_GROUP_ID=\d torchrun .*examples/train_ddp.py")
-    assert (len(plain), len(torchrun)) == (2, 2)
-    groups = [shells.open(block, EVERSTEP_JOB_ID="torchrun") for block in torchrun]
-    groups += [shells.open(block, EVERSTEP_JOB_ID="plain") for block in plain]
+    assert (len(plain), len(torchrun)) == (1, 1)
+    groups = [shells.open(block) for block in (*torchrun, *plain)]
     for group in groups:
         assert f"step {STEPS} " in group.expect_line("participants 2", deadline_s=DEADLINE_S)
     for group in groups:
         assert group.wait(DEADLINE_S) == 0, group.output()
     (status,) = shells.find("^everstep status")
-    for job in ("plain", "torchrun"):
-        answer = shells.open(status, EVERSTEP_JOB_ID=job)
-        assert answer.wait() == 0, answer.output()
-        assert f"FINISHED  step {STEPS}" in answer.stdout_path.read_text()
+    answer = shells.open(status)
+    assert answer.wait() == 0, answer.output()
+    assert f"FINISHED  step {STEPS}" in answer.stdout_path.read_text()
     lighthouse.kill(15)
     assert lighthouse.wait() == 0, lighthouse.output()
 

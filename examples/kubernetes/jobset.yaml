@@ -1,5 +1,5 @@
 # Four replica groups of two pods each, with eight GPUs in a pod. Needs JobSet (jobset.sigs.k8s.io).
-# The 16 ranks of a group hold one copy of the model: train.py shards it, or averages among them (docs/groups.md).
+# The 16 ranks of a group hold one copy of the model: train.py shards it, or averages among them (docs/sharded.md).
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:
@@ -18,7 +18,7 @@ spec:
             rules:
               - action: Ignore
                 onPodConditions: [{type: DisruptionTarget, status: "True"}]
-              - action: FailJob # and the JobSet with it. Usage, configuration, do not restart: docs/exit-codes.md
+              - action: FailJob # and the JobSet with it. Usage, configuration, do not restart: docs/command-line.md
                 onExitCodes: {containerName: agent, operator: In, values: [2, 90, 93]}
           template:
             spec:

@@ -39,7 +39,7 @@ on_each_node() { # train, and again if `everstep run` is killed
     while kill -0 $agent 2>/dev/null; do wait $agent; done # a signal ends `wait`, too
     wait $agent
     code=$?
-    case $code in 0 | 2 | 90 | 92 | 93) exit $code ;; esac # see docs/exit-codes.md
+    case $code in 0 | 2 | 90 | 92 | 93) exit $code ;; esac # see docs/command-line.md
     [ -e "$folder/unfinished" ] && exit $code
     sleep 5
   done

@@ -148,21 +148,25 @@ def _say(text: str) -> None:
     sys.stdout.flush()
 
 
-JSON = option("--json", action="store_true", help="As JSON, with everything.")
+JSON = option("--json", action="store_true", help="Print all details as JSON.")
 TOKEN_FILE = option(
-    "--token-file", type=_path, metavar="PATH", help="File of the job token, mode 0600."
+    "--token-file", type=_path, metavar="PATH", help="The file of the job token, with mode 0600."
 )
 LIGHTHOUSE = option(
     "--lighthouse",
     metavar="HOST:PORT",
-    help="One or several, or a port of this machine; EVERSTEP_LIGHTHOUSE by default.",
+    help="The lighthouse's address. Default: EVERSTEP_LIGHTHOUSE.",
 )
 TLS_CA = option(
-    "--tls-ca", type=_path, metavar="PATH", help="PEM file of authorities for an https lighthouse."
+    "--tls-ca", type=_path, metavar="PATH", help="The certificate authority of an https lighthouse."
 )
 OF_A_JOB = (
     LIGHTHOUSE,
-    option("--job", kind=spelling.NAME, help="Which job; EVERSTEP_JOB_ID, else `default`."),
+    option(
+        "--job",
+        kind=spelling.NAME,
+        help="The job's name. Default: EVERSTEP_JOB_ID, else `default`.",
+    ),
     TOKEN_FILE,
     TLS_CA,
 )
@@ -175,45 +179,51 @@ GROUP = option(
 
 
 @command(
-    option("--port", kind=addresses.PORT, help="TCP port, 29520 by default; 0 takes any free one."),
+    option("--port", kind=addresses.PORT, help="The TCP port; 0 takes a free one. Default: 29520."),
     option(
         "--bind",
-        help="Address to listen on, 127.0.0.1 by default; beyond loopback a token is required.",
+        metavar="ADDRESS",
+        help="The address to listen on. Any but loopback needs a token. Default: 127.0.0.1.",
     ),
-    option("--min-replicas", kind=spelling.COUNT, help="Commit no step with fewer replica groups."),
-    _seconds("--join-timeout", "How long to wait for groups that do not come (10)."),
-    _seconds("--heartbeat-timeout", "Silence that makes one suspect (2)."),
     option(
-        "--state-dir", type=_path, metavar="PATH", help="Where to remember jobs over a restart."
+        "--min-replicas",
+        kind=spelling.COUNT,
+        metavar="N",
+        help="Commit no step with fewer replica groups. Default: 1.",
     ),
+    _seconds("--join-timeout", "How long a new job waits for missing groups. Default: 10."),
+    _seconds("--heartbeat-timeout", "How long a group may be silent. Default: 2."),
+    option("--state-dir", type=_path, metavar="PATH", help="The folder for the jobs' journals."),
     option(
         "--state",
         kind=spelling.BARE,
         metavar="URL",
-        help="etcd://HOST:PORT/PREFIX: remember them there; any number stand by.",
+        help="Keep the journals at etcd://HOST:PORT/PREFIX, shared with other lighthouses.",
     ),
     TOKEN_FILE,
-    _seconds("--stuck-timeout", "How long one group may hold all others up."),
-    option("--tls-cert", type=_path, metavar="PATH", help="PEM file of the certificate."),
-    option("--tls-key", type=_path, metavar="PATH", help="PEM file of its key."),
+    _seconds(
+        "--stuck-timeout", "How long one group may keep all others waiting. Default: learned."
+    ),
+    option("--tls-cert", type=_path, metavar="PATH", help="The TLS certificate, as PEM."),
+    option("--tls-key", type=_path, metavar="PATH", help="The certificate's key, as PEM."),
     option(
         "--job",
         kind=spelling.NAME,
         action="append",
         dest="jobs",
-        help="Serve only this job; may be repeated.",
+        help="Serve only this job. Repeat the option for several jobs.",
     ),
     option(
         "--log-format",
         kind=spelling.WORD,
         choices=("text", "json"),
         default="text",
-        help="Of the log, on stderr.",
+        help="The format of the log on stderr. Default: text.",
     ),
     option("--crash-loop-limit", dest="former_limit", kind=spelling.COUNT, help=argparse.SUPPRESS),
 )
 def lighthouse(said: Said) -> None:
-    """Serve the links of training jobs; SIGTERM or SIGINT ends it."""
+    """Run a lighthouse for any number of jobs, until SIGTERM or Ctrl-C."""
     from everstep.lighthouse.app import serve
     from everstep.logs import configure_logging
     from everstep.settings.config import LighthouseSettings, job_token
@@ -269,7 +279,7 @@ def _ask(said: Said, request: str, **whom: str) -> None:
 
 @command(GROUP, *OF_A_JOB)
 def drain(said: Said) -> None:
-    """Let a group leave its job at a step boundary; no step fails anywhere."""
+    """Let a group leave after its current step, or give up a group that is missing."""
     _ask(said, "drain", group=said.group)
 
 
@@ -281,19 +291,19 @@ def admit(_: Said) -> None:
 
 @command(*OF_A_JOB)
 def stop(said: Said) -> None:
-    """End a job: all its groups leave at the next step boundary, and save what they save then."""
+    """Stop a job after its current step. A Checkpointer saves first."""
     _ask(said, "stop")
 
 
 @command(GROUP, *OF_A_JOB)
 def keep(said: Said) -> None:
-    """Where a job has rival states, keep the one that this group holds; the others take it over."""
+    """If a job has two states, keep this group's. The other groups copy it."""
     _ask(said, "keep", group=said.group)
 
 
 @command(*OF_A_JOB)
 def new_history(said: Said) -> None:
-    """Give up the state that a job's groups hold in memory: they end, and those started next begin a new history."""
+    """Discard the state in the groups' memory, so that the job resumes from its checkpoint."""
     _ask(said, "new-history")
 
 
@@ -305,7 +315,7 @@ def new_history(said: Said) -> None:
     *OF_A_JOB,
 )
 def nodes(said: Said) -> None:
-    """Show the nodes that are left out of a job, and why; `nodes admit NODE` lets one in again."""
+    """List a job's excluded nodes, or admit one again."""
     from everstep.link.operate import job_status
 
     if said.order:
@@ -321,25 +331,26 @@ def nodes(said: Said) -> None:
         _say("no node is excluded")
         return
     admit = target.command("nodes", "admit", next(iter(excluded)))
-    _say(f"Mend it, then let it in again: {admit}")
+    _say(f"Repair it, then let it in again: {admit}")
 
 
 # ---- what people are shown
 
 
 @command(
-    option("-f", "--follow", action="store_true", help="Go on with what happens from now on."),
+    option("-f", "--follow", action="store_true", help="Keep printing new events."),
     option(
         "--after",
+        metavar="CURSOR",
         kind=spelling.BARE,
         default="oldest",
-        help="A cursor to go on from; `oldest`, the default: all that is kept.",
+        help="Start after this cursor. Default: `oldest`.",
     ),
     JSON,
     *OF_A_JOB,
 )
 def events(said: Said) -> None:
-    """Show what happened in a job: who joined, failed and left, and every quorum."""
+    """Print a job's events, such as joins, failures and recoveries."""
     import msgspec
 
     from everstep.link.operate import Subscription
@@ -355,7 +366,7 @@ def events(said: Said) -> None:
 
 @command(JSON, *OF_A_JOB)
 def status(said: Said) -> None:
-    """Show how a job is: whether it trains, and each of its groups."""
+    """Show whether a job is training, and the state of each group."""
     import json
 
     from everstep.commands import status as shown
@@ -378,7 +389,7 @@ def status(said: Said) -> None:
 
 @command(*OF_A_JOB)
 def top(said: Said) -> None:
-    """Show how a job is, live, until Ctrl-C."""
+    """Show a live view of a job, until Ctrl-C."""
     from everstep.commands import status as shown
 
     shown.top(_target(said))
@@ -386,7 +397,7 @@ def top(said: Said) -> None:
 
 @command(GROUP, *OF_A_JOB)
 def why(said: Said) -> None:
-    """Say in three lines why a group is not training, since when, and what happens next or what to do."""
+    """Explain why a group is not training, and what to do."""
     from everstep.commands import status as shown
     from everstep.link.operate import job_status
 
@@ -396,7 +407,7 @@ def why(said: Said) -> None:
 
 @command(option("file", type=_path, help="Where to write it."), *OF_A_JOB)
 def report(said: Said) -> None:
-    """Write a job's web page into one HTML file, to keep or to send: as it is now, or how the job ended here."""
+    """Save a job's web page as one HTML file."""
     from everstep.link import local_lighthouses
     from everstep.link.operate import job_report
 
@@ -412,12 +423,12 @@ def report(said: Said) -> None:
 
 @command(
     option(
-        "--operate", action="store_true", help="With a key that may also drain, admit and stop."
+        "--operate", action="store_true", help="Print a key that can also drain, admit and stop."
     ),
     *OF_A_JOB,
 )
 def page(said: Said) -> None:
-    """Print the address of a job's web page, with a key to read it where the lighthouse has a token."""
+    """Print the address of a job's web page, with a key if it needs one."""
     from urllib.parse import quote
 
     from everstep.link.auth import http_key
@@ -441,14 +452,14 @@ def page(said: Said) -> None:
     option(
         "--node",
         action="store_true",
-        help="Say only what is broken, for --health-check. No lighthouse is needed.",
+        help="Print only faults, and need no lighthouse. This suits --health-check.",
     ),
     LIGHTHOUSE,
     TOKEN_FILE,
     TLS_CA,
 )
 def doctor(said: Said) -> int:
-    """Check this machine before a job runs on it: each finding with its remedy. Exits with 1 if a job would fail."""
+    """Check this machine, and exit with 1 if a job would fail on it."""
     from everstep.commands.doctor import examine
     from everstep.link.subscribe import target
 
@@ -470,7 +481,7 @@ def doctor(said: Said) -> int:
 
 @command(
     option("--json", action="store_true", help="Print the result as one line of JSON."),
-    option("--seed", kind=spelling.COUNT, help="Of the instant of the kill; random by default."),
+    option("--seed", kind=spelling.COUNT, help="Fix the moment of the kill. Default: random."),
 )
 def demo(said: Said) -> None:
     """Train a small GPT in 3 replica groups here, kill one, and see it come back."""

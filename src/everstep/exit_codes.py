@@ -1,4 +1,4 @@
-"""What the exit status of a process of ours says: docs/exit-codes.md has the same table."""
+"""The exit codes of Everstep's processes. The table in docs/command-line.md is made from them."""
 
 import enum
 
@@ -6,19 +6,24 @@ import enum
 class ExitCode(enum.IntEnum):
     """Of `everstep` commands, and of workers that Everstep ends. 128+n: signal n ended it, as in a shell."""
 
-    OK = 0  # done; or the group has left, as it was asked to
-    # the script failed, for a reason of its own; or what the command was asked for is not so
+    # The job is done, or the group has left on request.
+    OK = 0
+    # The script failed, or the command could not do what was asked.
     USER_CODE = 1
-    USAGE = 2  # an option that does not exist, or lacks its value
-    # an argument, a variable or the machine's set-up is wrong; starting again would not help
+    # An option does not exist, or lacks its value.
+    USAGE = 2
+    # An argument, a variable or the machine's setup is wrong. Correct it before you start again.
     CONFIGURATION = 90
-    LIGHTHOUSE_UNREACHABLE = 91  # nothing answered at the lighthouse's address in time
-    # this node was told to leave (SIGTERM, SIGUSR1) and has left; started again, the job goes on
+    # Nothing answered at the lighthouse's address in time.
+    LIGHTHOUSE_UNREACHABLE = 91
+    # This node has left after a signal or an exclusion. The training is not finished.
     DRAINED = 92
-    # what failed would fail again: a crash loop, no restarts left, a job that others have ended
+    # A restart would fail again. Fix the cause that the last line of the log names.
     DO_NOT_RESTART = 93
-    EVICTED = 94  # reserved; no process ends with it, since an evicted group joins again
-    STUCK = 95  # the training thread stood still; every thread's stack is on stderr
+    # This code is reserved, and no process exits with it.
+    EVICTED = 94
+    # The training thread hung. The stacks of all threads are on stderr.
+    STUCK = 95
 
     @property
     def should_restart(self) -> bool:

@@ -182,7 +182,7 @@ def test_the_address_of_torchfts_lighthouse_is_not_ignored(monkeypatch: pytest.M
 
 def test_a_name_that_is_missing_says_where_to_look() -> None:
     with pytest.raises(
-        ImportError, match="no LighthouseServer like torchft's: docs/migrating-from-torchft"
+        ImportError, match="no LighthouseServer like torchft's: `everstep help from-torchft`"
     ):
         from everstep.compat.torchft.coordination import LighthouseServer  # type: ignore[import-not-found]  # noqa: F401
 
@@ -195,7 +195,7 @@ def test_the_page_knows_every_public_name_of_torchft_and_every_argument_of_those
     spec = importlib.util.find_spec("torchft")
     if spec is None or spec.origin is None:
         pytest.skip("torchft is not installed: `make test-extra` sees to it")
-    page = set(re.findall(r"\w+", (ROOT / "docs/migrating-from-torchft.md").read_text()))
+    page = set(re.findall(r"\w+", (ROOT / "docs/from-torchft.md").read_text()))
     missing = []
     for file in Path(spec.origin).parent.rglob("[!_]*.py"):
         if re.search("_test|_bench|/examples/", str(file)):

@@ -305,10 +305,10 @@ def batches():
 
 
 def documented(kind: str, number: int, changed: int = 0) -> str:
-    """A block of docs/hangs.md, changed."""
-    blocks = re.findall(
-        rf"```{kind}\n(.*?)```", (ROOT / "docs/hangs.md").read_text(), flags=re.DOTALL
-    )
+    """Return a block of the pages on hangs and on NVIDIA's tools, with its changes applied."""
+    pages = ("docs/hangs.md", "docs/from-torchrun-and-nvidia.md")
+    text = "".join((ROOT / page).read_text() for page in pages)
+    blocks = re.findall(rf"```{kind}\n(.*?)```", text, flags=re.DOTALL)
     lines = blocks[number].splitlines()
     assert sum(line.startswith("+") for line in lines) == changed
     return "\n".join(line[1:] if changed else line for line in lines if not line.startswith("-"))

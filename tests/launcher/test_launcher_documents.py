@@ -18,16 +18,14 @@ ROOT = Path(__file__).parents[2]
 SBATCH = ROOT / "examples/slurm/train.sbatch"
 VARIABLE = re.compile(r"\$\{?(\w+)\}?|\$(\d)")
 ENVIRONMENT = {"folder": "/shared", "groups": "8"}
-TYPED_IN = [
-    ROOT / name
-    for name in ("docs/launcher.md", "docs/exit-codes.md", "docs/deploy.md", "README.md")
-]
+TYPED_IN = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
 
 
 def commands(text: str, name: str) -> list[list[str]]:
     """The words of every `everstep NAME` of a shell script, with its variables replaced."""
     joined = text.replace("\\\n", " ")
-    found = re.findall(rf"^(?:[^#\n]*\s)?everstep {name} ([^;|&\n]*)", joined, flags=re.MULTILINE)
+    command = rf"^(?:[^#\n]*\s)?everstep {name} ((?:'[^'\n]*'|[^;|&\n])*)"
+    found = re.findall(command, joined, flags=re.MULTILINE)
     return [shlex.split(VARIABLE.sub(_value, line), comments=True) for line in found]
 
 
@@ -183,14 +181,17 @@ def test_the_command_lines_of_a_document_are_understood(path: Path) -> None:
     blocks = re.findall(
         r"^```(?:ba)?sh\n(.*?)^```", path.read_text(), flags=re.DOTALL | re.MULTILINE
     )
-    for words in [words for block in blocks for words in commands(block, "run")]:
-        assert typed(words, {}, devices=8).said.script.endswith(".py")
+    for block in blocks:
+        exported = dict(re.findall(r"(EVERSTEP_LIGHTHOUSE)=(\S+)", block))
+        environ = exported | {"EVERSTEP_TOKEN": "a token of a job"}
+        for words in commands(block, "run"):
+            assert typed(words, environ, devices=8).said.script.endswith(".py")
 
 
 def test_the_configuration_file_of_the_document_is_one(tmp_path: Path) -> None:
     (text,) = re.findall(
         r"^```yaml\n(.*?)^```",
-        (ROOT / "docs/launcher.md").read_text(),
+        (ROOT / "docs/command-line.md").read_text(),
         flags=re.DOTALL | re.MULTILINE,
     )
     path = tmp_path / "job.yaml"
@@ -201,13 +202,14 @@ def test_the_configuration_file_of_the_document_is_one(tmp_path: Path) -> None:
 
 
 def test_the_exit_codes_to_start_again_after_are_those_of_the_code() -> None:
-    text = (ROOT / "docs/exit-codes.md").read_text()
+    text = " ".join((ROOT / "docs/command-line.md").read_text().split())
     (line,) = re.findall(
-        r"does well to do so after\n?\s*(.*?) and signals, and to leave it after (.*?):", text
+        r"after codes (.*?) and after signals\. Do not restart it automatically after (.*?):", text
     )
     again, leave = ({int(number) for number in re.findall(r"\d+", part)} for part in line)
-    assert again == {ExitCode.USER_CODE, ExitCode.LIGHTHOUSE_UNREACHABLE, ExitCode.STUCK}
-    assert leave == {*ExitCode} - again
+    in_use = {*ExitCode} - {ExitCode.EVICTED}
+    assert again == {code for code in in_use if code.should_restart}
+    assert leave == in_use - again
 
 
 def _flags(words: list[str]) -> set[str]:

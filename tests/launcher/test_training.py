@@ -218,9 +218,10 @@ def test_the_one_command_of_the_readme_trains_two_groups_through_a_kill(
 
 
 def torchrun_commands() -> list[str]:
-    """The torchrun lines of docs/deploy.md, with the variables before them."""
-    text = (ROOT / "docs/deploy.md").read_text()
-    return [line for line in text.splitlines() if " torchrun --standalone " in line]
+    """Return the torchrun line of docs/run.md with the variable before it, for two groups."""
+    text = (ROOT / "docs/run.md").read_text()
+    (line,) = [line for line in text.splitlines() if " torchrun --standalone " in line]
+    return [line.replace("REPLICA_GROUP_ID=1", f"REPLICA_GROUP_ID={group}") for group in (0, 1)]
 
 
 @pytest.mark.soak

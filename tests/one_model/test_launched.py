@@ -93,7 +93,7 @@ def test_nodes_train_one_model_and_one_that_is_pulled_out_returns_by_the_same_co
         command = (*nodes(port, 2), *option, "--nproc-per-node=2", script(tmp_path, TRAIN))
         command += (str(tmp_path), "1000000")
         first = start_agent(spawn, tmp_path, *command)
-        wait_until(lambda: "lighthouse in this agent" in stderr_of(first), DEADLINE_S)
+        wait_until(lambda: "to see this job's status" in stderr_of(first), DEADLINE_S)
         second = start_agent(spawn, tmp_path, *command)
         survivors = ranks_train(tmp_path, 4, participants=2)
         second.kill()

@@ -1,5 +1,6 @@
-"""The transport that docs/recovery.md shows works, and an Arrival gives away no state that is not whole."""
+"""The transport of the examples works, and an Arrival gives away no state that is not whole."""
 
+import runpy
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -43,9 +44,7 @@ def transfer(rank: int) -> Transfer:
 
 @pytest.fixture
 def own(tmp_path: Path) -> Iterator[Any]:
-    _, _, after = (ROOT / "docs/recovery.md").read_text().partition("```python\n")
-    shown: dict[str, Any] = {}
-    exec(after.partition("```")[0], shown)
+    shown = runpy.run_path(str(ROOT / "examples/shared_directory_transport.py"))
     transport = shown["SharedDirectory"](tmp_path)
     yield transport
     transport.close()

@@ -36,7 +36,7 @@ def offered(pages: str) -> set[str]:
             lines.add(f"default {option.name} = {default}")
     named = set(re.findall(r"\b[A-Z][A-Z_]{3,}\b", pages))
     lines.update(f"variable {name}" for name in named if "_" in name and f'"{name}"' in _source())
-    table = pages.partition("## Keys of `--rdzv-conf`")[2].partition("\n## ")[0]
+    table = pages.partition("## Keys of `--rdzv-conf`")[2].partition("\n#")[0]
     for cell in re.findall(r"^\| (`.*?) \|", table, flags=re.MULTILINE):
         lines.update(f"rdzv-conf {key}" for key in re.findall(r"`(\w+)`", cell))
     # The options of `run` have lines of their own.

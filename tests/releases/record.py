@@ -28,8 +28,10 @@ import offered_names
 import stored_jobs
 
 HERE = Path(__file__).resolve().parent
-# Each block of these pages runs after the first block of rules.md.
-PAGES_THAT_RUN = ("rules", "data", "checkpoints", "validation", "migrating-from-torchft")
+# Each block of these pages runs after the first block of the first page. Releases up to 0.2.0 have
+# the pages of the second line.
+PAGES_THAT_RUN = ("training-loop", "data", "checkpoints", "diloco", "from-torchft")
+FORMER_PAGES_THAT_RUN = ("rules", "data", "checkpoints", "validation", "migrating-from-torchft")
 NEEDS_MORE = r"(from|import) (webdataset|datasets|streaming)"
 # The links of 0.1.0 are of no later release's concern.
 HAS_ITS_OWN_PROTOCOL = "0.1.0"
@@ -60,15 +62,21 @@ def write_programs(checkout: Path, folder: Path) -> None:
     folder.mkdir()
     for example in checkout.glob("examples/**/*.py"):
         shutil.copyfile(example, folder / f"example-{example.name}.txt")
-    frame = python_blocks(checkout / "docs/rules.md")[0]
-    for name in PAGES_THAT_RUN:
+    is_former = (checkout / "docs/rules.md").exists()
+    names = FORMER_PAGES_THAT_RUN if is_former else PAGES_THAT_RUN
+    frame = python_blocks(checkout / f"docs/{names[0]}.md")[0]
+    for name in names:
         page = checkout / f"docs/{name}.md"
         blocks = python_blocks(page) if page.exists() else []
         alone = [block for block in blocks if not re.search(NEEDS_MORE, block)]
         for number, block in enumerate(alone):
             if block != frame:
                 (folder / f"{name}-{number:02}.py.txt").write_text(f"{frame}\n{block}")
-    (transport,) = [it for it in python_blocks(checkout / "docs/recovery.md") if "def offer" in it]
+    if is_former:
+        blocks = python_blocks(checkout / "docs/recovery.md")
+        (transport,) = [block for block in blocks if "def offer" in block]
+    else:
+        transport = (checkout / "examples/shared_directory_transport.py").read_text("utf-8")
     (folder / "transport.py.txt").write_text(transport)
 
 

@@ -171,7 +171,7 @@ class Checkers:
         if known != weights.value:
             raise Violation(f"I2 {process} recovered other weights at step {lineage.step}")
 
-    # ---- the loan of live state (docs/decisions/011)
+    # ---- the loan of live state (docs/recovery.md)
 
     def lent(self, process: str, lineage: Lineage, weights: Weights) -> None:
         """A donor lends the state of the step that it committed to."""

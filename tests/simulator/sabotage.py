@@ -352,7 +352,7 @@ class _DoesNotHoldBack(Reconfigurer):
 
 
 class GrantsToLeaversAlone(SabotagedLighthouse):
-    """G3 without decisions/001."""
+    """G3 without its rule for leavers."""
 
     changes_type = _DoesNotHoldBack
 
@@ -408,7 +408,7 @@ class _LeavesNobodyOut(BrokenPaths):
 
 
 class ToleratesBrokenPaths(SabotagedLighthouse):
-    """Rounds without end, and no step (decisions/009)."""
+    """Rounds without end, and no step (rule G3a)."""
 
     paths_type = _LeavesNobodyOut
 

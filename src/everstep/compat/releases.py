@@ -1,6 +1,6 @@
 """Adapts what earlier releases offered to today's code, where that takes more than a line or two.
 
-A program of an earlier release must keep working (docs/upgrade.md). It gets one line in its log
+A program of an earlier release must keep working (docs/run.md). It gets one line in its log
 that says what to write now. Every layer may import this file, so it loads none of them, and no
 torch. launcher/former_options.py does the same for the options of `everstep run`.
 """

@@ -255,7 +255,7 @@ def __getattr__(name: str) -> Any:
     if name.startswith("__"):
         raise AttributeError(name)
     raise ImportError(
-        f"Everstep has no {name} like torchft's: docs/migrating-from-torchft.md says what to write"
+        f"Everstep has no {name} like torchft's: `everstep help from-torchft` says what to write"
     )
 
 

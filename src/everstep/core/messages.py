@@ -1,4 +1,4 @@
-"""All messages between members and the lighthouse. docs/protocol.md has a table that is generated from this file.
+"""All messages between members and the lighthouse.
 
 Messages are tagged MessagePack maps. A receiver ignores unknown keys, and a key that is added later needs a default.
 A lighthouse serves workers and agents of the release before it and of the one after it. So a release

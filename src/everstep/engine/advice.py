@@ -25,7 +25,8 @@ _UNDECIDED = (
 )
 _SAME_BATCHES = (
     "all replica groups train on the same batches, so that they learn no more than one would. Draw "
-    "them by an es.DistributedSampler, or shuffle with another seed in each group (docs/data.md)"
+    "them by an es.DistributedSampler, or shuffle with another seed in each group "
+    "(`everstep help data`)"
 )
 
 

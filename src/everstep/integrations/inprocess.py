@@ -1,6 +1,6 @@
 """The names of `nvidia_resiliency_ext.inprocess`: change a script's import, and its `Wrapper` is an `es.restartable`.
 
-docs/in-process.md says what becomes of each argument. A hook is any callable that takes the `State`.
+docs/from-torchrun-and-nvidia.md says what becomes of each argument. A hook is any callable that takes the `State`.
 """
 
 import contextlib

@@ -354,7 +354,7 @@ class FaultToleranceCallback(import_lightning("callbacks").Callback):  # type: i
     was learned about their lengths is saved with the checkpoints, and restored from them.
 
     `calculate_timeouts`: save what was learned with the checkpoints. Other arguments that NVIDIA's callbacks take are
-    accepted: who starts a job again after `fit` has ended is told by exit codes (docs/exit-codes.md), not by a file.
+    accepted: who starts a job again after `fit` has ended is told by exit codes, not by a file.
     """
 
     def __init__(

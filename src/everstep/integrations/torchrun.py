@@ -3,7 +3,7 @@
     torchrun --rdzv-backend=everstep --rdzv-endpoint=HOST:PORT --rdzv-id=JOB --nnodes=1:4 script.py
 
 HOST:PORT is the lighthouse. torch finds this through the entry-point group `torchrun.handlers`. What it means, and how
-it differs from torch's c10d backend, is in docs/rendezvous.md.
+it differs from torch's c10d backend, is in docs/from-torchrun-and-nvidia.md.
 """
 
 import datetime

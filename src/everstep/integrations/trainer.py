@@ -25,7 +25,7 @@ def put_before(owner: Any, *methods: Callable[..., Any]) -> None:
         if own is None:
             library = type(owner).__module__.partition(".")[0]
             raise ConfigError(
-                f"this version of {library} has no {type(owner).__name__}.{name}: docs/huggingface.md says which"
+                f"this version of {library} has no {type(owner).__name__}.{name}: `everstep help trainers` says which"
             )
         setattr(owner, name, functools.partial(method, own))
 

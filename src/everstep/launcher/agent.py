@@ -369,7 +369,7 @@ class Agent:
         if not self._finds_manager():
             log.warning(
                 "no replica group has made an es.Manager: if they train, each has a model of its own; leave "
-                "--replica-groups out, or change the script as docs/rules.md says"
+                "--replica-groups out, or change the script as `everstep help training-loop` says"
             )
 
     def _next_event(self) -> _Event | None:

@@ -26,6 +26,7 @@ On each of several machines, one group with all its GPUs:
 TORCHRUN_IN_ONE_LINE = (
     "All of torchrun's options work: --nnodes, --nproc-per-node, --tee and the rest."
 )
+WHERE_TO_READ_ON = f"{HELP_ALL} explains every option, and `everstep help run` prints the manual."
 
 
 def parse(arguments: Sequence[str], prog: str) -> dict[str, str | tuple[str, ...]]:
@@ -77,7 +78,7 @@ class _Parser(argparse.ArgumentParser):
             needless = ", ".join(option.flag for option in OPTIONS if not option.has_effect)
             parts.append(_filled(f"Accepted without effect: {needless}"))
         else:
-            parts.append(f"{TORCHRUN_IN_ONE_LINE}\n{HELP_ALL} explains every option.")
+            parts.append(f"{TORCHRUN_IN_ONE_LINE}\n{WHERE_TO_READ_ON}")
         return "\n\n".join(parts) + "\n"
 
     def _get_option_tuples(self, option_string: str) -> list[Any]:

@@ -86,11 +86,11 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
         )
         # People get the address at which other machines reach it, too.
         shown = dataclasses.replace(target, url=meeting.lighthouse or lighthouse.url)
-        log.info("lighthouse in this agent: %s", shown.command("status"))
+        log.info("to see this job's status, run: %s", shown.command("status"))
         if settings.token is None:  # else `everstep page` gives the address, with a key
             log.info("web page of this job: %s/jobs/%s", lighthouse.url, quote(job, safe=""))
         else:
-            log.info("web page of this job, for you alone: %s", shown.command("page"))
+            log.info("to get the address of this job's web page, run: %s", shown.command("page"))
         yield meeting.lighthouse or lighthouse.url, lighthouse
         deadline = time.monotonic() + OTHERS_S
         while lighthouse.links > 0 and time.monotonic() < deadline:

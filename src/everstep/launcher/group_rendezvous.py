@@ -153,7 +153,7 @@ class GroupRendezvous(NodeClient):
         """What people read then."""
         node = self._agent.settings.node.excluded_as
         admit = self.target.command("nodes", "admit", node)
-        return f"this node is left out of the job ({why}): mend it, then `{admit}`"
+        return f"this node is left out of the job ({why}): repair it, then `{admit}`"
 
     def _tell_agent(self, event: Event) -> None:
         if not self._is_leaving:

@@ -130,79 +130,84 @@ class EverstepOptions:
 
     replica_groups: int | Literal["auto"] | None = option(
         kinds.COUNT_OR_AUTO,
-        "Replica groups on this node; its devices are split between them. auto: each node is a "
-        "group, or on a single node each worker.",
+        "Replica groups on this node, which split its GPUs. With auto, each node is a group, "
+        "or each worker if there is one node.",
         value="N|auto",
         otherwise="auto if the script trains copies of one model, else one world",
     )
     replica_group_id: str | None = option(
         NAME,
-        "Name of this node's replica group; several get it with a number.",
+        "The name of this node's replica group. Several groups are called NAME-0, NAME-1 and "
+        "so on.",
         value="NAME",
         otherwise="0, 1, 2 and so on",
     )
     num_replica_groups: int | None = option(
         COUNT,
-        "Replica groups that the first step waits for, on all nodes.",
-        more="Where nodes have a rank, those beyond are spares.",
+        "How many groups the first step waits for, on all nodes together.",
+        more="If nodes have ranks, those beyond this number are spares.",
         value="N",
-        otherwise="all of a node that is alone",
+        otherwise="the groups of this node, if it is the only one",
     )
     share_devices: bool = switch("Every replica group sees all devices of this node.")
     restart_policy: str | None = option(
         RESTART_POLICY,
-        "What a failure restarts: all (any-failed), all once too few nodes are healthy "
-        "(min-healthy), or its group.",
+        "What a failure restarts: group, any-failed (all workers) or min-healthy (all, once "
+        "too few nodes are healthy).",
         value="POLICY",
         otherwise="group with replica groups, else any-failed",
     )
     health_check: str | None = option(
         kinds.HEALTH_CHECK,
-        "Command that ends with 0 where this node is healthy.",
-        more="It runs before the node joins, and after each failure of a worker here. Else the "
-        "node is left out of the job until `everstep nodes admit`. `off`: no quick checks of disk, "
-        "shared memory and GPUs either.",
+        "A command that exits with 0 if this node is healthy.",
+        more="It runs before the node joins, and after each failure of a worker here. If it fails, "
+        "the node is excluded until `everstep nodes admit`. `off` also turns off the quick "
+        "checks of disk, shared memory and GPUs.",
         value="COMMAND",
         otherwise="quick checks only",
     )
     max_node_failures: int = option(
         COUNT,
-        "Failures within an hour that leave this node out of the job; 0: any number.",
-        more="Those of its workers count, and crashes of the node itself.",
+        "Exclude this node after N failures within an hour; 0 means never.",
+        more="This includes failures of its workers and crashes of the node.",
         value="N",
         default="0",
     )
     lighthouse: str | None = option(
         kinds.LIGHTHOUSES,
-        "Address or URL of a lighthouse that runs already.",
-        more="A number alone is a port on this machine.",
+        "The address of a lighthouse that is already running.",
+        more="A plain number is a port on this machine.",
         value="HOST:PORT",
         otherwise="a node of the job runs one",
     )
     token_file: str | None = option(
-        PATH, "File of the job token, mode 0600.", value="PATH", otherwise="EVERSTEP_TOKEN"
+        PATH, "The file of the job token, with mode 0600.", value="PATH", otherwise="EVERSTEP_TOKEN"
     )
     tls_ca: str | None = option(
         PATH,
-        "PEM file of authorities for an https lighthouse.",
+        "The certificate authority of an https lighthouse, as PEM.",
         value="PATH",
         otherwise="the system's",
     )
-    no_standby: bool = switch("No interpreters that wait with torch imported. Restarts are slower.")
+    no_standby: bool = switch("Keep no spare interpreters, which makes restarts slower.")
     preload: tuple[str, ...] = option(
-        ITEMS, "Modules that standbys import too.", value="A,B", default="", otherwise="none"
+        ITEMS,
+        "Modules that the spare interpreters import in advance.",
+        value="A,B",
+        default="",
+        otherwise="none",
     )
     log_level: str = option(
         choice("debug", "info", "warning", "error"),
         "debug, info, warning or error.",
-        more="It is the agent's; debug adds what groups, nodes and the lighthouse say to each "
-        "other.",
+        more="It applies to the agent. debug adds the messages between groups, nodes and the "
+        "lighthouse.",
         value="LEVEL",
         default="info",
     )
     config: str | None = option(
         PATH,
-        "YAML or TOML file with the same names; the command line wins.",
+        "A YAML or TOML file of options.",
         value="PATH",
         otherwise="none",
     )
@@ -213,58 +218,64 @@ class TorchrunOptions:
 
     nnodes: tuple[int, int] = option(
         kinds.NODES,
-        "Nodes, N or MIN:MAX; of one replica group, where there are several.",
+        "The number of nodes, as N or MIN:MAX. With --replica-groups N, it is the number for "
+        "one group.",
         default="1:1",
     )
     nproc_per_node: str = option(
         WORD,
-        "Workers on each node, of one replica group: a number, auto, gpu or cpu.",
+        "The number of workers on each node, or auto, gpu or cpu. With --replica-groups N, it "
+        "is the number for one group.",
         default="1",
     )
     rdzv_backend: str = option(
         WORD,
-        "How nodes meet: static, c10d or everstep. All meet at a lighthouse.",
+        "static, c10d or everstep. With each of them, the nodes meet at a lighthouse.",
         default="static",
     )
     rdzv_endpoint: str = option(
         BARE,
-        "Where nodes meet, HOST:PORT. The lighthouse is in the agent of that node, unless one runs "
-        "there already.",
+        "The HOST:PORT where nodes meet. That node's agent runs the lighthouse, unless one is "
+        "already running there.",
         default="",
     )
     rdzv_id: str = option(
         NAME,
-        "The job's id at the lighthouse. Default: EVERSTEP_JOB_ID, else `default`; a random one "
-        "for a node that is alone.",
+        "The job's name at the lighthouse. Default: EVERSTEP_JOB_ID, else `default`. A job on "
+        "a single node with its own lighthouse gets a random name.",
         default="none",
     )
     rdzv_conf: Mapping[str, str] = option(
         kinds.SETTINGS,
-        "More of the rendezvous, KEY=VALUE,KEY=VALUE: docs/rendezvous.md. `ranks` says where ranks "
-        "come from. Keys that set timeouts of c10d's store have no effect.",
+        "More settings, as KEY=VALUE,KEY=VALUE. `everstep help rdzv-conf` lists the keys.",
         default="",
     )
-    standalone: bool = switch("Meet on this node alone, or at the lighthouse of --lighthouse.")
+    standalone: bool = switch("Meet on this node alone, or at --lighthouse if that is given.")
     node_rank: int = option(
-        COUNT, "This node's rank, whatever the backend. Node 0 has the lighthouse.", default="0"
+        COUNT,
+        "This node's rank, with any backend. With the static backend, node 0 runs the lighthouse.",
+        default="0",
     )
     master_addr: str = option(
         BARE,
-        "Address of node 0, for the static backend; the workers' MASTER_ADDR.",
+        "The address of node 0 for the static backend, and the workers' MASTER_ADDR.",
         default="127.0.0.1",
     )
     master_port: int | None = option(
         PORT,
-        "The workers' MASTER_PORT there; 29500 by default. The lighthouse of the job's agents has "
-        "the port 10,000 below; above, up to 20000.",
+        "The workers' MASTER_PORT, 29500 by default. The lighthouse listens 10,000 below it, "
+        "or 10,000 above if it is at most 20000.",
     )
     local_addr: str | None = option(
-        kinds.OPTIONAL_HOST, "Where others reach this node. Default: as the lighthouse does."
+        kinds.OPTIONAL_HOST,
+        "The address at which other nodes reach this one. Default: the one from which it "
+        "reaches the lighthouse.",
     )
     max_restarts: int | Literal["auto"] = option(
         kinds.COUNT_OR_AUTO,
-        "Restarts after failures before giving up, a budget of the job. auto: as long as the job "
-        "makes progress, which is the default for automatic replica groups.",
+        "How often failed workers are restarted. All groups of a node share this budget. auto "
+        "restarts them as long as the job makes progress, and is the default for automatic "
+        "replica groups.",
         default="0",
     )
     monitor_interval: float = option(
@@ -276,18 +287,18 @@ class TorchrunOptions:
         default="spawn",
         has_effect=False,
     )
-    role: str = option(NAME, "Role of the workers.", default="default")
-    module: bool = switch("SCRIPT is a module, as of `python -m`.")
-    no_python: bool = switch("SCRIPT is any program; run it as it is.")
-    run_path: bool = switch("Run SCRIPT as a script. Wins over --no-python and -m.")
-    virtual_local_rank: bool = switch("LOCAL_RANK is 0, and each worker sees its own device alone.")
+    role: str = option(NAME, "The workers' role.", default="default")
+    module: bool = switch("Run SCRIPT as a module, like `python -m`.")
+    no_python: bool = switch("Run SCRIPT as a program, without Python.")
+    run_path: bool = switch("Run SCRIPT as a Python script, even with --no-python or -m.")
+    virtual_local_rank: bool = switch("Set LOCAL_RANK to 0, and show each worker only its own GPU.")
     numa_binding: str | None = option(
         choice("node", "socket", "exclusive", "core-complex"),
         "Bind each worker to the CPUs near its GPU.",
     )
     signals_to_handle: tuple[int, ...] = option(
         kinds.SIGNALS,
-        "Signals that are passed on to the workers.",
+        "The signals that are passed on to the workers.",
         default="SIGTERM,SIGINT,SIGHUP,SIGQUIT",
     )
     shutdown_timeout: float | None = option(
@@ -295,23 +306,30 @@ class TorchrunOptions:
         "Seconds from the first signal to SIGKILL. Default: TORCH_ELASTIC_SHUTDOWN_TIMEOUT, "
         "else 30.",
     )
-    log_dir: str | None = option(PATH, "Folder of the workers' logs.")
+    log_dir: str | None = option(PATH, "The folder for the workers' logs.")
     redirects: Mapping[int, int] = option(
         kinds.STREAMS,
-        "Streams that go to files: 0 none, 1 stdout, 2 stderr, 3 both; or RANK:0-3,RANK:0-3.",
+        "The streams that go to files: 0 none, 1 stdout, 2 stderr, 3 both. RANK:N,RANK:N sets "
+        "them for each rank.",
         default="0",
     )
     tee: Mapping[int, int] = option(
-        kinds.STREAMS, "Streams that go to files and the console, likewise.", default="0"
+        kinds.STREAMS,
+        "The streams that go to files and to the console, written as for --redirects.",
+        default="0",
     )
     local_ranks_filter: frozenset[int] | None = option(
-        kinds.RANKS, "Whose output the console shows, RANK,RANK.", default=""
+        kinds.RANKS, "The ranks whose output the console shows, as RANK,RANK.", default=""
     )
     duplicate_stdout_filters: tuple[str, ...] = option(
-        kinds.FILTERS, "Lines of stdout with one of these words go to a file, too.", default=""
+        kinds.FILTERS,
+        "Lines of stdout with one of these words also go to a separate file.",
+        default="",
     )
     duplicate_stderr_filters: tuple[str, ...] = option(
-        kinds.FILTERS, "The same of stderr.", default=""
+        kinds.FILTERS,
+        "Lines of stderr with one of these words also go to a separate file.",
+        default="",
     )
     logs_specs: str | None = option(
         VERBATIM,
@@ -326,78 +344,77 @@ class TorchrunOptions:
 class FtLauncherOptions:
     """The options of NVIDIA's ft_launcher, and ours of the same subject: finding hung ranks."""
 
-    workers_stop_timeout: float | None = option(
-        SECONDS, "The same as --shutdown-timeout, which wins."
-    )
+    workers_stop_timeout: float | None = option(SECONDS, "Another name for --shutdown-timeout.")
     term_timeout: float | None = option(
         SECONDS,
-        "Seconds from the signal that ends the agent, which its workers get too, to their SIGKILL. "
-        "Default: --shutdown-timeout.",
+        "Seconds that the workers have to leave after a signal to the agent. Default: "
+        "--shutdown-timeout.",
     )
     ft_cfg_path: str | None = option(
-        PATH, "YAML file with a section `fault_tolerance`, at any depth."
+        PATH, "A YAML file with a section `fault_tolerance`, at any depth."
     )
     ignore_missing_fault_tol_cfg: bool = switch(
         "The file of --ft-cfg-path need not have that section."
     )
     ft_initial_rank_heartbeat_timeout: float | None = option(
         LIMIT,
-        "From the start of the script to its first heartbeat or section: imports, joining, loading "
-        "a checkpoint.",
+        "The limit from the script's start to its first heartbeat or section.",
     )
     ft_rank_heartbeat_timeout: float | None = option(
-        LIMIT, "Between heartbeats, once a rank has sent one. Not given: learned."
+        LIMIT, "The limit between two heartbeats. Default: learned."
     )
     ft_rank_section_timeouts: Mapping[str, float | None] = option(
-        kinds.SECTIONS, "Of each section by name. One that is not named is learned.", default=""
+        kinds.SECTIONS,
+        "The limits of sections, as NAME:SECONDS,NAME:null. Other sections' limits are learned.",
+        default="",
     )
     ft_rank_out_of_section_timeout: float | None = option(
-        LIMIT, "Between two sections, once a rank has used one. Not given: learned."
+        LIMIT, "The limit between two sections. Default: learned."
     )
     ft_safety_factor: float = option(
-        NUMBER, "A learned limit is this times the longest interval of late.", default="5"
+        NUMBER, "A learned limit is this factor times the longest recent interval.", default="5"
     )
     ft_rank_termination_signal: int = option(
         kinds.SIGNAL,
-        "Goes to a hung rank's whole process group, with SIGCONT; another one than SIGKILL is "
-        "followed by SIGKILL after --ft-kill-after.",
+        "The signal for a hung rank's process group. SIGKILL follows after --ft-kill-after.",
         default="SIGKILL",
     )
     ft_timeouts: str = option(
         choice("auto", "given"),
-        "`auto`: limits that are not given are learned. `given`: only what is given or calculated "
-        "limits a rank. (Ours, as the next six.)",
+        "With auto, missing limits are learned. With given, only limits that you set or "
+        "calculate apply.",
         default="auto",
     )
     ft_learned_timeout_floor: float = option(
-        SECONDS, "No learned limit of a section is shorter.", default="10"
+        SECONDS, "The lowest learned limit of a section.", default="10"
     )
     ft_learned_mixed_timeout_floor: float = option(
-        SECONDS, "The same between heartbeats and outside of sections.", default="300"
+        SECONDS, "The lowest learned limit between heartbeats and outside sections.", default="300"
     )
     ft_stopped_timeout: float | None = option(
-        LIMIT, "Of a process that a signal has stopped.", default="30"
+        LIMIT, "The limit for a process that a signal has stopped.", default="30"
     )
     ft_uninterruptible_timeout: float | None = option(
-        LIMIT, "Of a process that waits for a disk, network file system or driver.", default="600"
+        LIMIT, "The limit for a process that is blocked on a disk or a driver.", default="600"
     )
     ft_suspect_share: float = option(
         NUMBER, "The share of its limit after which a rank is reported as suspect.", default="0.5"
     )
     ft_kill_after: float = option(
-        SECONDS, "From --ft-rank-termination-signal to SIGKILL.", default="10"
+        SECONDS, "Seconds from --ft-rank-termination-signal to SIGKILL.", default="10"
     )
     ft_max_no_progress_cycles: int = option(
         COUNT,
-        "Restarts in a row that pass no step beyond the one before, after which they stop (exit "
-        "code 93). 0: never.",
+        "Give a group up after this many attempts in a row without progress; 0 means never.",
         default="3",
     )
-    ft_restart_policy: str | None = option(RESTART_POLICY, "The same as --restart-policy.")
+    ft_restart_policy: str | None = option(RESTART_POLICY, "Another name for --restart-policy.")
     ft_use_infra_group_rank: bool | None = option(
-        FLAG, "The same as --rdzv-conf ranks=infrastructure; false: previous."
+        FLAG, "True means --rdzv-conf ranks=infrastructure, and false means ranks=previous."
     )
-    ft_control_only: bool = switch("Not supported: run `everstep lighthouse` on that host.")
+    ft_control_only: bool = switch(
+        "This is not supported. Run `everstep lighthouse` on that host instead."
+    )
 
 
 # These keys of ft_launcher set what Everstep does by itself, by other means, or not at all.

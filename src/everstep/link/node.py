@@ -383,7 +383,7 @@ class NodeClient:
         match refusal.code:
             case NodeRefusal.EXCLUDED:
                 admit = self.target.command("nodes", "admit", self._machine.spec.excluded_as)
-                raise NodeExcluded(f"{refusal.detail}. Mend it, then `{admit}`")
+                raise NodeExcluded(f"{refusal.detail}. Repair it, then `{admit}`")
             case NodeRefusal.NEEDED_ELSEWHERE:
                 raise NodeNeededElsewhere(refusal.detail)
             case NodeRefusal.TIMEOUT:

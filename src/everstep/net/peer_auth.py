@@ -9,7 +9,7 @@ is useless on another connection, and a proof for one purpose or quorum does not
 sent. Without a token the secret is empty, which `config` allows for loopback only.
 
 Until a caller is authenticated the listener does not wait for it, and keeps at most 4 kB of what it sends. What follows
-is plain TCP: docs/security.md says what that means.
+is plain TCP: docs/lighthouse.md says what that means.
 """
 
 import contextlib

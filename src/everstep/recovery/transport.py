@@ -8,7 +8,7 @@
     close()                                        close()
 
 Each member tells the others, when a quorum forms, which transport it uses (`name`, the same on all) and where it is
-reached. docs/recovery.md has an example of one's own.
+reached. examples/shared_directory_transport.py is an example of one's own.
 """
 
 from collections.abc import Sequence

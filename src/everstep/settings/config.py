@@ -2,7 +2,7 @@
 
 Every wrong value is a ConfigError that names the argument or variable, the value, and what to do. Nothing else in the
 package reads the environment, and nothing writes it, but for what `worker_environment` does in a worker's interpreter.
-docs/api.md explains every variable.
+docs/command-line.md explains every variable.
 """
 
 import contextlib

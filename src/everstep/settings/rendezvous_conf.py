@@ -35,7 +35,7 @@ KINDS: dict[str, spelling.Kind[Any]] = {
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class RendezvousConf:
-    """The keys of `--rdzv-conf`, as docs/rendezvous.md explains them. Durations are in seconds; "": not given."""
+    """The keys of `--rdzv-conf`, as docs/command-line.md explains them. Durations are in seconds; "": not given."""
 
     join_timeout: float = 600.0
     last_call_timeout: float = 5.0

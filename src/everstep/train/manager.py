@@ -263,13 +263,13 @@ class Manager(FormerMethods):
             raise ConfigError(
                 f"the position of a {type(stateful).__name__} belongs to one replica group, and no "
                 "other must take it over: read it by way of es.ShardedLoader, which keeps every "
-                "group's; an es.DistributedSampler keeps them by itself (docs/data.md)"
+                "group's; an es.DistributedSampler keeps them by itself (`everstep help data`)"
             )
         if not hasattr(stateful, "load_state_dict"):
             raise ConfigError(
                 f"{name!r} is a {type(stateful).__name__}, which has no state_dict() and "
                 "load_state_dict(). For plain values call manager.register_state_dict_fn(name, "
-                "load, save) (docs/checkpoints.md)"
+                "load, save) (`everstep help ema`)"
             )
         load: Callable[[Any], object] = stateful.load_state_dict
         if isinstance(stateful, torch.optim.Optimizer):

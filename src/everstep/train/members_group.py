@@ -138,7 +138,7 @@ def _check_count(count: int, members: Sequence[str]) -> None:
     if count != len(members):
         raise ConfigError(
             f"{count} tensors for {len(members)} members: ask process_group.size() in each step. Torch's DDP needs "
-            "init_sync=False and find_unused_parameters=True with it (docs/sharded.md)"
+            "init_sync=False and find_unused_parameters=True with it (`everstep help sharded`)"
         )
 
 

@@ -38,7 +38,8 @@ _DIGEST_MASK = (1 << 63) - 1
 _MORE_STEPS = (
     "%d of %d replica groups made this step, so the epochs take more steps than len(loader) said at "
     "the start, and a schedule of a fixed length runs out. To end at step N, write "
-    "`for step in manager.steps(N):`; or give the sampler a global_batch_size (docs/data.md)"
+    "`for step in manager.steps(N):`; or give the sampler a global_batch_size "
+    "(`everstep help data`)"
 )
 _OTHER_LENGTH = (
     "the dataset has %d samples here, and had %d in the state that this group goes on from. By the "

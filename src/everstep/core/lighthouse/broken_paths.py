@@ -3,7 +3,7 @@
 The evidence is a collective that failed because a peer's host does not answer. A closed connection proves nothing: the
 member that is interrupted first closes its connections, and the others only notice. The first round about a pair just
 makes new connections. If the second one finds that no step has succeeded since, one of the two is left out. It may come
-back after a pause that doubles each time (docs/decisions/009).
+back after a pause that doubles each time (rule G3a of docs/protocol.md).
 """
 
 import collections

@@ -77,7 +77,7 @@ def _is_held_back(proposal: Quorum, survivors: Sequence[MemberId], view: RoundVi
     """Is it certain that `proposal` has not become a running quorum without our knowledge?
 
     This matters when only members survive that `proposal` leaves out. Its members may have switched to it and committed
-    steps while their messages are still on the way (found in simulation; docs/decisions/001). It cannot have happened
+    steps while their messages are still on the way (rule G3 of docs/protocol.md). It cannot have happened
     if a survivor is a member of the proposal or did not vote for it, if one of the proposal's members never had the
     state, or if the proposal has no members.
     """

@@ -105,7 +105,7 @@ class Founding:
         )
 
     def abandon_lost_history(self) -> list[Effect]:
-        """Give up a history when all members with its state are known to be dead and somebody waits (decisions/002).
+        """Give up a history when all members with its state are known to be dead and somebody waits (rule G8).
 
         Silence is not enough: an unreachable member may still be training.
         """

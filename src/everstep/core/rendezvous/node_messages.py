@@ -1,4 +1,4 @@
-"""All messages between nodes and the lighthouse. docs/protocol.md has tables that are generated from this file.
+"""All messages between nodes and the lighthouse.
 
 When a round is complete, each node is told its own rank, the number of nodes and the store's address. No message has a
 list of all nodes. Releases stay compatible by the rules of messages.py.

@@ -37,7 +37,7 @@ DURATION_MAX_S = 30 * 86400.0
 class Exclusions:
     """Nodes that may not join any rendezvous of a job until an operator admits them.
 
-    The job's groups share one list; `version` grows with every change. Nothing is journalled (docs/decisions/010).
+    The job's groups share one list; `version` grows with every change. Nothing is journalled (docs/protocol.md).
     Every node is told the list, and repeats it to a lighthouse that has restarted.
     """
 

@@ -215,9 +215,7 @@ def _next(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> str
     )
     match record.state:
         case GroupState.FAILED if record.then:
-            mend = (
-                f"Mend the cause. Then, a minute after the failure or later, run there: `{again}`"
-            )
+            mend = f"Fix the cause. Then, a minute after the failure or later, run there: `{again}`"
             return f"`everstep run` does not start it again ({record.then}). {mend}"
         case GroupState.FAILED if _has_agent(record, job):
             return "`everstep run` cleans up, and says then whether it starts it again"
