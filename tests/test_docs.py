@@ -107,14 +107,18 @@ def test_every_page_is_in_the_readmes_table_and_in_the_sites_menu() -> None:
         assert set(re.findall(r"docs/[\w-]+\.md", text)) == files
 
 
-def test_every_page_and_topic_that_the_source_names_exists() -> None:
-    files = [*(ROOT / "examples").rglob("*.py"), *DOCS]
-    for file in [file for file in files if file.name != "api.md"]:
+def test_every_topic_of_everstep_help_that_is_named_anywhere_exists() -> None:
+    for file in [*(ROOT / "src").rglob("*.py"), *DOCS]:
         text = file.read_text(encoding="utf-8")
-        for page in re.findall(r"docs/[\w/-]+\.md", text):
-            assert (ROOT / page).is_file(), f"{file.name} names {page}"
         for topic in re.findall(r"`everstep help ([a-z][\w -]*)`", text):
             assert pages.look_up(topic, 80)
+
+
+def test_every_page_that_a_script_names_exists() -> None:
+    for folder in ("examples", "bench"):
+        for file in (ROOT / folder).rglob("*.py"):
+            for page in re.findall(r"docs/[\w/-]+\.md", file.read_text(encoding="utf-8")):
+                assert (ROOT / page).is_file(), f"{file.name} names {page}"
 
 
 @pytest.mark.parametrize("path", DOCS, ids=IDS)
