@@ -1,8 +1,9 @@
 """The reductions of one step, in units, and which of their results are final.
 
-A unit is what the script waits for at once: a whole backward pass, or one reduction of its own. Once any script has a
-unit's results, nobody reduces that unit again. After a failure, members with fewer results than others get the missing
-ones from them (`level`). All other units are reduced again in the new quorum, from inputs that were kept.
+A unit is what the script waits for at once: a whole backward pass, or one reduction of its own.
+Once any script has a unit's results, nobody reduces that unit again. After a failure, members with
+fewer results than others get the missing ones from them (`level`). All other units are reduced
+again in the new quorum, from inputs that were kept.
 """
 
 import dataclasses
@@ -20,24 +21,33 @@ class Reduction(Protocol):
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:
         """Reduce the kept input into a separate buffer. The script sees no change.
 
-        May be called again, in another quorum, until `hand_over`. Raises StepInterrupted.
+        Until `hand_over`, this may be called again in another quorum. Raises StepInterrupted.
         """
 
     def result(self) -> torch.Tensor:
-        """Dense and contiguous: the same bytes on every member once the work has ended well, until `release`."""
+        """Return the result, as a dense and contiguous tensor.
+
+        It has the same bytes on every member, from the work's success until `release`.
+        """
 
     def clear(self) -> torch.Tensor:
-        """A buffer to put a peer's result in. A new one if an abandoned operation may still write to the old one."""
+        """Return a buffer to put a peer's result in.
+
+        The buffer is a new one if an abandoned operation may still write to the old one.
+        """
 
     def hand_over(self) -> None:
-        """The result is final: copy it to where the script sees it, and release the input."""
+        """Copy the final result to where the script sees it, and let go of the input."""
 
     def release(self) -> None:
-        """No member needs the result any more: its buffer may be used again."""
+        """Free the result's buffer for another use, since no member needs the result any more."""
 
 
 class TensorReduction:
-    """A script's own allreduce: the result replaces the tensor's content; an average divides it by the members."""
+    """A script's own allreduce, whose result replaces the tensor's content.
+
+    For an average, the result is divided by the number of members.
+    """
 
     def __init__(
         self,
@@ -46,7 +56,7 @@ class TensorReduction:
         is_average: bool,
         brought: torch.Tensor | None = None,
     ) -> None:
-        """`brought` is what this member brings, where that is not the tensor's content."""
+        """This member contributes `brought`, or the content of `tensor` if that is None."""
         if brought is None:
             brought = tensor.detach().clone(memory_format=torch.contiguous_format)
         self._tensor = tensor
@@ -68,7 +78,7 @@ class TensorReduction:
         return self._buffer
 
     def clear(self) -> torch.Tensor:
-        # given up, and the buffer with it
+        # An operation that was abandoned may still write to its buffer.
         if self._work is not None and not self._work.is_completed():
             self._buffer = torch.empty_like(self._buffer)
         self._work = None
@@ -82,17 +92,21 @@ class TensorReduction:
         self._input = None
 
     def release(self) -> None:
-        """It has its buffer to itself."""
+        """Do nothing, since this reduction shares its buffer with no other."""
 
 
 @dataclasses.dataclass
 class Unit:
-    """`is_awaited`: every member's script waits for it before it issues anything after it."""
+    """The reductions whose results the script gets at once."""
 
     reductions: list[Reduction] = dataclasses.field(default_factory=list)
+    # There is one work for each reduction that has been issued in the current quorum.
     works: list[Work] = dataclasses.field(default_factory=list)
-    issued_in: QuorumId | None = None  # last; where it completed, once it has
+    # The quorum in which the unit was issued last. A complete unit has completed there.
+    issued_in: QuorumId | None = None
+    # No reduction is added to a closed unit.
     is_closed: bool = False
+    # Every member's script waits for this unit before it issues a later one.
     is_awaited: bool = False
     is_released: bool = False
 
@@ -104,31 +118,29 @@ class Unit:
 
 
 class StepJournal:
-    """The reductions of the current step.
-
-    For the training thread. `given` counts the units whose results the script has.
-    """
+    """The reductions of the current step. Only the training thread uses it."""
 
     def __init__(self) -> None:
         self.units: list[Unit] = []
+        # The script has the results of this many units.
         self.given = 0
+        # The quorum in which reductions of this step were issued last.
         self.issued_in: QuorumId | None = None
 
     @property
     def is_given(self) -> bool:
-        """The script has every result."""
+        """Whether the script has every result."""
         return self.given == len(self.units)
 
     @property
     def is_between_units(self) -> bool:
-        """The next reduction begins a new unit."""
+        """Whether the next reduction begins a new unit."""
         return not self.units or self.units[-1].is_closed
 
     def has_given(self, reduction: Reduction) -> bool:
-        """Also when the step was decided meanwhile."""
-        return not any(
-            each is reduction for unit in self.units[self.given :] for each in unit.reductions
-        )
+        """Return whether the script has this result, or the reduction's step has been decided."""
+        pending = self.units[self.given :]
+        return not any(each is reduction for unit in pending for each in unit.reductions)
 
     def append(self, reduction: Reduction) -> None:
         if self.is_between_units:
@@ -138,10 +150,11 @@ class StepJournal:
     def close(self, *, is_awaited: bool) -> None:
         """End the current unit."""
         if self.units and not self.units[-1].is_closed:
-            self.units[-1].is_closed, self.units[-1].is_awaited = True, is_awaited
+            self.units[-1].is_closed = True
+            self.units[-1].is_awaited = is_awaited
 
     def issue_pending(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> None:
-        """In a new quorum everything that is not final is reduced again."""
+        """Issue the reductions that are not final, and that have not been issued in this quorum."""
         pending = self.units[self.given :]
         if self.issued_in != quorum.id:
             self.issued_in = quorum.id
@@ -150,7 +163,8 @@ class StepJournal:
         for unit in pending:
             unit.issued_in = quorum.id
             while len(unit.works) < len(unit.reductions):
-                unit.works.append(unit.reductions[len(unit.works)].issue(group, quorum))
+                reduction = unit.reductions[len(unit.works)]
+                unit.works.append(reduction.issue(group, quorum))
 
     def wait_next(self) -> None:
         """Wait for the next unit's results. Raises StepInterrupted."""
@@ -158,7 +172,7 @@ class StepJournal:
             work.wait()
 
     def hand_over(self, units: int) -> None:
-        """The state machine has counted this many units: their results are final."""
+        """Give the script the results of the first `units` units, which the machine has counted."""
         while self.given < units:
             unit = self.units[self.given]
             for reduction in unit.reductions:
@@ -168,17 +182,23 @@ class StepJournal:
             self.given += 1
 
     def _release_before(self, position: int) -> None:
-        """A unit is complete here: everybody has issued it, having been given all that he waited for before."""
-        last = max(
-            (i for i, unit in enumerate(self.units[:position]) if unit.is_awaited), default=-1
-        )
-        for unit in self.units[: last + 1]:
+        """Release the units that no member can lack, now that the unit at `position` is complete.
+
+        Every member has issued that unit. So every script has been given the last unit that it
+        waited for before, and all earlier ones.
+        """
+        given_everywhere = 0
+        for count, unit in enumerate(self.units[:position], start=1):
+            if unit.is_awaited:
+                given_everywhere = count
+        for unit in self.units[:given_everywhere]:
             unit.release()
 
     def level(self, group: ReconfigurableProcessGroup, own: int, lowest: int, highest: int) -> None:
-        """In a new group: give each member the results that it lacks, bit for bit, up to `highest` units.
+        """Give each member of a new quorum the results that it lacks, bit for bit.
 
-        `own` is how many this member has. It reduces bytes with MAX; members that lack a result bring zeros. Raises
+        The members have between `lowest` and `highest` units, and this one has `own`. The bytes of
+        a result are reduced with MAX, and a member that lacks the result contributes zeros. Raises
         StepInterrupted, and then nothing has changed.
         """
         for position in range(lowest, highest):
@@ -190,7 +210,10 @@ class StepJournal:
                     reduction.clear().copy_(content)
 
     def made_by(self) -> bytes:
-        """Where each unit was reduced, and of how many reductions: the same on members that hold the same results."""
+        """Return in which quorum each unit was reduced, and how many reductions it has.
+
+        The bytes are the same on members that hold the same results.
+        """
         return b"".join(
             number.to_bytes(8, "little")
             for unit in self.units
@@ -199,8 +222,9 @@ class StepJournal:
         )
 
     def clear(self) -> None:
-        """The step is decided."""
+        """Forget the step, which has been decided."""
         for unit in self.units:
             unit.release()
         self.units.clear()
-        self.given, self.issued_in = 0, None
+        self.given = 0
+        self.issued_in = None

@@ -1,14 +1,17 @@
-"""Which recovery transport a Manager uses, and the one over a process group.
+"""The recovery transport over a process group, and the choice of a Manager's transport.
 
-There one donor sends flat buffers to one joiner, over a Gloo group of the two:
+Over a process group, one donor sends flat buffers to one joiner. The two form a Gloo group of their
+own, and send these in order:
 
-    both     who they are (an HMAC with the job token)
-    donor    the size of its manifest; the manifest
-    joiner   for each chunk that it seems to have already its xxh3_64, for the others zeros
-    donor    for each chunk whether it follows; then each of those, with its xxh3_64
+    both     a proof that they know the job token (an HMAC)
+    donor    the size of its manifest, and then the manifest
+    joiner   the xxh3_64 of each chunk that it may have already, and zeros for each other chunk
+    donor    a byte for each chunk that says whether it follows
+    donor    each chunk that follows, with its xxh3_64
 
-Chunks go through buffers of their own at both ends. So nothing writes to the joiner's tensors when a fetch has ended,
-however it did. A GPU's tensors are copied beside the training's own work (recovery/snapshot.py).
+Chunks go through buffers of their own at both ends. So nothing writes to the joiner's tensors after
+a fetch has ended, whether it succeeded or not. A GPU's tensors are copied beside the training's own
+work (recovery/snapshot.py).
 """
 
 import itertools
@@ -38,16 +41,21 @@ from everstep.recovery.manifest import DIGEST_BYTES
 from everstep.recovery.snapshot import digest_of
 from everstep.settings.config import is_loopback
 
-JOINER, DONOR = 0, 1
-AHEAD = 2  # chunks on their way while another one is copied and hashed
+# These are the ranks in the process group of the two.
+JOINER = 0
+DONOR = 1
+# This many chunks are on their way while another one is copied and hashed.
+AHEAD = 2
+# The manifest's size is sent as an integer of this many bytes.
 _SIZE_BYTES = 8
+# `close` waits this long for each thread that serves a joiner.
 _JOIN_S = 5.0
 
 _log = logging.getLogger("everstep.recovery")
 
 
 class GroupTransport:
-    """A RecoveryTransport (recovery/transport.py). The first of a joiner's donors sends all of the state."""
+    """A RecoveryTransport (recovery/transport.py) in which a joiner's first donor sends it all."""
 
     name = "process_group"
 
@@ -57,7 +65,8 @@ class GroupTransport:
 
     def open(self, place: Place) -> str:
         self._place = place
-        return ""  # they meet in the quorum's store
+        # No address is needed, since donor and joiner meet in the quorum's store.
+        return ""
 
     def offer(self, snapshot: Snapshot, transfers: Sequence[Transfer]) -> None:
         self._giving = {pair: thread for pair, thread in self._giving.items() if thread.is_alive()}
@@ -105,31 +114,29 @@ class _Pair:
         )
 
     def meet(self) -> None:
-        """Connect, and prove to each other who they are."""
+        """Connect to the other end. Each end proves that it knows the job token."""
         self.group.configure(self._membership)
         # The key belongs to this transfer only, so a proof from another transfer is worth nothing.
         proofs = [
             sign(self._token, b"live state", self.key.encode(), bytes([rank]))
             for rank in (JOINER, DONOR)
         ]
-        said = bytearray(
-            b"".join(
-                proof if rank == self._rank else bytes(len(proof))
-                for rank, proof in enumerate(proofs)
-            )
-        )
-        self.group.allreduce(_as_tensor(said), ReduceOp.MAX).wait()  # of one proof and zeros
-        if said != b"".join(proofs):
+        # Each end fills in its own proof and leaves zeros for the other, so MAX yields both.
+        exchanged = bytearray()
+        for rank, proof in enumerate(proofs):
+            exchanged += proof if rank == self._rank else bytes(len(proof))
+        self.group.allreduce(_as_tensor(exchanged), ReduceOp.MAX).wait()
+        if exchanged != b"".join(proofs):
             raise RemoteProtocolError(
                 "the other end of a transfer did not prove that it knows the job token"
             )
 
     def send(self, buffer: bytearray) -> Work:
-        """Do not change the buffer until the operation has been waited for."""
+        """Begin to send the buffer. Do not change it until the work has been waited for."""
         return self.group.broadcast(_as_tensor(buffer), self._rank)
 
     def receive(self, size: int) -> tuple[bytearray, Work]:
-        """What comes is in the buffer when the operation has been waited for."""
+        """Begin to receive `size` bytes. The buffer has them once the work has completed."""
         buffer = bytearray(size)
         return buffer, self.group.broadcast(_as_tensor(buffer), 1 - self._rank)
 
@@ -139,12 +146,12 @@ class _Pair:
         return buffer
 
     def abort(self) -> None:
-        """Any thread. Whatever waits raises StepInterrupted. Does not block."""
+        """Make every wait raise StepInterrupted. Any thread may call this, and it never blocks."""
         self.group.abort(self._membership.quorum_id)
 
 
 def _give(pair: _Pair, snapshot: Snapshot, joiner: str) -> None:
-    """The donor's thread."""
+    """Send the snapshot to one joiner. This runs on a thread of its own in the donor."""
     try:
         manifest = bytearray(snapshot.manifest_bytes)
         pair.meet()
@@ -152,9 +159,8 @@ def _give(pair: _Pair, snapshot: Snapshot, joiner: str) -> None:
         pair.send(manifest).wait()
         if snapshot.chunk_count:
             _send_chunks(pair, snapshot)
-    except (
-        StepInterrupted
-    ):  # the joiner has the state, or is gone, or this donor had to go on without it
+    except StepInterrupted:
+        # The joiner has the state or is gone, or this donor had to go on without the joiner.
         _log.debug("serving %s over a process group has ended", joiner)
     except (RemoteProtocolError, ConfigError) as error:
         _log.warning("serving %s over a process group failed: %s", joiner, error)
@@ -163,10 +169,9 @@ def _give(pair: _Pair, snapshot: Snapshot, joiner: str) -> None:
 
 
 def _send_chunks(pair: _Pair, snapshot: Snapshot) -> None:
-    held, follows = (
-        pair.receive_now(snapshot.chunk_count * DIGEST_BYTES),
-        bytearray(snapshot.chunk_count),
-    )
+    """Send the chunks that the joiner does not have already."""
+    held = pair.receive_now(snapshot.chunk_count * DIGEST_BYTES)
+    follows = bytearray(snapshot.chunk_count)
     for index in range(snapshot.chunk_count):
         digest = held[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
         follows[index] = not any(digest) or digest != snapshot.digest(index)
@@ -176,7 +181,8 @@ def _send_chunks(pair: _Pair, snapshot: Snapshot) -> None:
     for index in itertools.compress(range(snapshot.chunk_count), follows):
         chunk = b"".join(snapshot.chunk(index))
         buffer = bytearray().join([chunk, digest_of([memoryview(chunk)])])
-        _check_lent(snapshot)  # after the last look at its memory
+        # This check must follow the copy: the memory of a revoked snapshot may have changed.
+        _check_lent(snapshot)
         sending.append(pair.send(buffer))
         if len(sending) > AHEAD:
             sending.popleft().wait()
@@ -190,7 +196,7 @@ def _check_lent(snapshot: Snapshot) -> None:
 
 
 class GroupFetch:
-    """One attempt; a Fetching (recovery/transport.py)."""
+    """One try to fetch the state from a donor. It is a Fetching (recovery/transport.py)."""
 
     def __init__(self, pair: _Pair, donor: str, arrival: Arrival) -> None:
         self._pair = pair
@@ -227,7 +233,9 @@ class GroupFetch:
         self._pair.abort()
 
     def _receive_chunks(self) -> None:
-        arrival, count = self._arrival, self._arrival.chunk_count
+        """Tell the donor which chunks may be here already, and receive those that it sends."""
+        arrival = self._arrival
+        count = arrival.chunk_count
         held = [
             arrival.own_digest(i) if arrival.may_have(i) else bytes(DIGEST_BYTES)
             for i in range(count)
@@ -238,13 +246,15 @@ class GroupFetch:
             if not does_follow:
                 arrival.verified(index)
                 continue
-            coming.append((index, *self._pair.receive(arrival.chunks.size(index) + DIGEST_BYTES)))
+            buffer, work = self._pair.receive(arrival.chunks.size(index) + DIGEST_BYTES)
+            coming.append((index, buffer, work))
             if len(coming) > AHEAD:
                 self._land(*coming.popleft())
         for each in coming:
             self._land(*each)
 
     def _land(self, index: int, buffer: bytearray, work: Work) -> None:
+        """Wait for a chunk, copy it to its place, and verify it by the digest that follows it."""
         work.wait()
         begin = 0
         for piece in self._arrival.chunk(index):
@@ -256,7 +266,7 @@ class GroupFetch:
 
 
 def _as_tensor(buffer: bytearray) -> Tensor:
-    """The same memory."""
+    """Return a tensor that shares the buffer's memory."""
     return torch.frombuffer(buffer, dtype=torch.uint8)
 
 
@@ -267,22 +277,26 @@ _OURS: dict[str, Callable[[], RecoveryTransport]] = {
 
 
 def transport_for(choice: object) -> RecoveryTransport:
-    """The value of `Manager(recovery_transport=...)`: a name of ours, or an object that is one."""
+    """Return the transport for `Manager(recovery_transport=choice)`, which is a name or an object.
+
+    Raises ConfigError if it is neither the name of one of ours nor a RecoveryTransport.
+    """
     if isinstance(choice, RecoveryTransport):
         return choice
     if not isinstance(choice, str) or choice not in _OURS:
         raise ConfigError(
-            f"recovery_transport={choice!r} is unknown; use {' or '.join(map(repr, _OURS))}, or an object of your own "
-            "with name, open, offer, withdraw, fetch and close (docs/recovery.md)"
+            f"recovery_transport={choice!r} is unknown; use {' or '.join(map(repr, _OURS))}, "
+            "or an object of your own with name, open, offer, withdraw, fetch and close "
+            "(docs/recovery.md)"
         )
     return _OURS[choice]()
 
 
 def open_transport(transport: RecoveryTransport, place: Place) -> str:
-    """Where it is reached."""
+    """Open the transport, and return the address at which other members reach it."""
     if not place.token and not is_loopback(place.host):
         raise ConfigError(
-            f"recovery would give the model to anyone who reaches {place.host}; set a job token (EVERSTEP_TOKEN_FILE), "
-            "or use 127.0.0.1"
+            f"recovery would give the model to anyone who reaches {place.host}; "
+            "set a job token (EVERSTEP_TOKEN_FILE), or use 127.0.0.1"
         )
     return transport.open(place)
