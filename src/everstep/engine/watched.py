@@ -1,4 +1,8 @@
-"""The parameters that the script gave to its Manager: found, named, and laid out in parts to compare."""
+"""Finds the parameters that the script gave to its Manager, and lays their bytes out in parts.
+
+The members compare a digest of one part in each step (comparison.py). `WatchedParameters` finds the
+parameters, a `Layout` divides their bytes into parts, and a part consists of `Piece`s.
+"""
 
 import dataclasses
 import functools
@@ -16,30 +20,42 @@ from everstep.recovery.layout import as_bytes, is_sharded, local_of, raw_view
 from everstep.recovery.manifest import dtype_name
 from everstep.recovery.snapshot import memory_of
 
+# Scripts change these settings of an optimizer while they train.
 _CHANGEABLE = ("lr", "weight_decay", "momentum", "betas")
-PART_BYTES_MIN = 64 << 10  # 5 us to read; a smaller model is one part
+# A part of this size takes 5 us to read. A smaller model is one part.
+PART_BYTES_MIN = 64 << 10
 
 
 def local_values(parameter: Tensor) -> Tensor | None:
-    """This rank's values; None where there are none: on "meta", uninitialised, empty, or their memory taken away."""
+    """Return this rank's values of the parameter, or None if it has none.
+
+    It has none if it is on "meta", uninitialised or empty, or if its memory was taken away.
+    """
     if torch.nn.parameter.is_lazy(parameter):
         return None
     values = local_of(parameter) if is_sharded(parameter) else parameter
     try:
         return values if values.data_ptr() else None
-    except RuntimeError:  # a subclass of Tensor without memory of its own
+    except RuntimeError:
+        # This is a subclass of Tensor that has no memory of its own.
         return None
 
 
 def values_in_memory(values: Tensor) -> Tensor:
-    """Their bytes as a flat uint8 tensor: the memory itself, as it lies, or a copy where that has gaps."""
+    """Return the bytes of `values` as a flat uint8 tensor.
+
+    That is a view of the memory in its own order, or a copy if the memory has gaps.
+    """
     if is_dense(values):
         return raw_view(values, int(values.storage_offset()) * values.element_size(), values.nbytes)
     return as_bytes(values.detach())
 
 
 def is_dense(values: Tensor) -> bool:
-    """Each byte between the first and the last belongs to one element, in whatever order (channels_last)."""
+    """Return whether the elements fill their memory without gaps or overlaps.
+
+    They may do so in any order, such as channels_last.
+    """
     expected = 1
     for stride, size in sorted(zip(values.stride(), values.shape, strict=True)):
         if size != 1:
@@ -62,11 +78,11 @@ class Piece:
         self._is_plain = not is_sharded(parameter)
         self.device = values.device
         self.is_on_host = is_on_host
-        # Holds on to the memory, so that it can be read whatever becomes of the parameter.
+        # This keeps the memory alive, so that it can be read whatever becomes of the parameter.
         self._memory = memory_of(self.read()) if self.is_on_host and is_dense(values) else None
 
     def is_current(self) -> bool:
-        """The parameter's values still lie where they did."""
+        """Return whether the parameter's values still lie where they did."""
         values = self._parameter if self._is_plain else local_values(self._parameter)
         return (
             values is not None
@@ -75,13 +91,13 @@ class Piece:
         )
 
     def read(self) -> Tensor:
-        """As a flat uint8 tensor on their device."""
+        """Return the bytes as a flat uint8 tensor on the parameter's device."""
         values = local_values(self._parameter)
         assert values is not None
         return values_in_memory(values)[self._where]
 
     def memory(self) -> memoryview:
-        """For what is on the host."""
+        """Return the bytes of a piece that is on the host."""
         return self._memory if self._memory is not None else memory_of(self.read())
 
 
@@ -97,24 +113,29 @@ class Watched:
             return f"{self.name}, uninitialised"
         values = local_of(self.parameter) if is_sharded(self.parameter) else self.parameter
         strides = "" if values.is_contiguous() else f" with strides {list(values.stride())}"
-        return f"{self.name}, {dtype_name(values.dtype)} {list(values.shape)}{strides} on {values.device.type}"
+        kind = f"{dtype_name(values.dtype)} {list(values.shape)}"
+        return f"{self.name}, {kind}{strides} on {values.device.type}"
 
 
 class Layout:
-    """All bytes of the parameters, one after another, in `parts` of equal size: part `step % parts` in each step.
+    """All bytes of the parameters, one after another, divided into `parts` of equal size.
 
-    It depends on names, shapes, dtypes and strides alone, so members that run the same script have the same one.
+    A step compares the part `step % parts`. The layout depends only on names, shapes, dtypes and
+    strides, so members that run the same script have the same one.
     """
 
     def __init__(self, watched: Sequence[Watched], parts_max: int, host: str) -> None:
         self.watched = tuple(watched)
-        # equal on members that compare the same parts
+        # These texts and their digest are equal on members that compare the same parts.
         self.texts = (f"within={parts_max}", *map(str, watched))
         self.digest = xxhash.xxh3_64_intdigest("\n".join(self.texts).encode())
         self._values = [local_values(each.parameter) for each in watched]
         sizes = [values.nbytes if values is not None else 0 for values in self._values]
+        # Each parameter's bytes begin at its offset in this list. The last entry is the total.
         self._begins = list(accumulate(sizes, initial=0))
-        self.parts = max(1, min(parts_max, -(-self._begins[-1] // PART_BYTES_MIN)))
+        smallest_parts = (self._begins[-1] + PART_BYTES_MIN - 1) // PART_BYTES_MIN
+        self.parts = max(1, min(parts_max, smallest_parts))
+        # These parameters have no values on this rank now, but may get some later.
         self._hollow = [
             each.parameter for each, size in zip(watched, sizes, strict=True) if not size
         ]
@@ -125,26 +146,27 @@ class Layout:
         )
 
     def pieces(self, part: int) -> list[Piece]:
-        """What it consists of; looked up once."""
+        """Return the pieces that a part consists of. They are looked up only once."""
         if part not in self._pieces:
-            self._pieces[part] = [
-                self._piece(index, values, low, high)
-                for index, low, high in self._ranges(part)
-                if (values := self._values[index]) is not None
-            ]
+            pieces = []
+            for index, low, high in self._ranges(part):
+                values = self._values[index]
+                if values is not None:
+                    pieces.append(self._piece(index, values, low, high))
+            self._pieces[part] = pieces
         return self._pieces[part]
 
     def whole(self, index: int) -> list[Piece]:
-        """All of one parameter."""
+        """Return the piece that covers one whole parameter, or no piece if that has no values."""
         values = self._values[index]
         return [] if values is None else [self._piece(index, values, 0, values.nbytes)]
 
     def indices(self, part: int) -> list[int]:
-        """The parameters that have bytes in it."""
+        """Return the indices of the parameters that have bytes in this part."""
         return [index for index, _, _ in self._ranges(part)]
 
     def is_current(self, part: int) -> bool:
-        """What this part is read from is where it was, and no parameter has got its first values since."""
+        """Return whether the part's memory is where it was, and no hollow parameter has values."""
         has_grown = self._hollow and any(
             local_values(parameter) is not None for parameter in self._hollow
         )
@@ -158,29 +180,43 @@ class Layout:
         )
 
     def _ranges(self, part: int) -> Iterator[tuple[int, int, int]]:
+        """Yield the index of each parameter in the part, and the range of its bytes in there."""
         total = self._begins[-1]
-        begin, end = part * total // self.parts, (part + 1) * total // self.parts
-        for index, at in enumerate(self._begins[:-1]):
-            low, high = max(begin, at), min(end, self._begins[index + 1])
+        begin = part * total // self.parts
+        end = (part + 1) * total // self.parts
+        for index, offset in enumerate(self._begins[:-1]):
+            low = max(begin, offset)
+            high = min(end, self._begins[index + 1])
             if low < high:
-                yield index, low - at, high - at
+                yield index, low - offset, high - offset
 
 
 class WatchedParameters:
-    """Of modules and optimizers, each parameter once; found anew whenever any was added, removed or replaced."""
+    """The parameters of the watched modules and optimizers, each of them once.
+
+    They are found anew whenever one was added, removed or replaced.
+    """
 
     def __init__(self, parts_max: int, host: str) -> None:
-        """`parts_max`: in how many parts a large model is compared; `host`: whose memory is read directly."""
+        """A large model is compared in `parts_max` parts.
+
+        `host` is the type of device whose memory is read directly.
+        """
         self._parts_max = parts_max
         self._host = host
         self._modules: dict[str, torch.nn.Module] = {}
         self._optimizers: dict[str, torch.optim.Optimizer] = {}
-        self._tables: list[Mapping[str, object]] = []  # of the modules, when the layout was made
-        self._seen: list[object] = []  # in them, and in the optimizers' groups
+        # The live tables of parameters and children in the modules, as the layout found them.
+        self._tables: list[Mapping[str, object]] = []
+        # These objects were in those tables and in the optimizers' groups when it was made.
+        self._seen: list[object] = []
         self._layout: Layout | None = None
 
     def watch(self, name: str, thing: object) -> None:
-        """A module or an optimizer, or a method of one; anything else has no parameters."""
+        """Watch a module or an optimizer, or the one that `thing` is a method of.
+
+        Anything else has no parameters, and is ignored.
+        """
         owner = getattr(thing, "__self__", thing)
         if isinstance(owner, torch.nn.Module):
             self._modules[name] = owner
@@ -202,12 +238,16 @@ class WatchedParameters:
         ]
 
     def settings(self) -> list[float]:
-        """What the optimizers step with now: the learning rates, and what else scripts change as they train."""
+        """Return the optimizers' learning rates, and the other settings that scripts change."""
         return [number for _, group, key in self._settings() for number in _numbers(group[key])]
 
     def take_over(self, settings: Sequence[float]) -> str:
-        """`settings` of another member; returns the first that was different here, for people."""
-        theirs, found = iter(settings), ""
+        """Adopt the `settings()` of another member.
+
+        Return a text for people about the first setting that was different here, or "".
+        """
+        theirs = iter(settings)
+        found = ""
         for name, group, key in self._settings():
             before = _numbers(group[key])
             after = [next(theirs) for _ in before]
@@ -216,11 +256,14 @@ class WatchedParameters:
             found = found or f"{key}={before[0]} of {name!r} ({after[0]} there)"
             if isinstance(group[key], Tensor):
                 group[key].fill_(after[0])
+            elif isinstance(group[key], tuple):
+                group[key] = tuple(after)
             else:
-                group[key] = tuple(after) if isinstance(group[key], tuple) else after[0]
+                group[key] = after[0]
         return found
 
     def _settings(self) -> Iterator[tuple[str, dict[str, Any], str]]:
+        """Yield the optimizer's name, the parameter group and the key of each setting."""
         for name, optimizer in self._optimizers.items():
             for group in optimizer.param_groups:
                 for key in _CHANGEABLE:
@@ -228,14 +271,17 @@ class WatchedParameters:
                         yield name, group, key
 
     def layout(self, step: int) -> Layout:
-        """As it is now; cheap unless the part of `step` shows that it has changed."""
+        """Return the current layout. This is cheap unless something has changed.
+
+        To notice memory that has moved, it looks only at the part that `step` compares.
+        """
         layout = self._layout
         if layout is not None and self._is_unchanged() and layout.is_current(step % layout.parts):
             return layout
         return self.look_again()
 
     def look_again(self) -> Layout:
-        """Whatever has changed."""
+        """Find all parameters anew, and return their new layout."""
         self._tables = [table for module in self._modules.values() for table in tables_of(module)]
         self._seen = self._look()
         found: dict[int, Watched] = {}
@@ -249,6 +295,7 @@ class WatchedParameters:
         return len(now) == len(self._seen) and all(map(is_, now, self._seen))
 
     def _look(self) -> list[object]:
+        """Return the objects that are in the modules' tables and the optimizers' groups now."""
         in_modules = (table.values() for table in self._tables)
         in_optimizers = (
             group["params"]
@@ -258,6 +305,7 @@ class WatchedParameters:
         return list(chain(chain.from_iterable(in_modules), chain.from_iterable(in_optimizers)))
 
     def _all(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield each parameter with its name for people. A parameter may come several times."""
         for name, module in self._modules.items():
             for path, parameter in module.named_parameters():
                 yield f"{path} of {name!r}", parameter
@@ -267,17 +315,19 @@ class WatchedParameters:
                     yield f"parameter {index} of group {number} of {name!r}", parameter
 
 
-BATCH_BYTES = 32 << 20  # of a device's memory for copies
+# A digest uses this much of a device's memory for copies.
+BATCH_BYTES = 32 << 20
 _SEED_MASK = (1 << 64) - 1
+# `sum_of` lays the bytes out in rows of this many words.
 _COLUMNS = 1024
 _WORD_BYTES = 4
 
 
 class Digest:
-    """Of some pieces, under way where a device computes it."""
+    """A digest of some pieces. Devices compute their share of it in the background."""
 
     def __init__(self, pieces: Iterable[Piece], seed: int) -> None:
-        """Takes as long as reading what lies on the host, and waits for no device."""
+        """Hash the pieces on the host, and start the work on the devices without waiting for it."""
         self._host = xxhash.xxh3_64(seed=seed & _SEED_MASK)
         on_devices: dict[torch.device, list[Tensor]] = {}
         for piece in pieces:
@@ -288,9 +338,10 @@ class Digest:
         self._under_way = [_Copy(sum_of(blocks)) for blocks in on_devices.values()]
 
     def value(self) -> int:
-        """0 to 2**62 - 1; waits for the device."""
+        """Wait for the devices, and return the digest: a number from 0 to 2**62 - 1."""
         while self._under_way:
-            self._host.update(self._under_way.pop(0).read().to_bytes(8, "little", signed=True))
+            number = self._under_way.pop(0).read()
+            self._host.update(number.to_bytes(8, "little", signed=True))
         return self._host.intdigest() >> 2
 
 
@@ -301,7 +352,7 @@ def digest_of_all(parameters: Iterable[Tensor]) -> int:
 
 
 class _Copy:
-    """One integer on its way to the host, behind what its device had to do before."""
+    """One integer on its way to the host. The copy is queued behind its device's earlier work."""
 
     def __init__(self, number: Tensor) -> None:
         self._number = torch.empty((), dtype=torch.int64, pin_memory=number.is_cuda, device="cpu")
@@ -317,10 +368,11 @@ class _Copy:
 
 
 def sum_of(blocks: Sequence[Tensor]) -> Tensor:
-    """An int64 scalar, on their device, that changes with every change of one word of these flat uint8 tensors.
+    """Return a checksum of these flat uint8 tensors, as an int64 scalar on their device.
 
-    The words lie in rows of 1024. The sums of rows and of columns, each with a weight of its own, tell a word from
-    another in its place; integers add up alike on every device, in any order.
+    It changes with every change of one word. The words lie in rows of 1024. Each row and each
+    column is summed and gets a weight of its own, so the place of a word matters too. Integers add
+    up alike on every device, in any order.
     """
     total = torch.zeros((), dtype=torch.int64, device=blocks[0].device)
     for batch in batches(blocks, BATCH_BYTES):
@@ -330,20 +382,22 @@ def sum_of(blocks: Sequence[Tensor]) -> Tensor:
         weights = _weights(words.device)
         rows = (words.sum(1, dtype=torch.int64) * weights[: len(words)]).sum()
         columns = (words.sum(0, dtype=torch.int64) * weights[:_COLUMNS]).sum()
-        # odd weights: one word's change is never a multiple of 2**64
+        # A word counts with 2 * its row's weight + its column's weight, which is odd. So the
+        # change of one word never adds a multiple of 2**64, which would get lost.
         total = total * 3 + rows * 2 + columns
     return total
 
 
 def batches(blocks: Iterable[Tensor], limit: int) -> Iterator[list[Tensor]]:
-    """The same bytes in order, at most `limit` at a time; only a block that is larger is cut."""
+    """Yield the same bytes in order, at most `limit` at a time. Only a larger block is cut."""
     batch: list[Tensor] = []
     room = limit
     for block in blocks:
         for piece in torch.split(block, limit):
             if piece.numel() > room:
                 yield batch
-                batch, room = [], limit
+                batch = []
+                room = limit
             batch.append(piece)
             room -= piece.numel()
     if batch:
@@ -352,7 +406,7 @@ def batches(blocks: Iterable[Tensor], limit: int) -> Iterator[list[Tensor]]:
 
 @functools.cache
 def _weights(device: torch.device) -> Tensor:
-    """Odd numbers without a pattern, one for each row of a batch; the same on every member."""
+    """Return odd numbers without a pattern, one for each row of a batch, alike on every member."""
     count = BATCH_BYTES // (_COLUMNS * _WORD_BYTES)
     digests = (xxhash.xxh3_64_intdigest(number.to_bytes(4, "little")) for number in range(count))
     return torch.tensor(
@@ -361,8 +415,11 @@ def _weights(device: torch.device) -> Tensor:
 
 
 def _numbers(setting: Any) -> list[float]:
-    """None of one on a device: to read it would wait for the device."""
+    """Return the numbers of one setting of an optimizer.
+
+    A tensor on a device yields none, since reading it would wait for the device.
+    """
     if isinstance(setting, tuple):
         return [number for part in setting for number in _numbers(part)]
-    is_away = isinstance(setting, Tensor) and setting.device.type != "cpu"
-    return [] if setting is None or is_away else [float(setting)]
+    is_on_device = isinstance(setting, Tensor) and setting.device.type != "cpu"
+    return [] if setting is None or is_on_device else [float(setting)]
