@@ -1,8 +1,8 @@
-"""The presence of a rank in a replica group of several ranks, for the leader and for followers (docs/groups.md).
+"""The Presence of the leader and of the followers in a replica group of several ranks.
 
-The group fails as a whole. When a rank ends without leaving, the others at once abort their collectives and close the
-link, so that the lighthouse sees the group fail, and raise GroupFailed in the script. A script that hangs elsewhere is
-killed a little later.
+The group fails as a whole (docs/groups.md). When a rank ends without leaving, the others at once
+abort their collectives and raise GroupFailed in the script. The leader closes its link, so that the
+lighthouse sees the group fail. A script that hangs elsewhere is ended a little later.
 """
 
 import dataclasses
@@ -45,17 +45,25 @@ from everstep.link.group_channel import GroupClient, GroupServer
 from everstep.link.local_lighthouses import token_for
 from everstep.settings.config import ManagerSettings
 
-MEET_S = 60.0  # beyond the time to connect: ranks import, build and load at different speeds
+# The ranks wait this long for each other, beyond the time to connect, because they import, build
+# and load at different speeds.
+MEET_S = 60.0
+# One request to the ranks' store may take this long. A follower then asks again.
+ASK_S = 2.0
+# A rank that leaves the job waits this long for the other ranks to leave too.
 LEAVE_S = 60.0
+# After its group has failed, the script has this long to end by itself.
 EXIT_GRACE_S = 5.0
-WAIT_SLICE_S = 0.5  # so that Python runs signal handlers while it waits
+# A long wait is cut into slices, so that Python runs signal handlers in between.
+WAIT_SLICE_S = 0.5
+# No quorum has a higher id, so an abort up to this one aborts them all.
 EVERY_QUORUM = QuorumId((1 << 31) - 1, (1 << 32) - 1)
 
 log = logging.getLogger("everstep")
-ASK_S = 2.0  # of one question; the one who asks repeats it
 
 
 def make_presence(settings: ManagerSettings, replica: ReplicaConfig, host: str | None) -> Presence:
+    """Return the kind of Presence that fits this rank's place in its replica group."""
     if settings.token is None and settings.lighthouse is not None:
         # A worker that was started by hand may join a job that its user runs here.
         settings = dataclasses.replace(settings, token=token_for(settings.lighthouse))
@@ -71,24 +79,27 @@ class RankPresence(Presence):
 
     _channel: GroupServer | GroupClient | None = None
     _exit_timer: threading.Timer | None = None
+    # This is set from a request to leave until the channel's thread passes the request on.
     _asked_grace_s: float | None = None
-    # Address and key, as a follower has read them last.
+    # The address and key of the store that the leader hosts, as a follower has read them last.
     _leaders_store: tuple[str, bytes]
 
     def _own_host(self) -> str:
+        """Return the address at which other processes reach this host."""
         if self._host is not None:
             return self._host
         if self._settings.lighthouse is not None:
             return address_towards(self._settings.lighthouse)
         store = self._settings.group.store
-        return (
-            address_towards(f"http://{store[0]}:{store[1]}") if store is not None else "127.0.0.1"
-        )
+        if store is not None:
+            return address_towards(f"http://{store[0]}:{store[1]}")
+        return "127.0.0.1"
 
     # ---- where the ranks find their leader
 
     @functools.cached_property
     def _store_of_ranks(self) -> Store:
+        """The store of torch's in which the leader publishes its address for the followers."""
         group = self._settings.group
         if group.store is not None:
             timeout = datetime.timedelta(seconds=ASK_S)
@@ -102,23 +113,31 @@ class RankPresence(Presence):
         if torch.distributed.is_initialized():
             return default_store()
         raise ConfigError(
-            f"the {self.group_size} ranks of this replica group have nowhere to meet: start them with torchrun, or "
-            "call torch.distributed.init_process_group() before the Manager starts"
+            f"the {self.group_size} ranks of this replica group have nowhere to meet: start them "
+            "with torchrun, or call torch.distributed.init_process_group() before the Manager "
+            "starts"
         )
 
     @property
-    def _name_there(self) -> str:
+    def _entry_name(self) -> str:
+        """The name under which the leader's address stands in the store of the ranks."""
         return f"everstep/{self._settings.group.namespace}/{self._settings.replica_group_id}"
 
     def _key(self, secret: str) -> bytes:
-        """Of their connections. It contains the group's name: an address may be that of another group's leader."""
+        """Return the key that authenticates the connections among this group's ranks.
+
+        It contains the group's name, since an address may belong to another group's leader.
+        """
         return b"\0".join((self.token, self._settings.replica_group_id.encode(), secret.encode()))
 
     def _locate_leader(self) -> tuple[str, int, bytes]:
-        """Its host, port and key. After a restart they may be the old leader's. Raises OSError while there are none."""
+        """Return the leader's host, port and key. Raises OSError until it has published them.
+
+        After a restart they may still be those of the former leader.
+        """
         try:
-            address, secret, store = self._store_of_ranks.get(self._name_there).decode().split()
-        except RuntimeError as error:  # torch's DistStoreError among them
+            address, secret, store = self._store_of_ranks.get(self._entry_name).decode().split()
+        except RuntimeError as error:  # includes torch's DistStoreError
             raise TimeoutError(f"the leader has published no address: {str(error)[:200]}") from None
         self._leaders_store = store, self._key(secret)
         return (*host_and_port(address), self._key(secret))
@@ -133,10 +152,13 @@ class RankPresence(Presence):
             environ=self._settings.nccl_environment,
         )
 
-    # ---- life
+    # ---- waiting and leaving
 
     def _wait_until(self, is_reached: Callable[[], bool], timeout_s: float) -> bool:
-        """Call it without the lock. Raises the error that ended this process's part in the job."""
+        """Wait until `is_reached()`, and return False if the time runs out first.
+
+        Call this without the lock. It raises the error that ended this process's part in the job.
+        """
         deadline = time.monotonic() + timeout_s
         with self.changed:
             while not is_reached():
@@ -156,30 +178,35 @@ class RankPresence(Presence):
         self.feed(Leave(reason))
         if not self._wait_until(lambda: self._has_everyone_left, LEAVE_S):
             raise GroupFailed(
-                f"the other ranks of this replica group were not done within {LEAVE_S:g} s of this one"
+                "the other ranks of this replica group were not done "
+                f"within {LEAVE_S:g} s of this one"
             )
 
     def ask_to_leave(self, grace_s: float) -> None:
-        """Any thread, and signal handlers. The channel's thread asks, at the next heartbeat of a follower."""
+        """Note the request to leave. Any thread may call this, and so may a signal handler.
+
+        The channel's thread passes the request on, at the next heartbeat of a follower.
+        """
         self._asked_grace_s = grace_s
 
     # ---- the channel's thread
 
     def _take_message(self, message: FromRank | ToFollower | None = None) -> None:
-        """And the wish to leave, if there is one."""
+        """Feed the machine this rank's request to leave, if it has one, and then the message."""
         assert self._driver is not None
-        grace_s, self._asked_grace_s = self._asked_grace_s, None
+        grace_s = self._asked_grace_s
+        self._asked_grace_s = None
         try:
             if grace_s is not None:
                 self.feed(AskToLeave(grace_s))
             if message is not None:
                 self._driver.receive(message)
         except Exception as error:
-            # Thread boundary: a bug must reach the training thread instead of leaving it without an answer.
+            # A bug must reach the training thread, which would otherwise wait for an answer.
             self.on_failed(error)
 
     def _fail_group(self, detail: str) -> None:
-        """Abort everything and make the script raise GroupFailed; once."""
+        """Abort everything, and make the script raise GroupFailed. Later calls do nothing."""
         with self.changed:
             if self._error is not None:
                 return
@@ -191,7 +218,8 @@ class RankPresence(Presence):
                 self._fetch.abort()
             self.changed.notify_all()
         self.log.error(
-            "replica group failed cause=%s; this process ends; whatever started the group starts it again",
+            "replica group failed cause=%s; this process ends; "
+            "whatever started the group starts it again",
             detail,
         )
         self._exit_timer = threading.Timer(EXIT_GRACE_S, _exit)
@@ -209,7 +237,7 @@ class RankPresence(Presence):
 
 
 class LeaderPresence(RankPresence):
-    """Rank 0. It takes part in the protocol for the group, and has the link to the lighthouse."""
+    """Rank 0 of a group. It has the link to the lighthouse, and speaks for the whole group."""
 
     _channel: GroupServer | None = None
     _ended_by: BaseException | None = None
@@ -222,12 +250,13 @@ class LeaderPresence(RankPresence):
         self._siblings_store = HostedStore(self._own_host(), self._key(secret))
         store = self._siblings_store.address
         self._meet_siblings(store, self._key(secret))
-        # who knows the secret has read it there
-        self._store_of_ranks.set(self._name_there, f"{address} {secret} {store}")
+        # A rank that knows the secret thereby proves that it can read the store of the ranks.
+        self._store_of_ranks.set(self._entry_name, f"{address} {secret} {store}")
         missing = self._channel.wait_complete(self._settings.connect_timeout_s + MEET_S)
         if missing:
             raise GroupFailed(
-                f"ranks {missing} of this replica group did not come; is WORLD_SIZE={self.group_size}?"
+                f"ranks {missing} of this replica group did not come; "
+                f"is WORLD_SIZE={self.group_size}?"
             )
         workers = (self._worker, *self._channel.workers())
         releases = tuple(sorted({*self._config.releases, *self._channel.releases}))
@@ -278,9 +307,8 @@ class LeaderPresence(RankPresence):
     def on_rank(self, rank: int, message: ToLeader) -> None:
         if self._driver is not None:
             self._take_message(FromRank(rank, message))
-        elif isinstance(message, RankDid) and isinstance(
-            message.event, AskToLeave
-        ):  # the machine is not made yet
+        elif isinstance(message, RankDid) and isinstance(message.event, AskToLeave):
+            # The machine does not exist yet, so the request is kept for it.
             self._asked_grace_s = message.event.grace_s
 
     def on_rank_lost(self, rank: int, detail: str) -> None:
@@ -295,7 +323,7 @@ class LeaderPresence(RankPresence):
 
 
 class FollowerPresence(RankPresence):
-    """Any other rank. It follows the leader, and has no link to the lighthouse."""
+    """Any rank but rank 0. It follows the leader, and has no link to the lighthouse."""
 
     _channel: GroupClient | None = None
 
@@ -327,7 +355,8 @@ class FollowerPresence(RankPresence):
         with self.changed:
             return self.follower.begin_batch()
 
-    def agree(self, outcome: Outcome) -> Outcome:  # noqa: ARG002 - the leader's counts
+    def agree(self, outcome: Outcome) -> Outcome:  # noqa: ARG002
+        """Wait for the leader's outcome and return it. This rank's own does not count."""
         with self.changed:
             while (told := self.follower.end_batch()) is None:
                 self.check()
@@ -342,6 +371,7 @@ class FollowerPresence(RankPresence):
     # ---- FollowerHandler: the channel's thread
 
     def beat(self) -> tuple[RankBeat, float]:
+        """Return this rank's heartbeat for the leader, and the seconds until the next one."""
         self._take_message()
         return self.follower.beat(time.monotonic()), self.follower.beat_after_s
 
@@ -356,6 +386,7 @@ class FollowerPresence(RankPresence):
 
 
 def _exit() -> None:
+    """End the process, since its script has not ended after the failure of its group."""
     log.error(
         "the script did not end within %g s of the failure of its group: exiting", EXIT_GRACE_S
     )
