@@ -1,4 +1,8 @@
-"""Live state of this member: what is registered, how it is offered to joiners, and how a joiner takes it over."""
+"""How a rank settles in a new quorum, lends its live state to joiners, or takes over the state.
+
+`Recovery` does these things when the Stepper calls it. `LiveState` holds what the script has
+registered, and `Checkpoints` is how the engine sees the job's state on disk.
+"""
 
 import contextlib
 import threading
@@ -37,13 +41,17 @@ from everstep.errors import (
 )
 from everstep.recovery import Arrival, FetchReport, Meeting, Peer, Snapshot, Transfer
 
-LOOK_S = 0.25  # between two looks at a fetch
-WAIT_SLICE_S = 0.5  # so that Python runs signal handlers while it waits
-FETCH_AGAIN_S = (0.05, 2.0)
+# The progress of a fetch is reported at this interval.
+LOOK_S = 0.25
+# A long wait is cut into slices, so that Python runs signal handlers in between.
+WAIT_SLICE_S = 0.5
+# The pause after a failed fetch doubles with each failure, between these bounds.
+FETCH_AGAIN_MIN_S = 0.05
+FETCH_AGAIN_MAX_S = 2.0
 
 
 class Stateful(Protocol):
-    """torch's modules, optimizers, schedulers, scalers and the like."""
+    """Anything that has a state dict, such as torch's modules, optimizers and schedulers."""
 
     def state_dict(self) -> dict[str, object]: ...
 
@@ -55,29 +63,36 @@ Load = Callable[[dict[str, object]], object]
 
 
 class Checkpoints:
-    """The job's state on disk. This one is what a script without a Checkpointer has: nowhere. Training thread."""
+    """The job's state on disk, as the engine sees it. Only the training thread calls it.
+
+    A Checkpointer overrides the methods. This class itself stores nothing, and stands in when the
+    script has no Checkpointer.
+    """
 
     since_due_s = 0.0
-    """Since the last one was due, whoever wrote it."""
+    """The seconds since the last checkpoint was due, whichever group wrote it."""
     is_asked_for = False
-    """This group writes one before the next step."""
+    """Whether this group writes a checkpoint before the next step."""
     saved_at: float | None = None
-    """When the newest was made that this process has written, or begun with (monotonic)."""
+    """The monotonic time of the newest checkpoint that this process has written or resumed from."""
 
     saves_to = ""
-    """The folder, where this one knows it."""
+    """The folder of the checkpoints, or "" if it is not known."""
     saved_job = ""
-    """Names the job in its checkpoints, over all its starts."""
+    """The name that the job has in its checkpoints. It stays the same over all its starts."""
 
     def open(self, rank: int, ranks: int) -> None:
-        """`rank` of `ranks` of this replica group. Raises ConfigError."""
+        """Get ready to serve as `rank` of this replica group's `ranks`. Raises ConfigError."""
 
     def newest(self) -> int | None:
-        """The step of the newest: where this process would begin a new history."""
+        """Return the step of the newest checkpoint, at which this process would begin a history."""
         return None
 
     def load(self, step: int, own: Mapping[str, object]) -> dict[str, object] | None:
-        """What was saved after `step`; None if it is in place already. Raises ConfigError if it does not fit `own`."""
+        """Return the state that was saved after `step`, or None if it is in place already.
+
+        Raises ConfigError if it does not fit `own`, the state that the script has now.
+        """
         raise NotImplementedError
 
     def begin_history(
@@ -87,9 +102,10 @@ class Checkpoints:
         *,
         is_expected: bool,
     ) -> tuple[int, dict[str, object] | None] | None:
-        """Read what a history begins with. Return its step and what `load` does, or None.
+        """Read the checkpoint that a history begins with. Return None if it begins without one.
 
-        `is_expected`: the step of `lineage` is that of a checkpoint, not of the script's own state.
+        Otherwise return the checkpoint's step, and what `load` returns. `is_expected` says that the
+        step of `lineage` comes from a checkpoint, and not from the script's own state.
         """
         newest = self.newest()
         if newest is None and not is_expected:
@@ -103,38 +119,47 @@ class Checkpoints:
         return lineage.step, self.load(lineage.step, own())
 
     def meet_groups(self, history: str, saved_job: str, folders: Mapping[str, str]) -> None:
-        """Learn in a new quorum what its holders of the state know, and each group's folder."""
+        """Learn each group's folder in a new quorum, and how holders of the state name the job."""
 
     def state_replaced(self, since_due_s: float) -> None:
-        """By a checkpoint, or by the state of another group."""
+        """Note that a checkpoint or the state of another group has replaced this group's state."""
 
     def is_due(self, step: int) -> bool:  # noqa: ARG002
-        """Asked once after each committed step; of several ranks of a group the leader's answer counts."""
+        """Return whether a checkpoint is due. This is asked once after each committed step.
+
+        The leader answers for all ranks of its group.
+        """
         return False
 
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:
-        """`is_first`: of the groups that made this step. That one writes."""
+        """Note a committed step. Of the groups that made it, the one with `is_first` writes."""
 
     def save(self, state: Mapping[str, object]) -> None:
-        """Returns when `state` may change again."""
+        """Write a checkpoint. Return as soon as `state` may change again."""
 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
-        """Write the last one, unless others go on with the job (None). Returns when nothing is being written."""
+        """Write the last checkpoint, and return when nothing is being written any more.
+
+        `state` is None if other groups go on with the job. Then no last checkpoint is written.
+        """
 
 
 class LiveState:
-    """Everything that a joiner copies, by name. The training thread's own.
+    """Everything that a joiner takes over, in named parts. Only the training thread uses it.
 
-    Some of it the scripts may have made while they trained: a new optimizer, say, when layers were unfrozen. A joiner's
-    does so in its first step; then the new part gets what was recovered for it.
+    A script may make a part while it trains, such as a new optimizer when it unfreezes layers. A
+    joiner's script makes that part during its first step, after the recovery. The new part then
+    gets the state that was recovered for it.
     """
 
     def __init__(self) -> None:
         self._parts: dict[str, tuple[Save, Load]] = {}
-        self._recovered: dict[str, object] = {}  # until this group has made a step
-        self._late: dict[str, None] = {}  # parts that were made, or have changed, since
+        # The recovered state is kept until this group has made a step.
+        self._recovered: dict[str, object] = {}
+        # These parts have yet to load it: they were made, or have changed, since the recovery.
+        self._late: dict[str, None] = {}
         self.checkpoints = Checkpoints()
-        # How this rank agrees with the others of its group. It is there once the Manager has started.
+        # This rank agrees with the others of its group through this, once the Manager has started.
         self.ranks: RankExchange | None = None
         # What this group begins with has come from a checkpoint, not from another group.
         self.is_from_checkpoint = False
@@ -146,8 +171,9 @@ class LiveState:
         self.load_again(name)
 
     def check_place(self, name: str, load: Load) -> None:
-        """Raises ConfigError if something else has taken this name, and what `load` is of is used all the same."""
-        if self._parts[name][1] != load:
+        """Raise ConfigError if another object has replaced the owner of `load` under this name."""
+        _, registered = self._parts[name]
+        if registered != load:
             raise ConfigError(_GIVE_NAMES.format(name))
 
     def save(self) -> dict[str, object]:
@@ -156,30 +182,34 @@ class LiveState:
     def load(self, state: dict[str, object], *, is_from_checkpoint: bool = False) -> None:
         """Apply a state whose every byte is verified."""
         self.is_from_checkpoint = is_from_checkpoint
-        self._recovered, self._late = state, dict.fromkeys(self._parts)
+        self._recovered = state
+        self._late = dict.fromkeys(self._parts)
         self.load_late()
 
     def load_again(self, name: str) -> None:
-        """This part has changed: it gets what was recovered for it when the script goes on."""
+        """Note that a part has changed, so that `load_late` gives it what was recovered for it."""
         if name in self._recovered:
             self._late[name] = None
 
     def load_late(self) -> None:
+        """Give the recovered state to the parts that have not loaded it yet."""
         while self._late:
             name = next(iter(self._late))
             del self._late[name]
             part = self._recovered[name]
             assert isinstance(part, dict)
-            self._parts[name][1](part)
+            _, load = self._parts[name]
+            load(part)
 
     def end_first_step(self) -> None:
-        """Raises ConfigError if it has recovered something that its script has not made."""
+        """Drop the recovered state. Raises ConfigError if the script has not made all its parts."""
         unknown = [name for name in self._recovered if name not in self._parts]
         self._recovered = {}
         self.is_from_checkpoint = False
         if unknown:
             raise ConfigError(
-                f"the others' scripts have registered {unknown}, and this one has not: run the same script everywhere"
+                f"the others' scripts have registered {unknown}, and this one has not: "
+                "run the same script everywhere"
             )
 
 
@@ -193,14 +223,19 @@ def watched(
     fetch: FetchReport,
     show: Callable[[RecoveryReport], object],
 ) -> Iterator[None]:
-    """Within it a fetch runs: calls `show` at its start, a few times a second on a thread, and at its end.
+    """Report the progress of the fetch that runs in this block.
 
-    `names`: the donors', by what `fetch` has for them.
+    `show` is called at the start, a few times a second on another thread, and at the end. Each
+    report is `first` with the current figures. `names` maps the keys by which `fetch` knows the
+    donors to their names.
     """
-    began_at, is_over = time.monotonic(), threading.Event()
+    began_at = time.monotonic()
+    is_over = threading.Event()
 
     def look(outcome: RecoveryOutcome = RecoveryOutcome.FETCHING, detail: str = "") -> None:
-        seconds, lost, done_bytes = time.monotonic() - began_at, dict(fetch.lost), fetch.done_bytes
+        seconds = time.monotonic() - began_at
+        lost = dict(fetch.lost)
+        done_bytes = fetch.done_bytes
         report = msgspec.structs.replace(
             first,
             outcome=outcome,
@@ -223,15 +258,13 @@ def watched(
     show(msgspec.structs.replace(first, donors=tuple(names.values()), transport=""))
     watcher = threading.Thread(target=watch, name="everstep-fetch-watch", daemon=True)
     watcher.start()
-    outcome, detail = RecoveryOutcome.DONE, ""
+    outcome = RecoveryOutcome.DONE
+    detail = ""
     try:
         yield
     except BaseException as error:
-        outcome = (
-            RecoveryOutcome.CUT_SHORT
-            if isinstance(error, StepInterrupted)
-            else RecoveryOutcome.FAILED
-        )
+        is_interrupted = isinstance(error, StepInterrupted)
+        outcome = RecoveryOutcome.CUT_SHORT if is_interrupted else RecoveryOutcome.FAILED
         detail = _first_line(error)
         raise
     finally:
@@ -242,7 +275,10 @@ def watched(
 
 @contextlib.contextmanager
 def reporting(presence: Presence, quorum_id: QuorumId) -> Iterator[None]:
-    """A collective that fails in here is told to the machine, which says how to go on, and raises no further."""
+    """Catch the failure of a collective in this block, and report it to the machine.
+
+    The error is not raised any further, since the machine says how to go on.
+    """
     try:
         yield
     except StepInterrupted as error:
@@ -251,16 +287,15 @@ def reporting(presence: Presence, quorum_id: QuorumId) -> Iterator[None]:
 
 
 class RankClaim(msgspec.Struct, frozen=True, array_like=True):
-    """A member's claim, of one rank of it: how many ranks the group has, and where this one serves its live state.
-
-    `recovery` is "" for rank 0: its address stands in the quorum. `transport`: the name of its recovery transport,
-    which must be the same on all. `saves_to` and `saved_job` are those of its Checkpoints.
-    """
+    """What one rank tells the same rank of the other groups, in a new quorum's first operation."""
 
     claim: Claim
     group_size: int = 1
+    # The address at which this rank serves its live state. That of rank 0 is in the quorum.
     recovery: str = ""
+    # The name of its recovery transport, which must be the same on all members.
     transport: str = "http"
+    # These two are those of its Checkpoints.
     saves_to: str = ""
     saved_job: str = ""
     # Release 0.2 does not warm its process group up. All members do so, or none.
@@ -272,40 +307,49 @@ _unpack = msgspec.msgpack.Decoder(RankClaim).decode
 
 
 def _check_alike(claims: Sequence[RankClaim], rank: int) -> None:
-    """Every member must have as many ranks per group, and the same transport, as the first one with the state."""
+    """Raise ConfigError if this member's group size or transport differs from the job's.
+
+    The first member that holds the state sets the standard.
+    """
     first = next((claim for claim in claims if claim.claim.lineage is not None), claims[0])
     if claims[rank].group_size != first.group_size:
         raise ConfigError(
-            f"this replica group has {claims[rank].group_size} ranks, the others have {first.group_size}: start every "
-            "group with the same --nproc-per-node and --nnodes"
+            f"this replica group has {claims[rank].group_size} ranks, the others have "
+            f"{first.group_size}: start every group with the same --nproc-per-node and --nnodes"
         )
     if claims[rank].transport != first.transport:
         raise ConfigError(
-            f"this member recovers live state by recovery_transport={claims[rank].transport!r}, the others by "
-            f"{first.transport!r}: start every replica group with the same"
+            f"this member recovers live state by recovery_transport={claims[rank].transport!r}, "
+            f"the others by {first.transport!r}: start every replica group with the same"
         )
 
 
 class Recovery:
-    """Brings this rank into a quorum: builds its group, lends live state to who needs it, takes over that of others.
+    """Brings this rank into a quorum: builds its process group, and lends or takes over the state.
 
-    Of the training thread, one after the other: `settle`, where the machine says so `fetch`, and then `apply`. Bytes
-    travel on the transport's own threads.
+    The training thread calls `settle`, and then `fetch` and `apply` if the machine asks for them.
+    The bytes travel on the transport's own threads.
     """
 
     def __init__(self, presence: Presence, state: LiveState) -> None:
         self._presence = presence
         self._state = state
-        self._quorum: Quorum | None = None  # settled in
-        self._round = NO_ROUND  # the last failure then
-        self._rank = 0  # there
-        # where each member's rank of this group rank serves its state
+        # The quorum whose process group was built last, and this member's rank in it.
+        self._quorum: Quorum | None = None
+        self._rank = 0
+        # The newest failure round at the time when this rank last began to build a process group.
+        self._round = NO_ROUND
+        # For each member, the address at which its counterpart of this rank serves the state.
         self._addresses: Sequence[str] = ()
-        # waits to be applied; and what to say then
+        # The fetched state that waits to be applied, and the text to log about it then.
         self._fetched: tuple[dict[str, object], str] | None = None
-        self._fetch_again_s = FETCH_AGAIN_S[0]
-        self._is_torn = False  # this member's own tensors hold neither the old state nor a new one
-        self._has_begun = -1  # after how many evictions it last had a state to train with
+        self._fetch_again_s = FETCH_AGAIN_MIN_S
+        # The state is torn from the start of a fetch into this member's own tensors until a whole
+        # state is applied. Meanwhile the tensors hold neither the old state nor a new one.
+        self._is_torn = False
+        # The machine's count of evictions when this rank last got a state to train with, or None.
+        # While the count is still the same, this rank holds the job's state.
+        self._holds_state_after: int | None = None
         # The step of the state that the script has made, or loaded by itself.
         self._own_step = presence.replica.config.start_step
         # The step of the checkpoint that was read, while the machine does not know it yet.
@@ -319,29 +363,30 @@ class Recovery:
         return self._state.checkpoints
 
     def save_if_due(self) -> None:
-        """Between two steps."""
+        """Write a checkpoint if one is asked for. Call this between two steps."""
         if self.checkpoints.is_asked_for:
             with self._presence.section("checkpoint"):
                 self.checkpoints.save(self._state.save())
 
     def _hold(self, lineage: Lineage) -> None:
-        """Have the state that this member is said to hold. A history begins with a checkpoint.
+        """Make sure that this rank holds the state that its machine claims.
 
-        Raises RecoveryFailed if it cannot have it, ConfigError if the checkpoint does not fit this
-        script.
+        A founder of a history reads the checkpoint here. Raises RecoveryFailed if the state cannot
+        be had, and ConfigError if the checkpoint does not fit this script.
         """
         evictions = self._presence.replica.evictions
-        if self._has_begun != evictions:
+        if self._holds_state_after != evictions:
             self._read_step = None
             with self._presence.section("checkpoint"):
                 self._read_checkpoint(lineage)
-            # Talk among the ranks has ended the Stepper's mark.
+            # An exchange among the group's ranks leaves this thread marked as computing.
             self._presence.mark(Activity.WAITING)
-        self._has_begun = evictions
+        self._holds_state_after = evictions
         if self._is_torn:
             raise RecoveryFailed(
-                "a new history was to begin with this process's weights, but a transfer of live state that did not end "
-                "has overwritten a part of them: start this replica group again"
+                "a new history was to begin with this process's weights, but a transfer of live "
+                "state that did not end has overwritten a part of them: start this replica group "
+                "again"
             )
 
     def _read_checkpoint(self, lineage: Lineage) -> None:
@@ -354,12 +399,13 @@ class Recovery:
             self._is_torn = False
 
     def _begins_at(self, lineage: Lineage) -> bool:
-        """Tell whether the history begins at the step that was read. If not, have it begin there.
+        """Return whether the history begins at the step that was read. If not, move it there.
 
-        The newest checkpoint may have proved damaged. The other groups take the step from this
-        one's claim, so nobody else must be told.
+        The steps differ if the newest checkpoint has proved damaged. The other groups take the step
+        from this group's claim, so only this group's machine must be told.
         """
-        presence, step = self._presence, self._read_step
+        presence = self._presence
+        step = self._read_step
         if step is None or step == lineage.step or presence.group_rank > 0:
             self._read_step = None
             return True
@@ -372,9 +418,10 @@ class Recovery:
     # ---- a new quorum
 
     def settle(self, quorum: Quorum, claim: Claim, journal: StepJournal) -> None:
-        """Build its group and meet the others; lend the state to who needs it, until he has it. Raises as they do.
+        """Build the quorum's process group, exchange claims, and lend the state to any joiners.
 
-        In the middle of a step all come to the results that the script of any of them was given.
+        In the middle of a step, every member also gets the results that any member's script was
+        given. This returns once the joiners have the state. It raises what a collective raises.
         """
         presence = self._presence
         if claim.lineage is not None:
@@ -382,12 +429,14 @@ class Recovery:
             if not self._begins_at(claim.lineage):
                 return
         with presence.changed:
-            rank, round_ = presence.replica.rank, presence.replica.round
+            rank = presence.replica.rank
+            round_ = presence.replica.round
         if rank is None:
             return
         group = presence.group
         if self._quorum is not None and round_ != self._round:
-            # others may wait in it for this member, where no notice has ended that
+            # If the Notice has not aborted the old quorum's collectives, other members may still
+            # wait in one of them for this member.
             group.abort(self._quorum.id)
         self._round = round_
         membership = Membership(
@@ -411,20 +460,23 @@ class Recovery:
         claims = tuple(map(_unpack, group.configure(membership, _pack(own))))
         _check_alike(claims, rank)
         self._tell_checkpoints(quorum, claims)
-        self._quorum, self._rank = quorum, rank
+        self._quorum = quorum
+        self._rank = rank
         self._addresses = [
-            c.recovery or m.recovery for c, m in zip(claims, quorum.members, strict=True)
+            each.recovery or member.recovery
+            for each, member in zip(claims, quorum.members, strict=True)
         ]
-        if all(c.warms_up for c in claims):
+        if all(each.warms_up for each in claims):
             group.warm_up()
-        units = [c.claim.units for c in claims]
+        units = [each.claim.units for each in claims]
         if min(units) < max(units):
             journal.level(group, claim.units, min(units), max(units))
-        presence.feed(BarrierEnded(quorum.id, tuple(c.claim for c in claims)))
+        presence.feed(BarrierEnded(quorum.id, tuple(each.claim for each in claims)))
         plan = self._await_plan(quorum)
         if plan is not None:
             group.release_previous()
-            if plan.source_of and rank not in plan.source_of:
+            has_joiners = bool(plan.source_of)
+            if has_joiners and rank not in plan.source_of:
                 self._lend(plan)
 
     def _tell_checkpoints(self, quorum: Quorum, claims: Sequence[RankClaim]) -> None:
@@ -436,7 +488,10 @@ class Recovery:
                 return
 
     def _await_plan(self, quorum: Quorum) -> RecoveryPlan | None:
-        """Once the other ranks of this group have met theirs; None when something else has happened to the quorum."""
+        """Wait until every rank of this group has passed the barrier, and return the plan.
+
+        Return None if a failure or another quorum has come in between.
+        """
         presence = self._presence
         with presence.changed:
             replica = presence.replica
@@ -447,6 +502,7 @@ class Recovery:
             return replica.plan if is_current and not replica.is_frozen else None
 
     def _transfer(self, lineage: Lineage, joiner: int, donors: Sequence[int]) -> Transfer:
+        """Describe the transfer of the state to one joiner. The numbers are ranks in the quorum."""
         quorum = self._quorum
         assert quorum is not None
 
@@ -463,19 +519,24 @@ class Recovery:
         )
 
     def _meet(self) -> None:
-        """Of donors and joiners. However long: who dies ends it, or the notice of his death, where it is heeded."""
+        """Wait in the barrier at which donors and joiners meet after the transfers.
+
+        It has no time limit if a Notice aborts collectives, since a member's death then ends it.
+        """
         self._presence.group.meet(is_patient=self._presence.replica.config.aborts_on_notice)
 
     # ---- a donor
 
     def _lend(self, plan: RecoveryPlan) -> None:
-        """Offer the state where the plan says so, and keep still until all joiners have theirs: it is the live tensors.
+        """Offer the state to the joiners that the plan names, and wait until all joiners have it.
 
-        It costs no step any time: the step at hand cannot commit before they have it and contribute. Raises as a
-        collective does; then, too, nobody reads any more what may change from here on.
+        This rank must keep still meanwhile, because it lends its live tensors. That costs no time,
+        since the step cannot commit before the joiners contribute to it. This raises what a
+        collective raises. Even then, no joiner reads the tensors after this call has ended.
         """
-        presence, started_at = self._presence, time.monotonic()
-        said = ""
+        presence = self._presence
+        started_at = time.monotonic()
+        summary = ""
         joiners = plan.receivers_of(self._rank)
         with contextlib.ExitStack() as lent:
             if joiners:
@@ -484,30 +545,34 @@ class Recovery:
                         self._transfer(plan.lineage, each, plan.donors_of(each)) for each in joiners
                     ]
                     snapshot = Snapshot.lend(self._state.save())
+                    # Callbacks run in reverse order, so the snapshot is revoked first.
                     lent.callback(presence.transport.withdraw, transfers[0].key)
-                    lent.callback(snapshot.revoke)  # before that
+                    lent.callback(snapshot.revoke)
                     presence.transport.offer(snapshot, transfers)
                 names = ",".join(transfer.joiner.name for transfer in transfers)
-                said = f"step={plan.lineage.step} to={names} bytes={snapshot.total_bytes}"
-                presence.log.debug(
-                    "offering %s snapshot_ms=%.1f", said, (time.monotonic() - started_at) * 1e3
-                )
+                summary = f"step={plan.lineage.step} to={names} bytes={snapshot.total_bytes}"
+                presence.log.debug("offering %s snapshot_ms=%.1f", summary, _ms_since(started_at))
                 started_at = time.monotonic()
             with presence.changed:
                 presence.replica.book(presence.replica.next_move(), started_at)
             self._meet()
-        if said:
-            presence.log.debug("sent %s send_ms=%.1f", said, (time.monotonic() - started_at) * 1e3)
+        if summary:
+            presence.log.debug("sent %s send_ms=%.1f", summary, _ms_since(started_at))
 
     # ---- a joiner
 
     def fetch(self, move: Recover) -> None:
-        """This rank's part of the state; a group of one rank goes on with it. Raises ConfigError if it does not fit."""
-        presence, quorum_id = self._presence, move.quorum.id
+        """Fetch this rank's part of the state. A group of one rank also applies it at once.
+
+        Raises ConfigError if the state does not fit this script.
+        """
+        presence = self._presence
+        quorum_id = move.quorum.id
         try:
             self._fetch(move)
         except StepInterrupted:
-            return  # frozen: the machine has left this quorum already
+            # A failure round has begun, and the machine has left this quorum already.
+            return
         except (RecoveryFailed, RemoteProtocolError) as error:
             presence.log.warning(
                 "recovery failed: %s; trying again in %.2f s", error, self._fetch_again_s
@@ -517,9 +582,9 @@ class Recovery:
             )
             with presence.changed:
                 presence.changed.wait(self._fetch_again_s)
-            self._fetch_again_s = min(2 * self._fetch_again_s, FETCH_AGAIN_S[1])
+            self._fetch_again_s = min(2 * self._fetch_again_s, FETCH_AGAIN_MAX_S)
             return
-        self._fetch_again_s = FETCH_AGAIN_S[0]
+        self._fetch_again_s = FETCH_AGAIN_MIN_S
         if presence.group_size > 1:
             presence.feed(StateRecovered(quorum_id))
             return
@@ -529,8 +594,10 @@ class Recovery:
             presence.feed(StateRecovered(quorum_id))
 
     def _fetch(self, move: Recover) -> None:
-        """From the donors, verified."""
-        presence, started_at, step = self._presence, time.monotonic(), move.lineage.step
+        """Fetch the state from the donors, verify it, and keep it for `_put_in_place`."""
+        presence = self._presence
+        started_at = time.monotonic()
+        step = move.lineage.step
         own = self._state.save()
         transfer = self._transfer(move.lineage, self._rank, move.donors)
         names = {donor.address or donor.name: donor.name for donor in transfer.donors}
@@ -542,33 +609,40 @@ class Recovery:
             quorum_id=move.quorum.id, step=step, transport=presence.transport.name
         )
         with presence.fetching(fetch, move.quorum.id), watched(first, names, report, self._show):
-            self._is_torn |= is_in_place
+            if is_in_place:
+                self._is_torn = True
             state = fetch.run()
         prepare_ms = max(0.0, report.prepared_at - started_at) * 1e3
-        self._fetched = (
-            state,
+        summary = (
             f"step={step} from={transfer.donors[0].name} prepare_ms={prepare_ms:.1f} "
-            f"fetch_ms={(time.monotonic() - started_at) * 1e3:.1f} bytes={report.total_bytes} "
-            f"sent={sum(report.bytes_from.values())} donors={len(report.bytes_from) or 1} retries={report.retries} "
-            f"digest_errors={report.digest_errors}",
+            f"fetch_ms={_ms_since(started_at):.1f} bytes={report.total_bytes} "
+            f"sent={sum(report.bytes_from.values())} donors={len(report.bytes_from) or 1} "
+            f"retries={report.retries} digest_errors={report.digest_errors}"
         )
+        self._fetched = (state, summary)
 
     def _may_overwrite(self, move: Recover) -> bool:
-        """The state may land in this process's own tensors, and be lost when the transfer fails.
+        """Return whether the fetch may write straight into this process's own tensors.
 
-        Not where other ranks must apply theirs together with it; not over a state that was the job's once, which may
-        be the last one; not at the beginning of a history, when the founder's death makes founders of the others.
+        A transfer that fails would leave them torn. So it must not in these cases:
+
+        - The group has other ranks, and all must apply their parts together.
+        - The group was evicted. Its state was the job's once, and may be the last one left.
+        - The history has just begun. If its founder dies, the others become founders.
         """
         replica = self._presence.replica
         is_first = move.lineage.step <= replica.config.start_step
         return self._presence.group_size == 1 and replica.evictions == 0 and not is_first
 
     def _show(self, report: RecoveryReport) -> None:
-        """In the heartbeats."""
+        """Have the heartbeats carry this report."""
         self._presence.run(lambda now: self._presence.replica.show_recovery(report, now))
 
     def apply(self) -> None:
-        """Every rank of this group has its part: it holds the state, whatever becomes of those who lent it."""
+        """Apply the fetched state, now that every rank of this group has its part.
+
+        From here on the group holds the state, whatever becomes of the donors.
+        """
         assert self._quorum is not None
         with reporting(self._presence, self._quorum.id):
             self._meet()
@@ -576,14 +650,18 @@ class Recovery:
 
     def _put_in_place(self) -> None:
         assert self._fetched is not None
-        (state, said), self._fetched = self._fetched, None
+        state, summary = self._fetched
+        self._fetched = None
         started_at = time.monotonic()
         self._state.load(state)
-        self._is_torn, self._has_begun = False, self._presence.replica.evictions
+        self._is_torn = False
+        self._holds_state_after = self._presence.replica.evictions
         self._read_step = None
-        self._presence.log.info(
-            "recovered %s apply_ms=%.1f", said, (time.monotonic() - started_at) * 1e3
-        )
+        self._presence.log.info("recovered %s apply_ms=%.1f", summary, _ms_since(started_at))
+
+
+def _ms_since(started_at: float) -> float:
+    return (time.monotonic() - started_at) * 1e3
 
 
 def _first_line(error: BaseException) -> str:
