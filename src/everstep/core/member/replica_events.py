@@ -1,9 +1,11 @@
-"""What a member's state machine exchanges with its own process, and with the other ranks of its replica group.
+"""What a member's state machine exchanges with its own process, and with its group's other ranks.
 
-With its process: settings, moves for the training thread, and events. With the ranks: rank 0 is the leader, the others
-are its followers. Only the leader's machine takes part in the protocol with other groups; a follower's keeps what the
-leader last sent. Each follower has one ordered connection to the leader, which is never reopened: when it ends, the
-group ends. docs/groups.md has the whole picture.
+From its process the machine gets settings and events, and it gives moves to the training thread.
+
+In a group of several ranks, rank 0 is the leader and the others are its followers. Only the
+leader's machine takes part in the protocol with other groups. A follower's machine keeps what the
+leader has sent last. Each follower has one ordered connection to the leader, which is never
+reopened: when it ends, the group ends. docs/groups.md has the whole picture.
 """
 
 import dataclasses
@@ -18,23 +20,26 @@ from everstep.core.types import FailureRound, Lineage, MemberId, Quorum, QuorumI
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class ReplicaConfig:
-    """`nonce` is a random name of the process. The addresses are where the other members reach it."""
+    """The settings of a member's machine. It passes most of them on in Hello (core/messages.py)."""
 
     replica_id: str
+    # A random name of this process.
     nonce: str
+    # The other members reach this one's store and its recovery transport at these addresses.
     store: str = ""
     recovery: str = ""
     expected_replicas: int = 0
     min_replicas: int = 1
     init_sync: bool = True
     start_step: int = 0
-    # its collectives (EVERSTEP_PROACTIVE_RECOVERY); else they fail by themselves
+    # Whether a Notice aborts the collectives (EVERSTEP_PROACTIVE_RECOVERY). If it does not, they
+    # have to fail by themselves.
     aborts_on_notice: bool = True
-    workers: tuple[str, ...] = ()  # as in Hello; so are the next three
+    workers: tuple[str, ...] = ()
     script: str = ""
     releases: tuple[str, ...] = ()
     drain_grace_s: float = 0.0
-    # a collective that takes longer has failed, though nobody said so
+    # A collective that takes longer than this has failed, even if nobody has said so.
     collective_timeout_s: float = 300.0
 
 
@@ -42,20 +47,26 @@ class ReplicaConfig:
 
 
 class Wait(msgspec.Struct, frozen=True):
-    """Nothing to do until the link thread changes something."""
+    """Wait until the link thread changes something. `why` says for what."""
 
     why: str
 
 
 class Build(msgspec.Struct, frozen=True):
-    """Build this quorum's collectives; exchange `claim` as their first operation; then BarrierEnded."""
+    """Build this quorum's collectives, and exchange `claim` as their first operation.
+
+    Then report BarrierEnded.
+    """
 
     quorum: Quorum
     claim: Claim
 
 
 class Recover(msgspec.Struct, frozen=True):
-    """Fetch the live state of `lineage` from the members of ranks `donors`, `source` first; then StateRecovered."""
+    """Fetch the live state of `lineage`, and report StateRecovered.
+
+    `donors` are the ranks of the members that serve it. `source` is the first of them.
+    """
 
     quorum: Quorum
     source: int
@@ -64,31 +75,38 @@ class Recover(msgspec.Struct, frozen=True):
 
 
 class Reduce(msgspec.Struct, frozen=True):
-    """The step goes on in this quorum: reduce the next unit that the script was not given yet; then UnitReduced."""
+    """Reduce the step's next unit in this quorum, and report UnitReduced.
+
+    The next unit is the first one that the script has not been given.
+    """
 
     quorum: Quorum
     attempt: int
 
 
 class Vote(msgspec.Struct, frozen=True):
-    """Call `cast_vote` and issue what it returns; then VoteEnded."""
+    """Call `cast_ballot`, issue the vote that it returns, and report VoteEnded.
+
+    `must_be_no` is set if the quorum has too few members to commit.
+    """
 
     quorum: Quorum
     must_be_no: bool = False
 
 
 class Apply(msgspec.Struct, frozen=True):
-    """Put the fetched state in place now, whatever else has happened, because all ranks of this group do.
+    """Put the fetched state in place now, whatever else has happened, and report Applied.
 
-    Before that, wait for the donors in their barrier: none may change its state before every rank has its part. Then
-    report Applied. A group of one rank does both as soon as it has fetched the state.
+    All ranks of this group do so. Before that, meet the donors in their barrier, because no donor
+    may change its state before every rank has its part. A group of one rank does both as soon as it
+    has fetched the state, without this move.
     """
 
 
 class Compare(msgspec.Struct, frozen=True):
-    """The vote has shown that the members' weights differ.
+    """Find out with the other members whose weights differ, and report Compared.
 
-    Find out whose, together with the other members; then report Compared.
+    The vote has shown that they are not all equal.
     """
 
     quorum: Quorum
@@ -98,24 +116,30 @@ Move = Wait | Build | Recover | Reduce | Vote | Compare | Apply
 
 
 class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=True):
-    """A rank's vote, with what the step came to on it."""
+    """One rank's vote, and how the step came about on that rank."""
 
-    objection: str = ""  # why it votes no; "": ok
-    reduced_in: QuorumId  # the step's first unit
+    # Why the rank votes no. It is "" if the rank votes ok.
+    objection: str = ""
+    # The quorum in which the step's first unit was reduced.
+    reduced_in: QuorumId
+    # How many members have contributed samples.
     contributors: int
-    samples: bytes = b""  # digest of who contributed what, and of how each unit came about
-    shares: bytes = b""  # what of it must be the same on every rank of a group
-    # digest of a part of this rank's weights, of 62 bits at most; None: not compared
+    # A digest of who contributed what, and of how each unit came about.
+    samples: bytes = b""
+    # The part of the contributions that must be the same on every rank of a group.
+    shares: bytes = b""
+    # A digest of a part of this rank's weights, of 62 bits at most. None is not compared.
     weights: int | None = None
-    # the script's next step is one that a fresh process begins with: others may join
+    # Whether the script's next step is one that a fresh process begins with, so others may join.
     ends_iteration: bool = True
 
 
 class VoteCast(msgspec.Struct, frozen=True):
-    """The vote to issue: an allreduce with MIN over `[ok, p, -p, w, -w]`."""
+    """A group's vote, which the training thread issues as an allreduce with MIN."""
 
     quorum_id: QuorumId
     is_ok: bool
+    # The quorum that this group wants for the next step. It may be the current one.
     proposal: QuorumId
     weights: int | None = None
 
@@ -132,33 +156,38 @@ class LinkDown(msgspec.Struct, frozen=True):
 
 
 class ReadyToJoin(msgspec.Struct, frozen=True, array_like=True, tag="ready"):
-    """The process has imported, built and registered what it trains, so nobody will have to wait for that.
+    """The process has imported, built and registered what it trains, so it can join without delay.
 
-    `start_step` is the step of its newest checkpoint on disk, if that differs from the configured one.
-    A founder that has read another checkpoint says it again, with that step, outside of a failure round.
+    `start_step` is the step of its newest checkpoint on disk, if that differs from the configured
+    one. A founder that has read another checkpoint reports this event again with that step, outside
+    of a failure round.
     """
 
     start_step: int | None = None
 
 
 class BarrierEnded(msgspec.Struct, frozen=True, array_like=True, tag="settled"):
-    """The first operation of the new quorum has ended, with all members' claims in rank order."""
+    """The new quorum's first operation has ended. `claims` are the members', in rank order."""
 
     quorum_id: QuorumId
     claims: tuple[Claim, ...]
 
 
 class StateRecovered(msgspec.Struct, frozen=True, array_like=True, tag="recovered"):
-    """The whole state is fetched, verified and applied. With several ranks it is applied later, by Apply."""
+    """The whole state is fetched, verified and applied.
+
+    In a group of several ranks it is applied later, by the move Apply.
+    """
 
     quorum_id: QuorumId
 
 
 class UnitReduced(msgspec.Struct, frozen=True, array_like=True, tag="reduced"):
-    """This rank has all results of the step's next unit; `unit` others came before.
+    """This rank has all results of the step's next unit. `unit` is its number, counted from 0.
 
-    A unit is what a script waits for at once: a backward pass, or one reduction of its own. When the state machine
-    counts it (`units`), the script gets the results, and nobody reduces them again.
+    A unit is what a script waits for at once: a backward pass, or one reduction of its own. When
+    the state machine counts it (`units`), the script gets the results, and nobody reduces them
+    again.
     """
 
     quorum_id: QuorumId
@@ -170,7 +199,11 @@ class Applied(msgspec.Struct, frozen=True):
 
 
 class VoteEnded(msgspec.Struct, frozen=True):
-    """The vote's result: whether all said ok, the lowest and highest proposal, and whether all digests were equal."""
+    """The vote has ended. `is_ok` says whether all members voted ok.
+
+    `lowest` and `highest` are the extremes of the proposals that they voted for. `are_equal` says
+    whether all their digests were equal.
+    """
 
     quorum_id: QuorumId
     is_ok: bool
@@ -180,25 +213,31 @@ class VoteEnded(msgspec.Struct, frozen=True):
 
 
 class CollectiveFailed(msgspec.Struct, frozen=True, array_like=True, tag="failed"):
-    """An operation of this quorum, or building its group, has failed. `peer` is the rank that the error names."""
+    """An operation of this quorum has failed, or building its process group has.
+
+    `peer` is the rank that the error names.
+    """
 
     quorum_id: QuorumId
     peer: int | None = None
     detail: str = ""
-    # nothing came back from the peer's host; not: it closed the connection
+    # The peer's host did not answer at all. This is false if the peer closed the connection.
     is_unreachable: bool = False
 
 
 class Difference(enum.IntEnum):
-    """The result of comparing the members' weights. Of several ranks' results the highest counts."""
+    """What a rank finds when the weights are compared. The highest of a group's ranks counts."""
 
-    NONE = 0  # they are equal, or will be from here on; or it is another group that differs
-    HERE = 1  # this group's differ from those of most others
-    NO_MAJORITY = 2  # nobody can tell whose are right
+    # The weights are equal or have been made equal, or it is another group that differs.
+    NONE = 0
+    # This group's weights differ from those of most others.
+    HERE = 1
+    # Nobody can tell whose weights are right.
+    NO_MAJORITY = 2
 
 
 class Compared(msgspec.Struct, frozen=True, array_like=True, tag="compared"):
-    """The result of Compare on this rank. `detail` is for people."""
+    """This rank has done what Compare asked for. `detail` is for people."""
 
     quorum_id: QuorumId
     difference: Difference = Difference.NONE
@@ -206,7 +245,10 @@ class Compared(msgspec.Struct, frozen=True, array_like=True, tag="compared"):
 
 
 class AskToLeave(msgspec.Struct, frozen=True, array_like=True, tag="drains"):
-    """Leave at the next step boundary. If none comes within `grace_s`, leave anyway; 0: wait for ever."""
+    """The group is asked to leave at the next step boundary.
+
+    If none comes within `grace_s`, it leaves anyway. With 0 it waits for ever.
+    """
 
     grace_s: float = 0.0
 
@@ -218,7 +260,7 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag="leaves"):
 
 
 class TrainAlone(msgspec.Struct, frozen=True):
-    """No lighthouse is configured: a quorum of one, without network."""
+    """No lighthouse is configured, so this group is a quorum of one and uses no network."""
 
     history: str
 
@@ -233,7 +275,8 @@ _Result = (
     | AskToLeave
     | Leave
 )
-RankEvent = _Result | Ballot  # what happens on any rank of a group: the followers tell the leader
+# These happen on every rank of a group, and the followers report them to the leader.
+RankEvent = _Result | Ballot
 ReplicaEvent = LinkUp | LinkDown | _Result | Applied | VoteEnded | TrainAlone
 
 
@@ -253,6 +296,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
 
     step: int
     attempt: int
+    # How often the group had lost its state when it began the batch.
     evictions: int
 
 
@@ -268,11 +312,14 @@ class Beginning(msgspec.Struct, frozen=True):
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):
-    """How a batch ended; `step` counts committed steps. `saves`: a checkpoint is due."""
+    """How a batch ended."""
 
     committed: bool
+    # How many steps have committed. It is -1 if the group has lost its state.
     step: int
+    # Why the step did not commit.
     why: str
+    # Whether a checkpoint is due.
     saves: bool = False
 
 
@@ -280,7 +327,10 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RankBeat(msgspec.Struct, frozen=True, array_like=True, tag="beat"):
-    """The rank lives, and this is what its training thread does. If a rank is silent, so is the whole group."""
+    """The rank is alive, and this is what its training thread does.
+
+    The fields are those of Heartbeat. If one rank is silent, so is the whole group.
+    """
 
     activity: Activity = Activity.STARTING
     activity_s: float = 0.0
@@ -297,7 +347,7 @@ class RankFroze(msgspec.Struct, frozen=True, array_like=True, tag="froze"):
 
 
 class RankDid(msgspec.Struct, frozen=True, array_like=True, tag="did"):
-    """An event on the rank, and the attempt that it happened in. It is ignored if that attempt is over."""
+    """An event has happened on the rank, in the attempt `key`. It is ignored if that is over."""
 
     event: RankEvent
     key: StepKey | None = None
@@ -310,51 +360,62 @@ ToLeader = RankBeat | RankFroze | RankDid
 
 
 class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=True):
-    """The leader's state, as far as other ranks need it. Sent whenever it changes."""
+    """The leader's state, as far as the followers need it. The leader sends it on every change.
+
+    A field without a comment is the attribute of that name in ReplicaState.
+    """
 
     member: MemberId
     lighthouse: str
     round: FailureRound
-    severed: QuorumId | None  # the newest quorum whose collectives are cut off
+    # The newest quorum whose collectives must be aborted.
+    severed: QuorumId | None
+    # The quorum's id is always sent. The quorum itself is None if the last View had the same one.
     quorum_id: QuorumId | None
-    quorum: Quorum | None  # left out while it is the one of the last view
+    quorum: Quorum | None
     lineage: Lineage | None
     attempt: int
-    # results of this attempt that every rank's script is given, whatever else has happened
+    # Every rank's script is given this many units of the attempt, whatever else has happened.
     units: int
     evictions: int
     is_settled: bool
     is_frozen: bool
+    # A collective has failed, and the lighthouse has not decided yet.
     is_in_doubt: bool
     has_left: bool
-    others_stay: bool  # in the job that it has left
-    is_comparing: bool  # every rank finds out whose weights differ
+    others_stay: bool
+    # The vote has shown that weights differ, and every rank must find out whose.
+    is_comparing: bool
     plan: RecoveryPlan | None
     refusal: Refused | None
     waiting_for: str
+    # The lighthouse wants a heartbeat this often.
     beat_interval_s: float
 
 
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
-    """The leader's script has begun batch `number`, in the quorum of the last View. The followers must, too."""
+    """The leader's script has begun batch `number`, and the followers must begin it too.
+
+    Its quorum is that of the last View.
+    """
 
     number: int
     batch: Batch
 
 
 class Decided(msgspec.Struct, frozen=True, array_like=True, tag="decided"):
-    """How batch `number` ended."""
+    """Batch `number` has ended with this outcome."""
 
     number: int
     outcome: Outcome
 
 
 class AllLeft(msgspec.Struct, frozen=True, array_like=True, tag="all-left"):
-    """Every rank has finished: the processes may end."""
+    """Every rank has left, so the processes may end."""
 
 
 class GroupEnds(msgspec.Struct, frozen=True, array_like=True, tag="group-ends"):
-    """Another rank died, or the leader gives up: this process must end."""
+    """This process must end, because another rank has died or the leader gives up."""
 
     detail: str
 

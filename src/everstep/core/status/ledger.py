@@ -1,7 +1,9 @@
-"""Where time goes: training, detecting, reconfiguring, recovering, waiting. What it adds up to is wall time.
+"""Accounts for where wall time goes: training, detecting, reconfiguring, recovering and waiting.
 
-A member's training thread books its time as it makes its moves. After each committed step the job's time grows by that.
-It is a part of the live state and of its checkpoints, so it goes on over all restarts. Heartbeats carry both.
+A `Ledger` covers one process. It is part of the member's Stopwatch (core/member/stopwatch.py).
+`JobTime` covers the whole job: after each committed step it grows by what the ledger has gained. It
+is part of the live state and of checkpoints, so it goes on over all restarts. Heartbeats carry
+both.
 """
 
 import enum
@@ -14,12 +16,17 @@ from everstep.core.types import Seconds
 class Account(enum.IntEnum):
     """What a training thread's time goes to."""
 
-    TRAINING = 0  # it computes, or waits in a collective that nothing is wrong with
-    DETECTING = 1  # the wait that a failure struck, until this member was told or saw the error
-    # from then until its step is decided: the round, the new group, reducing and voting again
+    # The thread computes, or waits in a collective that nothing is wrong with.
+    TRAINING = 0
+    # It waits in a collective that a failure has struck, and does not know of the failure yet.
+    DETECTING = 1
+    # It knows of the failure, and its step is not decided yet. This covers the failure round,
+    # building the new process group, and reducing and voting again.
     RECONFIGURING = 2
-    RECOVERING = 3  # without state: it enters a quorum and fetches live state
-    WAITING = 4  # for the lighthouse, for enough groups, for others that recover
+    # It has no state, and enters a quorum or fetches the live state.
+    RECOVERING = 3
+    # It waits for the lighthouse, for enough groups, or for other groups that recover.
+    WAITING = 4
 
 
 class Spent(msgspec.Struct, frozen=True, array_like=True):
@@ -37,8 +44,13 @@ class Spent(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Ledger(msgspec.Struct):
-    """One process's. The training thread books; any thread may read: what is booked is replaced in one store."""
+    """The seconds that one process has spent on each account.
 
+    Only the training thread writes, and any thread may read.
+    """
+
+    # This holds the total of each account, the current account, and the time since when that one
+    # has been running. It is replaced in one assignment, so that a reader sees them together.
     _booked: tuple[tuple[float, ...], Account, float] = (
         (0.0,) * len(Account),
         Account.WAITING,
@@ -46,15 +58,21 @@ class Ledger(msgspec.Struct):
     )
 
     def begin(self, now: float) -> None:
-        self._booked = (self._booked[0], Account.WAITING, now)
+        """Start the clock, on the account WAITING."""
+        totals, _, _ = self._booked
+        self._booked = (totals, Account.WAITING, now)
 
     def enter(self, account: Account, now: float) -> None:
-        """From now on time goes to `account`. Free of cost when it does already."""
-        if self._booked[1] is not account:
-            self._booked = (self._at(now), account, now)
+        """Book the time from now on to `account`. This is cheap if that is the current one."""
+        _, current, _ = self._booked
+        if current is not account:
+            self._booked = (self._totals_at(now), account, now)
 
     def rebook(self, account: Account, since: float, now: float) -> None:
-        """The time from `since` (no earlier than the last change) until now went to `account` after all."""
+        """Move the time from `since` until now to `account`.
+
+        The time before the last change of account stays where it is.
+        """
         totals, current, began_at = self._booked
         since = min(max(since, began_at), now)
         changed = list(totals)
@@ -63,55 +81,67 @@ class Ledger(msgspec.Struct):
         self._booked = (tuple(changed), current, now)
 
     def spent(self, now: float) -> Spent:
-        return Spent(*(round(seconds * 1e3) for seconds in self._at(now)))
+        return Spent(*(round(seconds * 1e3) for seconds in self._totals_at(now)))
 
-    def _at(self, now: float) -> tuple[float, ...]:
+    def _totals_at(self, now: float) -> tuple[float, ...]:
         totals, current, began_at = self._booked
         if now <= began_at:
             return totals
-        return (*totals[:current], totals[current] + now - began_at, *totals[current + 1 :])
+        changed = list(totals)
+        changed[current] = totals[current] + now - began_at
+        return tuple(changed)
 
 
 class JobTime(msgspec.Struct, frozen=True, array_like=True):
-    """Where the job's time went since its first start, in seconds; a group's share of them where not all were there.
+    """The seconds since the job's first start, divided by what they went to.
 
-    What these leave of the wall time is that in which no group trained, or steps were made that a restart lost.
+    While groups are missing, their share of each second counts as missing. The rest of the wall
+    time is on no account: no group trained in it, or a restart has lost the steps made in it.
     """
 
-    began_at: Seconds = 0.0  # Unix time; 0: no step has committed yet
-    until: Seconds = 0.0  # they add up to then
+    # The Unix time of the job's first start. It is 0 until a step has committed.
+    began_at: Seconds = 0.0
+    # The accounts cover the time up to this Unix time.
+    until: Seconds = 0.0
     training_s: Seconds = 0.0
-    missing_s: Seconds = 0.0  # of groups that were not there while others were
-    disturbed_s: Seconds = 0.0  # a failure was handled, or something waited for
+    # This is the share of the groups that were not there while others were.
+    missing_s: Seconds = 0.0
+    # In this time the groups handled a failure, or waited for something.
+    disturbed_s: Seconds = 0.0
 
     def after(self, before: Spent, now: Spent, share: float, at: float) -> "JobTime":
-        """`before`, `now`: a member's since the last call, with which `share` of all groups trained."""
-        total_s, training_s = (
-            (now.total_ms - before.total_ms) / 1e3,
-            (now.training_ms - before.training_ms) / 1e3,
-        )
+        """Return the job's time at `at`, after a member's ledger has gone from `before` to `now`.
+
+        `share` is the fraction of the job's groups that trained meanwhile.
+        """
+        total_s = (now.total_ms - before.total_ms) / 1e3
+        # This is negative if time that counted as training has been rebooked since.
+        training_s = (now.training_ms - before.training_ms) / 1e3
         return JobTime(
-            self.began_at or at - total_s,
-            at,
-            # some may have been booked elsewhere since
-            max(0.0, self.training_s + share * training_s),
-            self.missing_s + (1 - share) * total_s,
-            self.disturbed_s + share * (total_s - training_s),
+            began_at=self.began_at or at - total_s,
+            until=at,
+            training_s=max(0.0, self.training_s + share * training_s),
+            missing_s=self.missing_s + (1 - share) * total_s,
+            disturbed_s=self.disturbed_s + share * (total_s - training_s),
         )
 
     def taken_over(self, spent: Spent, at: float) -> "JobTime":
-        """By a member that has `spent` so much. One that has lived since then had it from a peer, who waited for it."""
+        """Return the job's time for a member that loads it at `at`, and has `spent` so much.
+
+        If the member was alive at `until` already, then it has the state from a peer. That peer has
+        waited for it since, so the gap counts as disturbed. Otherwise the gap is a restart.
+        """
         gap_s = at - self.until
         if not 0 < gap_s < spent.total_ms / 1e3:
             return self
         return msgspec.structs.replace(self, until=at, disturbed_s=self.disturbed_s + gap_s)
 
     def goodput(self, at: float) -> float:
-        """The part of the time until then that went into steps which count."""
+        """Return the fraction of the time up to `at` that went into steps which count."""
         return min(1.0, self.training_s / max(at - self.began_at, 1e-3))
 
     def lost(self, at: float) -> dict[str, float]:
-        """What the rest of that time went to, as parts of the whole."""
+        """Return what the rest of the time up to `at` went to, in fractions of the whole."""
         wall_s = max(at - self.began_at, 1e-3)
         parts = {
             "missing groups": self.missing_s / wall_s,
