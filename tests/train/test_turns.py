@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.engine.turns import ANYBODYS, BETWEEN, BY_SCRIPT, STEPS_KEPT, Turns
+from everstep.engine.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS, STEPS_KEPT, Turns
 from tests.train.pair import Crash, groups_of, pair
 
 
@@ -18,7 +18,7 @@ def ends(iteration: str, steps: int, skipped: Container[int] = ()) -> list[int]:
         turns.add(name)
     found = []
     for number in range(1, steps + 1):
-        turns.take(ANYBODYS if number in skipped else iteration[(number - 1) % len(iteration)])
+        turns.take(ANY_OPTIMIZER if number in skipped else iteration[(number - 1) % len(iteration)])
         if turns.ends_iteration():
             found.append(number)
     return found
@@ -66,7 +66,7 @@ def test_with_reductions_between_some_steps_an_iteration_ends_after_those() -> N
     name = turns.add("A")
     found = []
     for number in range(1, 13):
-        turns.take(name if number % 4 else BETWEEN)
+        turns.take(name if number % 4 else ONLY_REDUCTIONS)
         if turns.ends_iteration():
             found.append(number)
     assert found == [2, 3, 8, 12], "before the first nothing tells that they will come"

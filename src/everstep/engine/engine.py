@@ -39,7 +39,7 @@ from everstep.engine.presence import DrainOnSigterm, Presence
 from everstep.engine.recovering import Checkpoints, LiveState, Recovery
 from everstep.engine.regrouping import start_again_as_groups
 from everstep.engine.stepper import Stepper, StepResult
-from everstep.engine.turns import ANYBODYS, BETWEEN, BY_SCRIPT, STEPS_KEPT, Turns
+from everstep.engine.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS, STEPS_KEPT, Turns
 from everstep.engine.wrapped_modules import WrappedModules
 from everstep.errors import ConfigError
 from everstep.inprocess.interrupt import at_early_end
@@ -428,9 +428,9 @@ class Engine:
         if not self.has_open_step and not has_sat_one_out:
             return
         if so_far.has_gradients:
-            self.decide(objection=SKIPPED, turn=ANYBODYS)
+            self.decide(objection=SKIPPED, turn=ANY_OPTIMIZER)
         else:
-            self.decide(objection=BETWEEN_STEPS, turn=BETWEEN)
+            self.decide(objection=BETWEEN_STEPS, turn=ONLY_REDUCTIONS)
 
     def _prepare_vote(self, turn: str) -> None:
         """Issue all that belongs to this step and that the script has not caused yet."""

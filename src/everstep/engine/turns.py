@@ -1,62 +1,92 @@
-"""Which optimizer each step is of: a group that joins begins an iteration of the script, so the others must, too.
+"""Finds where an iteration of the script's loop ends, from the order in which its optimizers step.
 
-A script that reduces something between its steps, such as a loss for its log after every tenth, has iterations of ten.
+A joiner's script starts at the beginning of an iteration. So the members let it in only when their
+own scripts are there too (rule T4b in docs/protocol.md).
+
+Each step is some optimizer's turn, and is noted as one letter. The first optimizer has "A", the
+second "B", and three more letters stand for steps without a known optimizer. An iteration is the
+shortest row of letters that repeats:
+
+    AAAAABAAAAAB    a GAN's critic makes five steps, and then its generator makes one
+    AAA-AAA-        the script reduces a loss for its log after every third step
+
+Joiners and checkpoints take the letters over with the state, so their values must not change.
 """
 
 from typing import Any
 
-STEPS_KEPT = 512  # an iteration of half as many steps is recognised
-STEPS_RECENT = 64  # when these have an order of their own, the script has changed it
-BETWEEN = "-"  # no step: only the script's own reductions
-BY_SCRIPT = "!"  # the script has voted by itself, and steps an optimizer that nobody knows
-ANYBODYS = "?"  # a step of which nobody knows the optimizer: a GradScaler has skipped it
+# The letters of this many steps are kept. An iteration of half as many steps is recognised.
+STEPS_KEPT = 512
+# If only this many of the last steps repeat, then the script has changed its order.
+STEPS_RECENT = 64
+
+# The first optimizer has this letter, and the others have the letters that follow it.
+FIRST_OPTIMIZER = "A"
+# No optimizer has stepped. The script has only reduced tensors of its own, between two steps.
+ONLY_REDUCTIONS = "-"
+# The script has voted by itself, and steps an optimizer that the Manager does not know.
+BY_SCRIPT = "!"
+# A GradScaler has skipped the step, so nobody knows whose turn it was. This matches any letter.
+ANY_OPTIMIZER = "?"
 
 
 class Turns:
-    """Of the optimizers of one script: a GAN's critic makes five steps, say, and then its maker one."""
+    """The order in which the optimizers of one script take their turns."""
 
     def __init__(self) -> None:
-        self._names: dict[str, str] = {}  # of the optimizers; a character for each
-        self._first = ANYBODYS  # whose step an iteration begins with
-        self._taken = ""  # the last steps
-        self._since = 0  # steps since an iteration began; a process begins one
-        self._length = 0  # of an iteration; 0: not known
+        # Each optimizer's letter, by the optimizer's name.
+        self._letters: dict[str, str] = {}
+        # The letter that an iteration begins with.
+        self._first = ANY_OPTIMIZER
+        # The letters of the last steps, with the oldest one first.
+        self._taken = ""
+        # How many steps were made since an iteration began. The start of a process begins one.
+        self._since = 0
+        # How many steps an iteration has, or 0 while that is not known.
+        self._length = 0
 
     def add(self, optimizer: str) -> str:
-        """Returns its character. One that was made anew has that of the one before."""
-        return self._names.setdefault(optimizer, chr(ord("A") + len(self._names)))
+        """Return the letter for this name. An optimizer that is made anew keeps its letter."""
+        next_letter = chr(ord(FIRST_OPTIMIZER) + len(self._letters))
+        return self._letters.setdefault(optimizer, next_letter)
 
-    def take(self, name: str) -> None:
-        """The step at hand is this one's."""
+    def take(self, letter: str) -> None:
+        """Note whose turn the step at hand is."""
         if self._since == 0:
-            self._first = name
-        self._taken = (self._taken + name)[-STEPS_KEPT:]
+            self._first = letter
+        self._taken = (self._taken + letter)[-STEPS_KEPT:]
         self._since += 1
         self._length = self._find_length()
         if self._length and self._since % self._length == 0:
             begins_with = self._taken[-self._length]
-            if self._first == ANYBODYS:
+            if self._first == ANY_OPTIMIZER:
                 self._first = begins_with
-            elif begins_with not in (self._first, ANYBODYS):
-                self._since -= 1  # the script has changed its order: look one step further
+            elif begins_with not in (self._first, ANY_OPTIMIZER):
+                # The script has changed its order. Look for the iteration's end one step later.
+                self._since -= 1
 
     def ends_iteration(self) -> bool:
-        """The next step begins an iteration, as far as the steps so far tell."""
+        """Return whether the next step begins an iteration, as far as the steps so far tell."""
         if len(self._taken) == 1:
-            return False  # many scripts reduce the loss after each step, for their log
-        known = set(self._taken) - {ANYBODYS}
-        if known == {BY_SCRIPT} or (len(self._names) < 2 and not known & {BY_SCRIPT, BETWEEN}):
-            # zero_grad() may stand between two backward passes, of which the first has changed the weights for a while.
-            return not self._taken.endswith(ANYBODYS)
+            # Many scripts reduce the loss after each step, for their log. One step cannot tell.
+            return False
+        known = set(self._taken) - {ANY_OPTIMIZER}
+        has_one_optimizer = len(self._letters) < 2 and not known & {BY_SCRIPT, ONLY_REDUCTIONS}
+        if has_one_optimizer or known == {BY_SCRIPT}:
+            # Every step is an iteration, except a skipped one. That may be a zero_grad() between
+            # two backward passes, of which the first has changed the weights for a while.
+            return not self._taken.endswith(ANY_OPTIMIZER)
         if len(known) < 2:
+            # Another optimizer may still take its turn, unless it has not for very long.
             return len(self._taken) == STEPS_KEPT
         return self._length > 0 and self._since % self._length == 0
 
     def _find_length(self) -> int:
-        """The shortest row of steps that has come again and again, and twice at least."""
-        known = self._taken.lstrip(ANYBODYS)
+        """Return the length of the shortest row that repeats and has come twice, or 0."""
+        known = self._taken.lstrip(ANY_OPTIMIZER)
         for taken in (known, known[-STEPS_RECENT:]):
             for length in range(2, len(taken) // 2 + 1):
+                # Letters repeat every `length` steps if a shift by that much changes nothing.
                 if _are_alike(taken[length:], taken[:-length]):
                     return length
         return 0
@@ -65,12 +95,17 @@ class Turns:
         return {"taken": self._taken, "first": self._first, "since": self._since}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Of a group that is where this one is: between two iterations."""
-        self._taken, self._first, self._since = state["taken"], state["first"], state["since"]
+        """Take over the turns of a group that is between two iterations, as this one is."""
+        self._taken = state["taken"]
+        self._first = state["first"]
+        self._since = state["since"]
         self._length = self._find_length()
 
 
 def _are_alike(one: str, other: str) -> bool:
-    if one == other or ANYBODYS not in one + other:
-        return one == other
-    return all(a == b or ANYBODYS in (a, b) for a, b in zip(one, other, strict=True))
+    """Return whether two rows of letters are equal, where ANY_OPTIMIZER matches any letter."""
+    if one == other:
+        return True
+    if ANY_OPTIMIZER not in one + other:
+        return False
+    return all(a == b or ANY_OPTIMIZER in (a, b) for a, b in zip(one, other, strict=True))
