@@ -20,7 +20,7 @@ from everstep.core import messages, types
 from everstep.core.lighthouse import agents, lighthouse_state
 from everstep.core.lighthouse.decision import resolve
 from everstep.core.member import replica
-from everstep.core.member.replica_state import TRANSITIONS, Turn
+from everstep.core.member.replica_state import TRANSITIONS, Transition
 from everstep.core.rendezvous import node as nodes
 from everstep.core.rendezvous import rendezvous_nodes
 from everstep.core.types import Action, LineageEntry, MemberId, Phase, QuorumId, Report, genesis
@@ -246,13 +246,13 @@ def _phases() -> Iterator[str]:
 
 def _transitions() -> Iterator[str]:
     rows = []
-    for turn in Turn:
+    for transition in Transition:
         cells = [
-            f"→ {to.name}" if (to := TRANSITIONS.get((phase, turn))) is not None else ""
+            f"→ {to.name}" if (to := TRANSITIONS.get((phase, transition))) is not None else ""
             for phase in Phase
         ]
-        rows.append((f"`{turn.name}`", *cells, turn.value))
-    yield from _table(("turn", *(f"in {phase.name}" for phase in Phase), "when"), rows)
+        rows.append((f"`{transition.name}`", *cells, transition.value))
+    yield from _table(("transition", *(f"in {phase.name}" for phase in Phase), "when"), rows)
 
 
 def _actions() -> Iterator[str]:

@@ -3,7 +3,8 @@
 What the ranks tell each other is delivered and written down as the rest is; a follower that is held hears nothing.
 """
 
-from everstep.core.member.group import Follower, Leader
+from everstep.core.member.follower import Follower
+from everstep.core.member.leader import Leader
 from everstep.core.member.replica_events import (
     Applied,
     Apply,

@@ -318,9 +318,9 @@ class Stage:
 
     def do_doing(self, name: str, activity: str, section: str = "") -> None:
         """What its training thread does from now on; in a section, if one is named."""
-        self.actors[name].replica.mark(Activity[activity.upper()], self.now)
+        self.actors[name].replica.stopwatch.mark(Activity[activity.upper()], self.now)
         if section:
-            self.actors[name].replica.open_section(section, self.now)
+            self.actors[name].replica.stopwatch.open_section(section, self.now)
 
     def do_leave(self, name: str) -> None:
         self._tell(self.actors[name], Leave("training is done"))

@@ -42,7 +42,7 @@ def test_what_is_only_for_people_never_makes_a_heartbeat_that_cannot_be_sent() -
     replica = Replica(ReplicaConfig(replica_id="a", nonce="n"))
     # by the training thread, after the link's thread has looked at the clock
     replica.saved_at = 10.5
-    replica.job_time = JobTime().after(
+    replica.stopwatch.job_time = JobTime().after(
         Spent(training_ms=900), Spent(detecting_ms=900), 1.0, at=100.0
     )
     assert codec.encode(replica.heartbeat(10.0))
@@ -69,6 +69,6 @@ def test_a_member_that_took_over_the_job_s_time_tells_it_at_once() -> None:
     trained = JobTimes()
     trained.load_state_dict([100.0, 110.0, 8.0, 1.0, 1.0])
     joiner, replica = JobTimes(), Replica(ReplicaConfig(replica_id="a", nonce="n"))
-    joiner.begin(replica)
+    joiner.begin(replica.stopwatch)
     joiner.load_state_dict(trained.state_dict())
-    assert replica.job_time.missing_s == 1.0
+    assert replica.stopwatch.job_time.missing_s == 1.0

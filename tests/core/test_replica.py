@@ -4,7 +4,7 @@ import copy
 
 import pytest
 
-from everstep.core.member.group import Leader
+from everstep.core.member.leader import Leader
 from everstep.core.member.replica import FAILED_AGAIN_S
 from everstep.core.member.replica_events import (
     AskToLeave,
@@ -86,7 +86,7 @@ from tests.core.member import (
 def test_it_waits_in_a_collective_in_every_phase_and_while_frozen_for_the_lighthouse() -> None:
     for replica in (settled(), reduced(), voting()):
         since = [replica.waits_since]
-        replica.mark(Activity.WAITING, 7.0)
+        replica.stopwatch.mark(Activity.WAITING, 7.0)
         since.append(replica.waits_since)
         replica.tell(Notice(ROUND))
         since.append(replica.waits_since)
@@ -96,13 +96,13 @@ def test_it_waits_in_a_collective_in_every_phase_and_while_frozen_for_the_lighth
 
 def test_only_the_wait_for_a_data_loader_is_loading() -> None:
     replica = settled()
-    replica.mark(Activity.COMPUTING, 0.0)
-    replica.train(0.0)
-    replica.step_ended()
-    replica.load(4.0, is_over=False)
-    replica.load(5.0, is_over=True)
-    replica.train(7.0)
-    replica.mark(Activity.WAITING, 10.0)
+    replica.stopwatch.mark(Activity.COMPUTING, 0.0)
+    replica.stopwatch.train(0.0)
+    replica.stopwatch.step_ended()
+    replica.stopwatch.load(4.0, is_over=False)
+    replica.stopwatch.load(5.0, is_over=True)
+    replica.stopwatch.train(7.0)
+    replica.stopwatch.mark(Activity.WAITING, 10.0)
     assert replica.heartbeat(11.0).computed_ms == {BETWEEN: 6000, LOADING: 1000, MODEL: 3000}
 
 

@@ -162,7 +162,7 @@ class Checkers:
 
     def ledger(self, process: str, replica: ReplicaState, wall_s: float, now: float) -> None:
         """Every instant of the process is on one account."""
-        spent_s = replica.ledger.spent(now).total_ms / 1e3
+        spent_s = replica.stopwatch.ledger.spent(now).total_ms / 1e3
         if abs(spent_s - wall_s) > 0.01:
             raise Violation(f"the ledger of {process} adds up to {spent_s:.3f} s of {wall_s:.3f} s")
 

@@ -2,7 +2,8 @@
 
 from typing import TYPE_CHECKING
 
-from everstep.core.member.group import Follower, Leader
+from everstep.core.member.follower import Follower
+from everstep.core.member.leader import Leader
 from everstep.core.member.replica_events import (
     AskToLeave,
     Beginning,
@@ -27,7 +28,7 @@ class LeaderParty(RankParty):
     def __init__(self, team: "Team", name: str, initial: Weights) -> None:
         super().__init__(team, name, 0, initial)
         self.replica = team.world.leader_type(team.config, team.world.ranks, team.world.now)
-        self.replica.ledger.begin(team.world.now)
+        self.replica.stopwatch.ledger.begin(team.world.now)
 
     def hear(self, message: FromRank) -> None:
         if isinstance(message.message, RankBeat):
@@ -61,7 +62,7 @@ class FollowerParty(RankParty):
     def __init__(self, team: "Team", name: str, rank: int, initial: Weights) -> None:
         super().__init__(team, name, rank, initial)
         self.replica = team.world.follower_type(team.config)
-        self.replica.ledger.begin(team.world.now)
+        self.replica.stopwatch.ledger.begin(team.world.now)
         self._wants_to_leave = False
 
     def start(self) -> None:

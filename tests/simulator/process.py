@@ -27,7 +27,7 @@ class Process(Trainer):
         self._batch_for: tuple[int, int, int] | None = None
         self._computed = 0  # units of it
         self._evictions = 0
-        self.replica.ledger.begin(world.now)
+        self.replica.stopwatch.ledger.begin(world.now)
 
     def _advance(self) -> None:
         if not self.is_alive or self._is_hung or (self._busy is not None and not self._is_let_go()):

@@ -1,8 +1,9 @@
-"""Machines of a group's ranks (core/member/group.py) that lack one rule each."""
+"""Machines of a group's ranks (core/member/leader.py and follower.py) that lack one rule each."""
 
 import msgspec
 
-from everstep.core.member.group import Follower, Leader
+from everstep.core.member.follower import Follower
+from everstep.core.member.leader import Leader
 from everstep.core.member.replica_events import (
     Ballot,
     Beginning,

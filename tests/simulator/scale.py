@@ -192,7 +192,7 @@ class ScaleWorld:
     def _beat(self) -> None:
         for _ in range(3):
             for link, member in self._members.items():
-                member.mark(Activity.WAITING, self.now)
+                member.stopwatch.mark(Activity.WAITING, self.now)
                 self._say(link, member.heartbeat(self.now))
             self._deliver_all()
             self.now += 60.0

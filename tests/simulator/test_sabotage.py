@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
-from everstep.core.member.group import Follower, Leader
+from everstep.core.member.follower import Follower
+from everstep.core.member.leader import Leader
 from everstep.core.member.replica import Replica
 from tests.simulator import sabotage, sabotaged_loans, sabotaged_ranks
 from tests.simulator.budgets import SLOW_TRANSFERS, Climate, Faults, Trigger

@@ -59,7 +59,7 @@ class Trainer(Party):
         self._round = NO_ROUND  # the last failure, when it built a group last
 
     def _mark(self, activity: Activity) -> None:
-        self.replica.mark(activity, self._world.now)
+        self.replica.stopwatch.mark(activity, self._world.now)
 
     def _sever(self, up_to: QuorumId) -> None:
         self._world.leave_quorums(self, up_to)

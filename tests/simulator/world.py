@@ -7,7 +7,8 @@ from collections.abc import Callable
 
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.lighthouse.lighthouse_state import JobConfig
-from everstep.core.member.group import Follower, Leader
+from everstep.core.member.follower import Follower
+from everstep.core.member.leader import Leader
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import ReplicaConfig
 from everstep.core.messages import Cause, Log

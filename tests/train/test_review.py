@@ -12,7 +12,7 @@ LIMIT_S = 60.0
 
 ASKED = """
 import os, signal
-from everstep.engine.presence import DrainOnSigterm
+from everstep.engine.drain_on_sigterm import DrainOnSigterm
 DrainOnSigterm(lambda: os.write(1, b"asked")).install()
 os.close(2)
 os.kill(os.getpid(), signal.SIGTERM)

@@ -11,7 +11,6 @@ thread, except `drain` and `report_error`.
 import contextlib
 import dataclasses
 import secrets
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import CodeType
 from typing import Any, Protocol
@@ -27,6 +26,7 @@ from everstep.core.member.replica_events import ReplicaConfig
 from everstep.engine.advice import BETWEEN_STEPS, SKIPPED, Advice
 from everstep.engine.comparison import Comparison
 from everstep.engine.copies import Copies
+from everstep.engine.drain_on_sigterm import DrainOnSigterm
 from everstep.engine.evaluation import Evaluation
 from everstep.engine.group_presence import make_presence
 from everstep.engine.header import Contribution, Contributions
@@ -35,7 +35,7 @@ from everstep.engine.job_time import JobTimes
 from everstep.engine.journal import Reduction, TensorReduction
 from everstep.engine.main_rank import MainRank, is_main_before_first_step
 from everstep.engine.own_count import OwnCount
-from everstep.engine.presence import DrainOnSigterm, Presence
+from everstep.engine.presence import Presence
 from everstep.engine.recovering import Checkpoints, LiveState, Recovery
 from everstep.engine.regrouping import start_again_as_groups
 from everstep.engine.stepper import Stepper, StepResult
@@ -169,7 +169,7 @@ class Engine:
         self._presence = presence
         self.holdings.start(presence.siblings, is_one_world=is_placed_by_launcher)
         self.own_count.manager_starts()
-        self.times.begin(presence.replica)
+        self.times.begin(presence.replica.stopwatch)
         recovery = Recovery(presence, self.live_state)
         self._stepper = Stepper(
             presence, recovery, self.comparison, self._contribution, self._turns.ends_iteration
@@ -508,27 +508,21 @@ class Engine:
     @contextlib.contextmanager
     def section(self, name: str) -> Iterator[None]:
         """While the block runs, this group may keep the others waiting."""
-        with self.presence.phases.section(name), self.presence.section(name):
+        with self.presence.timekeeper.script_section(name):
             yield
 
-    @contextlib.contextmanager
-    def loading(self) -> Iterator[None]:
+    def loading(self) -> contextlib.AbstractContextManager[None]:
         """While the block runs, the script waits for a batch."""
-        replica = self.presence.replica
-        replica.load(time.monotonic(), is_over=False)
-        try:
-            yield
-        finally:
-            replica.load(time.monotonic(), is_over=True)
+        return self.presence.timekeeper.loading()
 
     def note_forward(self) -> None:
         """Note that a forward pass in training mode begins."""
-        self.presence.replica.train(time.monotonic())
+        self.presence.timekeeper.note_forward()
 
     def note_evaluation(self) -> None:
         """Note that a forward pass in eval mode begins. That may happen outside of a job, too."""
         if self._presence is not None:
-            self._presence.evaluate()
+            self._presence.timekeeper.note_evaluation()
 
     # ---- questions
 

@@ -22,7 +22,8 @@ from everstep.collectives.store import HostedStore
 from everstep.collectives.torch_private import default_store
 from everstep.compat.releases import leaders_store
 from everstep.core.lighthouse.agents import DETAIL_CHARS_MAX
-from everstep.core.member.group import Follower, Leader
+from everstep.core.member.follower import Follower
+from everstep.core.member.leader import Leader
 from everstep.core.member.replica_events import (
     AskToLeave,
     Beginning,

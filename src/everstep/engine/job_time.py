@@ -1,41 +1,55 @@
-"""Where the job's time goes, for people, over all its restarts: joiners and checkpoints take it with the state."""
+"""Adds this member's time to the time of the whole job, from which people read the goodput.
+
+Nothing is measured here: the seconds come from the member's Stopwatch. Joiners and checkpoints take
+the sum over with the state, so it goes on over all restarts of the job.
+"""
 
 import collections
 import time
 
 import msgspec
 
-from everstep.core.member.replica_state import ReplicaState
+from everstep.core.member.stopwatch import Stopwatch
 from everstep.core.status.ledger import JobTime, Spent
 
+# `steps_per_s` looks at this many steps.
 RECENT_STEPS = 50
 
 
 class JobTimes:
-    """This member's account of it. Training thread, but for `goodput` and `steps_per_s`."""
+    """The job's time as this member knows it. It outlives each start of the Manager.
+
+    Any thread may call `goodput` and `steps_per_s`. The rest belongs to the training thread.
+    """
 
     def __init__(self) -> None:
-        self._replica: ReplicaState | None = None
-        self._time, self._spent = JobTime(), Spent()  # added up until then
-        self._share = 1.0  # of the job's groups, that made the last step
+        self._stopwatch: Stopwatch | None = None
+        self._time = JobTime()
+        # This much of the stopwatch's ledger has been added to `_time` already.
+        self._added = Spent()
+        # The fraction of the job's groups that made the last step.
+        self._share = 1.0
         self._stepped_at: collections.deque[float] = collections.deque(maxlen=RECENT_STEPS + 1)
 
-    def begin(self, replica: ReplicaState) -> None:
-        """A process joins the job; what it has spent is its replica's ledger."""
-        self._replica, self._spent = replica, Spent()
-        replica.job_time = self._time
+    def begin(self, stopwatch: Stopwatch) -> None:
+        """Read from this stopwatch from now on. Each start of the Manager has a new one."""
+        self._stopwatch = stopwatch
+        self._added = Spent()
+        self._publish()
 
     def step_committed(self, share: float) -> None:
+        """Add the time up to this step, which the fraction `share` of the job's groups has made."""
         self._share = share
         self._stepped_at.append(time.monotonic())
         self._add_up()
-        self._tell()
+        self._publish()
 
     def goodput(self) -> float:
+        """Return the fraction of the job's time that has gone into steps which count."""
         return self._time.goodput(time.time())
 
     def steps_per_s(self) -> float:
-        """Over the last RECENT_STEPS; 0.0 before the second one."""
+        """Return the rate of the last RECENT_STEPS steps, or 0.0 before the second step."""
         at = self._stepped_at.copy()
         return (len(at) - 1) / (at[-1] - at[0]) if len(at) > 1 else 0.0
 
@@ -44,20 +58,22 @@ class JobTimes:
         return list(msgspec.structs.astuple(self._time))
 
     def load_state_dict(self, state: object) -> None:
-        self._spent = self._spent_now()
-        self._time = msgspec.convert(state, JobTime).taken_over(self._spent, time.time())
-        # with the next heartbeat: the lighthouse would believe what this member knew before
-        self._tell()
+        self._added = self._spent_now()
+        self._time = msgspec.convert(state, JobTime).taken_over(self._added, time.time())
+        # The next heartbeat must carry it, or the lighthouse would believe this member's old one.
+        self._publish()
 
-    def _tell(self) -> None:
-        if self._replica is not None:
-            self._replica.job_time = self._time
+    def _publish(self) -> None:
+        """Have the heartbeats carry the job's time as it is now."""
+        if self._stopwatch is not None:
+            self._stopwatch.job_time = self._time
 
     def _add_up(self) -> None:
-        before, self._spent = self._spent, self._spent_now()
-        self._time = self._time.after(before, self._spent, self._share, time.time())
+        spent = self._spent_now()
+        self._time = self._time.after(self._added, spent, self._share, time.time())
+        self._added = spent
 
     def _spent_now(self) -> Spent:
-        return (
-            self._replica.ledger.spent(time.monotonic()) if self._replica is not None else Spent()
-        )
+        if self._stopwatch is None:
+            return Spent()
+        return self._stopwatch.ledger.spent(time.monotonic())

@@ -365,7 +365,7 @@ class Recovery:
     def save_if_due(self) -> None:
         """Write a checkpoint if one is asked for. Call this between two steps."""
         if self.checkpoints.is_asked_for:
-            with self._presence.section("checkpoint"):
+            with self._presence.timekeeper.section("checkpoint"):
                 self.checkpoints.save(self._state.save())
 
     def _hold(self, lineage: Lineage) -> None:
@@ -377,10 +377,10 @@ class Recovery:
         evictions = self._presence.replica.evictions
         if self._holds_state_after != evictions:
             self._read_step = None
-            with self._presence.section("checkpoint"):
+            with self._presence.timekeeper.section("checkpoint"):
                 self._read_checkpoint(lineage)
             # An exchange among the group's ranks leaves this thread marked as computing.
-            self._presence.mark(Activity.WAITING)
+            self._presence.timekeeper.mark(Activity.WAITING)
         self._holds_state_after = evictions
         if self._is_torn:
             raise RecoveryFailed(
@@ -540,7 +540,7 @@ class Recovery:
         joiners = plan.receivers_of(self._rank)
         with contextlib.ExitStack() as lent:
             if joiners:
-                with presence.section("snapshot"):
+                with presence.timekeeper.section("snapshot"):
                     transfers = [
                         self._transfer(plan.lineage, each, plan.donors_of(each)) for each in joiners
                     ]
@@ -554,7 +554,7 @@ class Recovery:
                 presence.log.debug("offering %s snapshot_ms=%.1f", summary, _ms_since(started_at))
                 started_at = time.monotonic()
             with presence.changed:
-                presence.replica.book(presence.replica.next_move(), started_at)
+                presence.timekeeper.book(presence.replica.next_move())
             self._meet()
         if summary:
             presence.log.debug("sent %s send_ms=%.1f", summary, _ms_since(started_at))

@@ -1,7 +1,10 @@
-"""Follows the machine's moves on the training thread: settles quorums, reduces, votes, until a step is decided.
+"""Carries a step through the protocol, by making the moves that the member's machine asks for.
 
-The script's thread is the only one here. Collectives end early when the link thread severs them; then the machine says
-how to go on. Nothing that was computed is computed again, and nothing that the script was given changes.
+The moves are: settle in a quorum, recover, reduce, vote and compare. `Stepper._drive` is the one
+loop that makes them, and everything here runs on the training thread.
+
+When a member fails, the link's thread aborts the collectives, and the machine says how to go on.
+Nothing that was computed is computed again, and nothing that the script was given changes.
 """
 
 import dataclasses
@@ -26,28 +29,29 @@ from everstep.core.member.replica_events import (
     UnitReduced,
     Vote,
     VoteCast,
-    VoteEnded,
     Wait,
 )
 from everstep.core.messages import Activity, Effect
-from everstep.core.types import MemberId, Quorum, QuorumId
+from everstep.core.types import MemberId, Quorum
 from everstep.engine.buckets import GradientReduction
 from everstep.engine.comparison import NOTHING, Comparison, Verdict, are_equal, extremes
 from everstep.engine.header import Contribution, Contributions, StepHeader
 from everstep.engine.journal import Reduction, StepJournal
-from everstep.engine.presence import REDUCTION, VOTE, Presence
+from everstep.engine.presence import Presence
 from everstep.engine.recovering import WAIT_SLICE_S, Recovery, reporting
+from everstep.engine.vote import numbers_of, result_of
 from everstep.errors import ConfigError, GroupDrained, OperationsDiffer, PeerLost, StepInterrupted
 
+# After a wait of this length, the log says what the script waits for.
 SAY_WAITING_AFTER_S = 1.0
 
 
 @dataclasses.dataclass(frozen=True)
 class StepResult:
-    """What `step()` came to; true when the step committed, which is so on every member or on none.
+    """The result of `step()`. It is true if the step committed, on every member or on none.
 
-    `step` counts committed steps; `participants` put gradients in; `why` says why it did not commit; `loss` is what a
-    closure returned.
+    `step` counts the committed steps. `participants` is the number of groups that contributed
+    gradients. `why` says why the step did not commit. `loss` is what a closure has returned.
     """
 
     committed: bool
@@ -55,20 +59,42 @@ class StepResult:
     participants: int
     why: str = ""
     loss: Any = None
-    # For Everstep itself:
+    # The remaining fields are for Everstep itself.
     contributions: Contributions = dataclasses.field(
         default_factory=Contributions, repr=False, compare=False
     )
-    saves: bool = dataclasses.field(default=False, repr=False)  # a checkpoint is due
-    # this group lost its place, and its state with it
+    # A checkpoint is due.
+    saves: bool = dataclasses.field(default=False, repr=False)
+    # This group has lost its place in the quorum, and its state with it.
     is_left_out: bool = dataclasses.field(default=False, repr=False)
 
     def __bool__(self) -> bool:
         return self.committed
 
 
+@dataclasses.dataclass
+class _Attempt:
+    """What the Stepper gathers during one try at a step."""
+
+    # The step's first reduction has a header, and so has each backward pass that begins a unit.
+    headers: list[StepHeader] = dataclasses.field(default_factory=list)
+    # The digest of the weights that the step began with, once it is computed.
+    weights: int | None = None
+    # The script has all results, and wants the step decided.
+    is_at_vote: bool = False
+    # Why this rank votes no, or "".
+    objection: str = ""
+
+
+@dataclasses.dataclass
+class _HandOver:
+    """A move of the Stepper's own: give the script the results of the step's first `units`."""
+
+    units: int
+
+
 class Stepper:
-    """`begin` opens a step, `append` reduces something in it, `decide` ends it."""
+    """`begin` opens a step, `append` reduces something in it, and `decide` ends it."""
 
     def __init__(
         self,
@@ -78,53 +104,62 @@ class Stepper:
         contribution: Callable[[], Contribution],
         ends_iteration: Callable[[], bool],
     ) -> None:
+        """`contribution` returns the samples that this rank has drawn for the step.
+
+        `ends_iteration` returns whether the step is the last of an iteration of the script's loop.
+        """
         self._presence = presence
         self._replica = presence.replica  # read under `presence.changed`
+        self._timekeeper = presence.timekeeper
         self.recovery = recovery
         self._comparison = comparison
-        self._journal = StepJournal()
         self._contribution = contribution
         self._ends_iteration = ends_iteration
-        self._headers: list[StepHeader] = []
+
+        # These belong to the batch at hand. `_begun` is None between two batches.
         self._begun: Beginning | None = None
-        self._is_at_vote = False
-        self._objection = ""
-        self._digest: int | None = None  # of the weights that the step began with
-        self.has_begun = False  # a step, in this process
-        self._said = ""  # what it was last said to wait for
+        self._journal = StepJournal()
+        self._attempt = _Attempt()
+
+        # Whether this process has ever begun a step.
+        self.has_begun = False
+        # These keep warnings from being repeated: the reason that was logged last for the current
+        # wait, and the group whose settings have last overruled this script's.
+        self._logged_wait = ""
         self._overruled_by: MemberId | None = None
 
-    # ---- what the rest of train/ calls
+    # ---- what the Engine calls
 
     @property
     def is_open(self) -> bool:
-        """Something was reduced, or is being reduced, since the last decision."""
+        """Whether something was reduced, or is being reduced, since the last decision."""
         return self._begun is not None and bool(self._journal.units)
 
     @property
     def is_left_out(self) -> bool:
-        """Since its last step."""
+        """Whether this group has lost its state since its last step, and has not begun another."""
         with self._presence.changed:
             return self.has_begun and self._begun is None and self._replica.lineage is None
 
     @property
     def contributions(self) -> Contributions:
-        """Everybody's, in the backward passes whose results the script was given."""
+        """What all members contributed to the backward passes whose results the script has."""
         found = Contributions()
-        for header in self._headers:
+        for header in self._attempt.headers:
             found = header.contributions.after(found)
         return found
 
     def drawn_among(self) -> Beginning:
-        """Whom the batch at hand was begun with; before that, whom it would be begun with now."""
+        """Return the batch at hand and its members, or else the batch that would begin now."""
         with self._presence.changed:
             return self._begun or self._replica.beginning()
 
     def begin(self) -> bool:
-        """Be a settled member that holds the state: joins, recovers, builds as needed. Cheap when nothing is to do.
+        """Begin a batch as a settled member with the state. Return False if one is begun already.
 
-        A follower begins what its leader has begun, settled or not: the leader's script may wait for this one's.
-        Returns False if the step was begun already.
+        This joins, builds a process group and recovers as needed, and is cheap otherwise. A
+        follower begins what its leader has begun, whether it is settled or not, because the
+        leader's script may wait for this rank's.
         """
         if self._begun is not None:
             return False
@@ -141,60 +176,75 @@ class Stepper:
         return True
 
     def settle(self) -> None:
-        """As `begin`, and again if a failure has come since: others may wait for this member to build the new group."""
+        """Begin a batch, and settle again if a failure has come since it was begun.
+
+        The other members may be waiting for this one to build the new process group.
+        """
         self.begin()
         self._drive(lambda move: isinstance(move, Reduce))
 
     def append(self, reduction: Reduction) -> None:
-        """Add a reduction to the step and, where the group is up, issue it at once."""
+        """Add a reduction to the step. Issue it at once, unless a failure is being handled."""
         self.begin()
+        headers = self._attempt.headers
+        # A bucket of gradients may carry the header along, which saves a collective.
         carrier = reduction if isinstance(reduction, GradientReduction) else None
-        if not self._headers or (carrier is not None and self._journal.is_between_units):
+        begins_backward = carrier is not None and self._journal.is_between_units
+        if not headers or begins_backward:
             header = StepHeader(self._contribution())
-            self._headers.append(header)
+            headers.append(header)
             if carrier is None or not carrier.carry(header):
                 self._journal.append(header)
         elif carrier is not None:
-            carrier.header = self._headers[-1]
+            carrier.header = headers[-1]
         self._journal.append(reduction)
         with self._presence.changed:
             move = self._replica.next_move()
             if self._is_decided():
                 return
         if not isinstance(move, Reduce) or self._journal.issued_in not in (None, move.quorum.id):
-            return  # a failure is being handled: it is issued when that is resolved
-        self._presence.mark(Activity.WAITING)  # for the others to come to the same place
+            # A failure is being handled. `_drive` issues the reduction after that.
+            return
+        # Issuing waits until the other members have come to the same reduction.
+        self._timekeeper.mark(Activity.WAITING)
         self._collective(move.quorum, self._issue)
 
     def end_unit(self, *, is_awaited: bool) -> None:
-        """What was appended since the last unit is given to the script together. `is_awaited`: it waits for it next."""
+        """End a unit: the script gets the results of the reductions since the last one together.
+
+        `is_awaited` says that the script waits for them before it reduces anything else.
+        """
         self._journal.close(is_awaited=is_awaited)
 
     def complete(self) -> None:
-        """Block until the script has every result so far, or the step is decided against this batch."""
+        """Block until the script has every result so far, or this batch has been decided."""
         self._journal.close(is_awaited=True)
         if not self._journal.is_given:
             self._drive(lambda _: self._journal.is_given)
 
     def wait_for(self, reduction: Reduction) -> None:
-        """Block until the script has this one's result (and those before it); more may follow in the step."""
+        """Block until the script has this result and all earlier ones. The step stays open."""
         self._drive(lambda _: self._journal.has_given(reduction))
 
     def decide(self, find_objection: Callable[[], str]) -> StepResult:
-        """Vote, and follow whatever happens, until the step is committed or aborted on every member.
+        """Vote, and follow whatever happens, until the step commits or aborts on every member.
 
-        `find_objection` is called when the script has every result; what it returns, if anything, is why to vote no.
+        `find_objection` is called once the script has every result. It returns why this rank must
+        vote no, or "".
         """
         self.begin()
-        if not self._headers:
-            self._headers.append(StepHeader(self._contribution()))
-            self._journal.append(self._headers[0])
+        attempt = self._attempt
+        if not attempt.headers:
+            # A step in which nothing was reduced still needs a header, which says who took part.
+            header = StepHeader(self._contribution())
+            attempt.headers.append(header)
+            self._journal.append(header)
         self.complete()
         with self._presence.changed:
             is_decided = self._is_decided()
         if not is_decided:
-            self._objection = find_objection()
-            self._is_at_vote = True
+            attempt.objection = find_objection()
+            attempt.is_at_vote = True
             self._drive(lambda _: False)
         decision = self._close()
         if decision.committed:
@@ -204,57 +254,71 @@ class Stepper:
     # ---- the loop
 
     def _drive(self, is_reached: Callable[[Move], bool]) -> None:
-        """Make moves until `is_reached`, or until the batch at hand is decided."""
-        replica, waiting_since, is_waiting = self._replica, 0.0, False
+        """Make moves until `is_reached` accepts the next one, or the batch at hand is decided."""
+        presence = self._presence
+        # Half of a step's calls find nothing to do. Those are not marked as a wait.
+        is_marked = False
+        waiting_since: float | None = None
         while True:
-            self._presence.check()
-            with self._presence.changed:
-                is_decided = self._is_decided()
-                given = self._given()
-                has_more = given > self._journal.given
-                move = replica.next_move(at_vote=self._is_at_vote)
-                replica.book(move, time.monotonic())
-                if not isinstance(move, Apply) and not has_more:
-                    if is_decided or is_reached(move):
-                        self._presence.mark(Activity.COMPUTING)
-                        return
-                    if replica.has_left:
-                        raise GroupDrained
-                if not is_waiting:  # half of a step's calls find nothing to do
-                    is_waiting = True
-                    self._presence.mark(Activity.WAITING)
-                if isinstance(move, Wait) and not has_more:
+            presence.check()
+            with presence.changed:
+                move = self._next_move(is_reached)
+                if move is None:
+                    self._timekeeper.mark(Activity.COMPUTING)
+                    return
+                if not is_marked:
+                    is_marked = True
+                    self._timekeeper.mark(Activity.WAITING)
+                if isinstance(move, Wait):
                     waiting_since = self._wait(move, waiting_since)
                     continue
-            if has_more:
-                self._journal.hand_over(given)
-                continue
-            waiting_since = 0.0
-            self._make(move)
+            if isinstance(move, _HandOver):
+                self._journal.hand_over(move.units)
+            else:
+                waiting_since = None
+                self._make(move)
+
+    def _next_move(self, is_reached: Callable[[Move], bool]) -> Move | _HandOver | None:
+        """Return what to do next, or None if the script may go on. Call this under the lock."""
+        move = self._replica.next_move(at_vote=self._attempt.is_at_vote)
+        self._timekeeper.book(move)
+        # These two come first whatever has happened, because all ranks of the group do them.
+        given = self._given()
+        if given > self._journal.given:
+            return _HandOver(given)
+        if isinstance(move, Apply):
+            return move
+        if self._is_decided() or is_reached(move):
+            return None
+        if self._replica.has_left:
+            raise GroupDrained
+        return move
 
     def _given(self) -> int:
-        """Units that the script gets, under the lock.
+        """Return how many units of this batch the script gets. Call this under the lock.
 
-        Whatever else has happened: the other ranks' scripts are given them, too, and may wait for this one's.
+        It gets them whatever has happened since. The other ranks' scripts are given them too, and
+        may wait for this rank's.
         """
         return self._replica.given_in(self._begun.batch) if self._begun is not None else 0
 
     def _make(self, move: Move) -> None:
+        """Make one of the machine's moves, without the lock."""
         match move:
             case Build(quorum, claim):
                 with reporting(self._presence, quorum.id):
                     self.recovery.settle(quorum, claim, self._journal)
             case Recover():
-                self._presence.mark(Activity.RECOVERING)
+                self._timekeeper.mark(Activity.RECOVERING)
                 self.recovery.fetch(move)
-                self._presence.mark(Activity.WAITING)
+                self._timekeeper.mark(Activity.WAITING)
             case Apply():
-                self._presence.mark(Activity.RECOVERING)
+                self._timekeeper.mark(Activity.RECOVERING)
                 self.recovery.apply()
                 self._presence.feed(Applied())
-                self._presence.mark(Activity.WAITING)
+                self._timekeeper.mark(Activity.WAITING)
             case Reduce(quorum):
-                self._presence.phases.enter(REDUCTION)
+                self._timekeeper.wait_for_reduction()
                 self._collective(quorum, self._reduce)
             case Compare(quorum):
                 self._collective(quorum, self._compare)
@@ -262,43 +326,58 @@ class Stepper:
                 self._collective(quorum, lambda _: self._vote(quorum, must_be_no))
 
     def _collective(self, quorum: Quorum, run: Callable[[Quorum], None]) -> None:
-        """What fails is told to the machine. Raises ConfigError where this group's script does other things."""
+        """Call `run`, and report a failure of its collectives to the machine instead of raising.
+
+        Raises ConfigError if this group's script has issued other operations than the others'.
+        """
         try:
             run(quorum)
         except StepInterrupted as error:
             with reporting(self._presence, quorum.id):
                 if isinstance(error, OperationsDiffer):
-                    self._find_odd(quorum, str(error))
+                    self._blame(quorum, str(error))
                 raise
 
-    def _find_odd(self, quorum: Quorum, next_: str) -> NoReturn:
-        odd, what = self._comparison.find_odd(self._presence.group, quorum.member_ids, next_)
+    def _blame(self, quorum: Quorum, operation: str) -> NoReturn:
+        """Find out whose script is the odd one, after the members have issued different operations.
+
+        Raises ConfigError in that group, and PeerLost in the others.
+        """
+        group = self._presence.group
+        odd, what = self._comparison.find_odd(group, quorum.member_ids, operation)
         text = f"the scripts of the replica groups differ after step {self._replica.step}: {what}. "
-        if self._presence.group.rank in odd:
+        if group.rank in odd:
             raise ConfigError(text + _DO_ALIKE) from None
         raise PeerLost(text, odd[0]) from None
 
-    def _wait(self, move: Wait, since: float) -> float:
-        """Under the lock, which waiting gives up."""
+    def _wait(self, move: Wait, since: float | None) -> float:
+        """Wait a little for the machine to change, and return when the whole wait has begun.
+
+        Call this under the lock, which it releases while it waits. `since` is None the first time.
+        """
         now = time.monotonic()
-        if since == 0.0:
-            since, self._said = now, ""
-        elif now - since >= SAY_WAITING_AFTER_S and move.why != self._said:
-            self._said = move.why
-            if self._presence.group_rank == 0:  # the other ranks wait for the same
+        if since is None:
+            since = now
+            self._logged_wait = ""
+        elif now - since >= SAY_WAITING_AFTER_S and move.why != self._logged_wait:
+            self._logged_wait = move.why
+            # The group's other ranks wait for the same thing, so only the leader logs it.
+            if self._presence.group_rank == 0:
                 self._presence.log.warning("waiting: %s", move.why)
         self._presence.changed.wait(WAIT_SLICE_S)
         return since
 
     def _issue(self, quorum: Quorum) -> None:
         self._journal.issue_pending(self._presence.group, quorum)
-        # after a failure the ledger asks since when it has waited
-        self._presence.mark(Activity.COMPUTING)
+        # If issuing has raised, the mark of the wait stays. The ledger reads from it how long the
+        # failure went undetected.
+        self._timekeeper.mark(Activity.COMPUTING)
 
     def _reduce(self, quorum: Quorum) -> None:
+        """Wait for the step's next unit, and give it to the script once the machine counts it."""
         self._journal.issue_pending(self._presence.group, quorum)
-        # while the others' gradients are on their way
-        self._digest = self._digest or self._weights()
+        # The digest is computed now, while the other members' gradients are on their way.
+        self._attempt.weights = self._attempt.weights or self._weights()
         self._journal.wait_next()
         self._presence.feed(UnitReduced(quorum.id, self._journal.given))
         with self._presence.changed:
@@ -306,130 +385,110 @@ class Stepper:
         self._journal.hand_over(given)
 
     def _vote(self, quorum: Quorum, must_be_no: bool) -> None:
-        is_short = (
-            f"{len(quorum.members)} replica groups are fewer than min_replicas"
-            if must_be_no
-            else ""
-        )
-        ballot = self._ballot(self._objection or is_short)
-        cast: list[VoteCast] = []
+        """Hand in this rank's ballot. If that completes the group's vote, issue the vote."""
+        objection = self._attempt.objection
+        if must_be_no and not objection:
+            objection = f"{len(quorum.members)} replica groups are fewer than min_replicas"
+        vote = self._cast(self._ballot(objection))
+        if vote is None:
+            return
+        self._timekeeper.wait_for_vote()
+        numbers = numbers_of(vote, self._comparison.settings())
+        minimum = self._presence.group.least("the end of the step", numbers)
+        self._presence.feed(result_of(quorum.id, minimum))
 
-        def cast_vote(_: float) -> list[Effect]:
-            promise, effects = self._replica.cast_ballot(ballot)
-            if promise is not None:
-                cast.append(promise)
+    def _cast(self, ballot: Ballot) -> VoteCast | None:
+        """Give the machine the ballot. Return the group's vote if this rank must issue it now."""
+        vote: VoteCast | None = None
+
+        def cast_ballot(_now: float) -> list[Effect]:
+            nonlocal vote
+            vote, effects = self._replica.cast_ballot(ballot)
             return effects
 
-        self._presence.run(cast_vote)
-        if not cast:
-            return
-        self._presence.phases.enter(VOTE)
-        number = _number(cast[0].proposal)
-        settings = self._comparison.settings()
-        numbers = [
-            int(cast[0].is_ok),
-            -number,
-            number,
-            settings,
-            -settings,
-            *extremes(cast[0].weights),
-        ]
-        what = "the end of the step"
-        is_ok, highest, lowest, *settings_and_weights = self._presence.group.least(what, numbers)
-        is_alike = are_equal(*settings_and_weights[:2]) and are_equal(*settings_and_weights[2:])
-        ended = VoteEnded(
-            quorum.id, bool(is_ok), _quorum_id(lowest), _quorum_id(-highest), are_equal=is_alike
-        )
-        self._presence.feed(ended)
+        self._presence.run(cast_ballot)
+        return vote
 
     def _compare(self, quorum: Quorum) -> None:
-        """The vote has shown that something differs. This rank finds out with its like in the other groups what.
-
-        The optimizers' settings become those of the group that has been in the job for longest.
-        """
-        group, members = self._presence.group, quorum.member_ids
-        oldest = min(range(len(members)), key=lambda rank: members[rank].incarnation)
-        overruled = self._comparison.level_settings(group, oldest)
-        if overruled and self._overruled_by != members[oldest]:
-            self._overruled_by = members[oldest]
-            self._presence.log.warning(_OVERRULED, overruled, members[oldest].replica_id)
+        """Find out with the same rank of the other groups what the vote has shown to differ."""
+        group = self._presence.group
+        members = quorum.member_ids
+        self._level_settings(quorum)
         if are_equal(*group.least("the weights", extremes(self._weights()))):
             self._presence.feed(Compared(quorum.id, Difference.NONE, ""))
             return
-        finding = self._comparison.investigate(
-            group, self._replica.step, [it.replica_id for it in members]
-        )
+        names = [member.replica_id for member in members]
+        finding = self._comparison.investigate(group, self._replica.step, names)
         if finding.text:
             self._presence.log.warning("%s", finding.text)
+        has_no_majority = finding.verdict is Verdict.NO_MAJORITY
         difference = Difference.NONE
-        if finding.verdict is Verdict.ROUNDING or (
-            finding.verdict is Verdict.NO_MAJORITY and self._comparison.levels
-        ):
-            self._comparison.level(self._presence.group)
-        elif finding.verdict is Verdict.NO_MAJORITY:
+        if finding.verdict is Verdict.ROUNDING or (has_no_majority and self._comparison.levels):
+            self._comparison.level(group)
+        elif has_no_majority:
             difference = Difference.NO_MAJORITY
-        elif self._presence.group.rank in finding.differing:
+        elif group.rank in finding.differing:
             difference = Difference.HERE
-        # by who differs
-        is_told = difference is not Difference.NONE or finding.verdict is not Verdict.SOME_DIFFER
-        self._presence.feed(Compared(quorum.id, difference, finding.text if is_told else ""))
+        # If some groups differ from a majority, only those groups tell the lighthouse of it.
+        is_in_majority = finding.verdict is Verdict.SOME_DIFFER and difference is Difference.NONE
+        self._presence.feed(Compared(quorum.id, difference, "" if is_in_majority else finding.text))
+
+    def _level_settings(self, quorum: Quorum) -> None:
+        """Take over the optimizers' settings of the group that has been in the job for longest."""
+        members = quorum.member_ids
+        oldest = min(range(len(members)), key=lambda rank: members[rank].incarnation)
+        overruled = self._comparison.level_settings(self._presence.group, oldest)
+        if overruled and self._overruled_by != members[oldest]:
+            self._overruled_by = members[oldest]
+            self._presence.log.warning(_OVERRULED, overruled, members[oldest].replica_id)
 
     def _ballot(self, objection: str) -> Ballot:
-        first, contributions, digest = (
-            self._journal.units[0],
-            self.contributions,
-            self._journal.made_by(),
-        )
+        first = self._journal.units[0]
+        contributions = self.contributions
+        digest = self._journal.made_by()
         assert first.issued_in is not None
-        for header in self._headers:
+        for header in self._attempt.headers:
             digest = header.digest(digest)
         return Ballot(
             objection=objection,
             reduced_in=first.issued_in,
             contributors=len(contributions),
             samples=digest,
-            weights=self._digest or self._weights(),
+            weights=self._attempt.weights or self._weights(),
             shares=contributions.shares() if self._presence.group_size > 1 else b"",
             ends_iteration=self._ends_iteration(),
         )
 
     def _weights(self) -> int | None:
-        """Digest of a part of what this rank trains; None where there is nobody to compare it with."""
-        if self._presence.group.size == 1:
+        """Return the digest of this step's part of the weights, or None if none is compared."""
+        if self._presence.group.size == 1 or self._begun is None:
             return None
-        digest = (
-            self._comparison.digest(self._begun.batch.step) if self._begun is not None else NOTHING
-        )
+        digest = self._comparison.digest(self._begun.batch.step)
         return None if digest == NOTHING else digest
 
     # ---- decisions
 
     def _is_decided(self) -> bool:
-        """Under the lock: the machine has moved past the batch at hand."""
+        """Return whether the machine has moved past the batch at hand. Call this under the lock."""
         return self._begun is not None and self._begun.batch != self._replica.batch
 
     def _close(self) -> StepResult:
+        """End the decided batch, and return the result that all ranks of this group return."""
         assert self._begun is not None
         batch = self._begun.batch
         with self._presence.changed:
             replica = self._replica
-            is_committed = replica.evictions == batch.evictions and replica.step == batch.step + 1
             step = replica.step
             is_evicted = replica.evictions != batch.evictions
+        is_committed = not is_evicted and step == batch.step + 1
         why = "" if is_committed else self._why_not(is_evicted)
         saves = is_committed and self.recovery.checkpoints.is_due(step)
         outcome = self._presence.agree(Outcome(is_committed, step, why, saves))
         contributions = self.contributions if outcome.committed else Contributions()
         self._journal.clear()
-        self._headers, self._begun, self._objection, self._is_at_vote, self._digest = (
-            [],
-            None,
-            "",
-            False,
-            None,
-        )
-        self._presence.phases.step_ended()
-        self._replica.step_ended()
+        self._begun = None
+        self._attempt = _Attempt()
+        self._timekeeper.step_ended()
         return StepResult(
             outcome.committed,
             max(outcome.step, batch.step),
@@ -441,27 +500,23 @@ class Stepper:
         )
 
     def _why_not(self, is_evicted: bool) -> str:
+        """Return why the step has not committed, for people."""
         if is_evicted:
-            return "the others have gone on without this group, which takes over their state and joins them again"
-        return self._replica.objection or self._objection or "another member voted no"
+            return (
+                "the others have gone on without this group, which takes over their state and "
+                "joins them again"
+            )
+        return self._replica.objection or self._attempt.objection or "another member voted no"
 
 
 _DO_ALIKE = (
-    "Freeze and unfreeze layers, call backward() and manager.allreduce in all groups at the same step: let "
-    "manager.current_step() decide, not a count of the script's own or this group's data"
+    "Freeze and unfreeze layers, call backward() and manager.allreduce in all groups at the same "
+    "step: let manager.current_step() decide, not a count of the script's own or this group's data"
 )
 
 
 _OVERRULED = (
-    "this group's script would step with %s. The settings of group %s count, which has been in the job for longest. "
-    "Compute such settings from manager.current_step(): a count of the script's own begins anew when a group comes back"
+    "this group's script would step with %s. The settings of group %s count, which has been in "
+    "the job for longest. Compute such settings from manager.current_step(): a count of the "
+    "script's own begins anew when a group comes back"
 )
-
-
-def _number(quorum_id: QuorumId) -> int:
-    """Ids as integers that compare alike, for the vote."""
-    return quorum_id.epoch << 32 | quorum_id.seq
-
-
-def _quorum_id(number: int) -> QuorumId:
-    return QuorumId(number >> 32, number & 0xFFFFFFFF)

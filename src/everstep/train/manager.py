@@ -379,7 +379,7 @@ class Manager(FormerMethods):
             replica.loss = engine.current_step(), found["loss"]
         found["everstep/goodput"] = engine.times.goodput()
         found["everstep/steps_per_s"] = engine.times.steps_per_s()
-        spent = replica.ledger.spent(time.monotonic())
+        spent = engine.presence.timekeeper.spent()
         for name, milliseconds in msgspec.structs.asdict(spent).items():
             found[f"everstep/seconds_{name.removesuffix('_ms')}"] = milliseconds / 1e3
         return found

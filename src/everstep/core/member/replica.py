@@ -1,19 +1,24 @@
-"""A member's side of the protocol (rules T and L of docs/protocol.md): one per replica group, in its leader.
+"""A member's side of the protocol: the rules T and L of docs/protocol.md.
 
-Two threads share it under one lock, and every call is one critical section:
+Each replica group has one such machine, in its leader. Two threads share it under one lock, and
+every call is one critical section:
 
-- the link thread feeds the lighthouse's messages and the state of the link;
-- the training thread asks `next_move()` what to do, does it (build a group, recover, reduce, vote), and reports the
-  result as an event. A result that arrives after a freeze, or from an older quorum, changes nothing (L7).
+- The link thread feeds it the lighthouse's messages, and the changes of the link.
+- The training thread asks `next_move()` what to do: build a process group, recover, reduce or vote.
+  It does that, and reports the result as an event. A result that arrives after a freeze, or from an
+  older quorum, changes nothing (L7).
 
-    RUNNING --UnitReduced, any number--> RUNNING --cast_vote--> VOTING --VoteEnded--> RUNNING (next step, or attempt)
+A step goes through these phases. After the vote, the next step or the next attempt begins.
 
-A Notice freezes it wherever it is; the round's Grant says how the step goes on, in a new quorum. All turns of the
-phase are in replica_state.py.
+    RUNNING --UnitReduced, any number--> RUNNING --cast_vote--> VOTING --VoteEnded--> RUNNING
 
-Results are final once any script has seen them. `units` counts those that this member's was given; the freeze, the
-count and the answer to a Notice share the lock. In the barrier of the next quorum whoever was given fewer receives the
-missing ones from the others (`Claim.units`), so that nothing that a script has seen is ever reduced again.
+A Notice freezes the machine wherever it is. The round's Grant then says how the step goes on, in a
+new quorum. The table of all transitions is in replica_state.py.
+
+Results are final once any script has seen them. `units` counts the results that this member's
+script was given. The freeze, that count and the answer to a Notice all happen under the lock. In
+the barrier of the next quorum, a member that was given fewer receives the missing ones from the
+others (`Claim.units`). So nothing that a script has seen is ever reduced again.
 """
 
 import dataclasses
@@ -21,6 +26,14 @@ import math
 
 import msgspec
 
+from everstep.core.member.news import (
+    JoinedWithinIteration,
+    Left,
+    NothingLeftToDo,
+    OperatorNeeded,
+    RoundDecided,
+    RoundOpened,
+)
 from everstep.core.member.replica_events import (
     AskToLeave,
     Ballot,
@@ -39,7 +52,7 @@ from everstep.core.member.replica_events import (
     VoteCast,
     VoteEnded,
 )
-from everstep.core.member.replica_state import THE_LIGHTHOUSE, ReplicaState, Turn
+from everstep.core.member.replica_state import THE_LIGHTHOUSE, ReplicaState, Transition
 from everstep.core.messages import (
     Adopted,
     Diverged,
@@ -77,25 +90,29 @@ from everstep.core.types import (
     genesis,
 )
 
-FAILED_AGAIN_S = 2.0  # a failure that nobody reacted to is reported again
-HELD_BACK_MAX = 200  # steps that a joiner waits for the beginning of an iteration
+# A failure that the lighthouse has not reacted to is reported again after this time.
+FAILED_AGAIN_S = 2.0
+# A joiner waits this many steps at most for an iteration of the script to begin.
+HELD_BACK_MAX = 200
 
 
 class Replica(ReplicaState):
-    """The state machine of one member. Only events change it. Read its attributes under the lock."""
+    """The state machine of one member. Only events change it. Read it under the lock."""
 
     def receive(self, event: ToMember | ReplicaEvent, now: float) -> list[Effect]:
-        """Handle a message of the lighthouse, a change of the link, or a result of the training thread."""
+        """Handle a lighthouse's message, a change of the link, or a training thread's result."""
         if isinstance(event, ToMember):
             return self._from_lighthouse(event, now)
         match event:
             case LinkUp():
                 return self._link_up()
             case LinkDown():
-                self._is_up, self._beat_at = False, None
+                self._is_up = False
+                self._beat_at = None
                 return []
             case ReadyToJoin(start_step):
-                was_ready, self._is_ready = self._is_ready, True
+                was_ready = self._is_ready
+                self._is_ready = True
                 self._start_from(start_step)
                 return self._link_up() if self._is_up and not was_ready else []
             case BarrierEnded():
@@ -103,10 +120,9 @@ class Replica(ReplicaState):
             case StateRecovered(quorum_id):
                 return self._state_recovered(quorum_id)
             case UnitReduced(quorum_id, unit):
-                # A freeze cannot come in between, so its results are final from now on.
-                self.units += (
-                    self._is_live(quorum_id) and self.phase is Phase.RUNNING and unit == self.units
-                )
+                if self._is_live(quorum_id) and self.phase is Phase.RUNNING and unit == self.units:
+                    # The lock keeps a freeze out, so the unit's results are final from now on (T2).
+                    self.units += 1
                 return []
             case VoteEnded():
                 return self._vote_ended(event)
@@ -118,13 +134,11 @@ class Replica(ReplicaState):
                 self.wants_to_leave = True
                 if grace_s > 0:
                     self._leave_at = min(now + grace_s, self._leave_at or math.inf)
-                return (
-                    self._leave("drained before it had joined")
-                    if self.quorum is None
-                    else self._send(Drain())
-                )
+                if self.quorum is None:
+                    return self._leave("drained before it had joined")
+                return self._send(Drain())
             case Leave(reason):
-                # people want to see its last step
+                # A last heartbeat lets people see the step that this member has reached.
                 return self._send(self.heartbeat(now)) + self._leave(reason)
             case TrainAlone(history):
                 self.member = MemberId(self.config.replica_id, 1)
@@ -135,6 +149,7 @@ class Replica(ReplicaState):
         raise LocalProtocolError(f"unknown event {event!r}")
 
     def tick(self, now: float) -> list[Effect]:
+        """Do what is due: send a heartbeat, report a failure again, or leave without a boundary."""
         out: list[Effect] = []
         if self._beat_at is not None and now >= self._beat_at:
             out += self._send(self.heartbeat(now))
@@ -148,26 +163,29 @@ class Replica(ReplicaState):
         return out
 
     def next_deadline(self) -> float | None:
+        """Return when `tick` has something to do next, or None."""
         leave_at = None if self.has_left else self._leave_at
-        return min(
-            (d for d in (self._beat_at, self._doubt_at, leave_at) if d is not None), default=None
-        )
+        deadlines = (self._beat_at, self._doubt_at, leave_at)
+        return min((at for at in deadlines if at is not None), default=None)
 
     # ---- the link (L1 to L6)
 
     def _link_up(self) -> list[Effect]:
+        """Say Hello on the open link, if the process is ready to join (L6)."""
         self._is_up = True
         if not self._is_ready:
             return []
-        out: list[Effect] = self._leave_group() if self.lineage is None else []
+        out: list[Effect] = self._leave_quorum() if self.lineage is None else []
         if self.wants_to_leave and self.lineage is None:
             return out + self._leave("drained while it was away")
         out += self._send(self.hello())
-        return out + (self._send(Drain()) if self.wants_to_leave else [])
+        if self.wants_to_leave:
+            out += self._send(Drain())
+        return out
 
     def _leave(self, reason: str) -> list[Effect]:
         self.has_left = True
-        return self._send(Goodbye(reason, self.lineage is not None))
+        return self._send(Goodbye(reason, had_state=self.lineage is not None))
 
     def _from_lighthouse(self, message: ToMember, now: float) -> list[Effect]:
         match message:
@@ -200,17 +218,15 @@ class Replica(ReplicaState):
             raise LocalProtocolError(
                 f"admitted by lighthouse {message.lighthouse}, a stranger to {self.lighthouse}"
             )
-        if (
-            self.member.incarnation > 0
-            and message.lighthouse == self.lighthouse
-            and message.member != self.member
-        ):
-            # it answers a Hello from before an eviction; the one sent since is answered next
+        was_welcomed = self.member.incarnation > 0 and message.lighthouse == self.lighthouse
+        if was_welcomed and message.member != self.member:
+            # This answers a Hello from before an eviction. The newer Hello is answered next.
             return []
         if message.lighthouse != self.lighthouse:
             # The quorums of another lighthouse mean nothing to this one.
             self._lists.clear()
-        self.lighthouse, self._gaps = message.lighthouse, message.gaps
+        self.lighthouse = message.lighthouse
+        self._gaps = message.gaps
         self._stranger_because = ""
         self.member = message.member
         if self.waiting_for == THE_LIGHTHOUSE:
@@ -221,20 +237,22 @@ class Replica(ReplicaState):
         return []
 
     def _notice(self, message: Notice) -> list[Effect]:
+        """Answer Ready (L1). A member with state freezes, and one without leaves its quorum."""
         if message.round < self.round:
             return []
         self._gone |= dict.fromkeys(message.victims)
         out: list[Effect] = []
         if message.round > self.round:
-            fields: dict[str, object] = {"round": str(message.round), "cause": message.cause.value}
-            fields |= {
+            fields: dict[str, object] = {
+                "round": str(message.round),
+                "cause": message.cause.value,
                 "victims": ",".join(map(str, message.victims)) or "none",
                 "detail": message.detail,
             }
-            out.append(Log("notice", fields))
+            out.append(RoundOpened("notice", fields, cause=message.cause, detail=message.detail))
         self.round = message.round
         if self.lineage is None:
-            out += self._leave_group()
+            out += self._leave_quorum()
         else:
             self.is_frozen = True
             if self.quorum is not None and self.config.aborts_on_notice:
@@ -245,15 +263,13 @@ class Replica(ReplicaState):
         return out
 
     def _grant(self, grant: Grant) -> list[Effect]:
-        if (
-            not self.is_frozen
-            or grant.round != self.round
-            or self.quorum is None
-            or grant.quorum_id <= self.quorum.id
-        ):
+        """End the freeze: do to the step what the Grant says, and enter its quorum (L2)."""
+        is_awaited = self.is_frozen and grant.round == self.round
+        if not is_awaited or self.quorum is None or grant.quorum_id <= self.quorum.id:
             return []
         new = self._resolve(grant.quorum_id, grant.members)
         if new is None:
+            # The members came as a difference from a list that this member does not have.
             return self._send(self.hello())
         if not new.is_member(self.member):
             raise LocalProtocolError(f"grant {grant.quorum_id} without its receiver {self.member}")
@@ -265,20 +281,19 @@ class Replica(ReplicaState):
             "round": str(grant.round),
             "quorum": str(new.id),
             "members": len(new.members),
+            "step": self.step,
+            "attempt": self.attempt,
+            "action": how,
         }
-        return [
-            Log("granted", fields | {"step": self.step, "attempt": self.attempt, "action": how})
-        ]
+        return [RoundDecided("granted", fields)]
 
     def _apply_action(self, grant: Grant) -> str:
-        """Do what the Grant says (rule L2). Returns the action for the log."""
+        """Commit, abort or go on with the step. Return the name of that action, for the log."""
         how = grant.action.name.lower()
         if self.step < grant.step:
-            if (
-                self.step != grant.step - 1
-                or self.phase is not Phase.VOTING
-                or self.vote is not True
-            ):
+            # Others have seen the vote commit, so this member must have voted ok on that step.
+            has_voted_ok = self.phase is Phase.VOTING and self.vote is True
+            if self.step != grant.step - 1 or not has_voted_ok:
                 raise LocalProtocolError(
                     f"cannot commit late from {self.report()} to step {grant.step}"
                 )
@@ -292,54 +307,59 @@ class Replica(ReplicaState):
         elif grant.action is Action.ABORT:
             self._abort(grant.attempt + 1)
         else:
-            self._turn(Turn.WENT_ON)
+            self._change_phase(Transition.WENT_ON)
         return how
 
     def _switch(self, switch: Switch) -> list[Effect]:
+        """Enter the quorum that a member without state is invited to (L4)."""
         new = self._resolve(switch.quorum_id, switch.members)
         if new is None or self.lineage is not None or not new.is_member(self.member):
             return []
         if self.quorum is not None and new.id <= self.quorum.id:
             return []
         if self._left_quorum is not None and new.id <= self._left_quorum:
-            # Its collectives there are severed, and the others may be past the barrier: only a round helps.
+            # It has severed its collectives in that quorum, and the others may be past the barrier.
+            # Only a failure round can give them all a new quorum.
             return self._send(
                 Failed(new.id, None, "it had left this group while its link was down")
             )
-        out: list[Effect] = self._leave_group()
+        out: list[Effect] = self._leave_quorum()
         if switch.founding is not None and switch.founder in (None, self.member):
-            self.lineage, self.attempt = switch.founding, 0
+            self.lineage = switch.founding
+            self.attempt = 0
         self.has_dropped = False
-        self._turn(Turn.STATE_TAKEN)
+        self._change_phase(Transition.STATE_TAKEN)
         self._enter(new)
         return [*out, Log("switched in", {"quorum": str(new.id), "members": len(new.members)})]
 
     def _refused(self, message: Refused) -> list[Effect]:
+        """Handle a refusal. Most refusals end this member's part in the job.
+
+        A stranger asks again, and an evicted member joins again without its state (L5).
+        """
         if message.code is RefusalCode.STUCK and message.member == self.member:
             self.refusal = message
-            return [
-                Log("refused", {"code": message.code.value, "detail": message.detail}),
-                Exit(message.detail),
-            ]
+            return [_log_refusal(message), Exit(message.detail)]
         is_drained = message.code is RefusalCode.DRAINED and message.member == self.member
         if is_drained or (message.code is RefusalCode.JOB_ENDED and self.wants_to_leave):
             self.has_left = True
             return []
         if message.code is RefusalCode.JOB_FINISHED:
             self.has_left = True
-            return [Log("nothing left to do", {"detail": message.detail})]
+            detail = message.detail
+            return [NothingLeftToDo("nothing left to do", {"detail": detail}, detail=detail)]
         if message.code is RefusalCode.STRANGER:
             return self._refused_as_stranger(message)
         if message.code is not RefusalCode.EVICTED:
             self.refusal = message
-            return [Log("refused", {"code": message.code.value, "detail": message.detail})]
+            return [_log_refusal(message)]
         if message.member != self.member:
             return []
         out: list[Effect] = [Log("evicted", {"member": str(self.member), "why": message.detail})]
         if self.wants_to_leave or self.has_left:
             self.has_left = True
             return out + self._cut()
-        out += self._leave_group()
+        out += self._leave_quorum()
         self.member = MemberId(self.config.replica_id, message.incarnation)
         self._drop_state()
         self.has_dropped = False
@@ -347,8 +367,11 @@ class Replica(ReplicaState):
         return out + self._send(self.hello())
 
     def _refused_as_stranger(self, message: Refused) -> list[Effect]:
-        """It goes on as it can, and asks again. A first refusal only asks for its member list."""
-        out: list[Effect] = [Log("refused", {"code": message.code.value, "detail": message.detail})]
+        """Keep the state and go on as far as possible, until the next Hello asks again.
+
+        A first refusal only asks for this member's quorum. The user is warned if it is repeated.
+        """
+        out: list[Effect] = [_log_refusal(message)]
         if self._stranger_because == message.detail:
             out += self._warn(message.detail)
         self._stranger_because = message.detail or message.code.value
@@ -358,13 +381,13 @@ class Replica(ReplicaState):
         if text == self._warned_of:
             return []
         self._warned_of = text
-        return [Log("operator needed", {"why": text})]
+        return [OperatorNeeded("operator needed", {"why": text}, why=text)]
 
     def _drop_state(self) -> None:
-        """The state no longer counts. The member will fetch that of the others."""
+        """Give up the state, which no longer counts. The member will fetch that of the others."""
         self._dropped = (self.batch, self.units)
         self.lineage = None
-        self._turn(Turn.EVICTED)
+        self._change_phase(Transition.EVICTED)
         self._begin_attempt(0)
         self.is_frozen = False
         self.evictions += 1
@@ -372,12 +395,10 @@ class Replica(ReplicaState):
     # ---- the training thread (T1 to T5)
 
     def _barrier_ended(self, event: BarrierEnded) -> list[Effect]:
-        if (
-            self.is_frozen
-            or self.quorum is None
-            or event.quorum_id != self.quorum.id
-            or self.is_settled
-        ):
+        """Plan who recovers from whom. A member that holds the state is settled now (T1)."""
+        if self.quorum is None or event.quorum_id != self.quorum.id:
+            return []
+        if self.is_frozen or self.is_settled:
             return []
         self.plan = self._plan(event.claims)
         self.units = self.plan.units
@@ -386,66 +407,74 @@ class Replica(ReplicaState):
             "quorum": str(self.quorum.id),
             "rank": self.rank,
             "step": self.plan.lineage.step,
+            "members": ",".join(self.quorum.first_names),
         }
-        fields["members"] = ",".join(self.quorum.first_names)
         if self.lineage is None and self.rank is not None:
             fields["state_from"] = str(self.quorum.members[self.plan.source_of[self.rank]].id)
         return [Log("settled", fields)]
 
     def _state_recovered(self, quorum_id: QuorumId) -> list[Effect]:
-        if (
-            self.quorum is None
-            or quorum_id != self.quorum.id
-            or self.lineage is not None
-            or self.plan is None
-        ):
+        """Settle a joiner, which now holds the state that the plan names (T1)."""
+        if self.quorum is None or quorum_id != self.quorum.id:
             return []
-        self.lineage, self.attempt = self.plan.lineage, self.plan.attempt
+        if self.lineage is not None or self.plan is None:
+            return []
+        self.lineage = self.plan.lineage
+        self.attempt = self.plan.attempt
         self.is_settled = True
-        self._turn(Turn.STATE_TAKEN)
+        self._change_phase(Transition.STATE_TAKEN)
         return [Log("recovered", {"quorum": str(quorum_id), "step": self.step})]
 
     def cast_vote(self, ballot: Ballot) -> VoteCast | None:
-        """Make the promise (T3). Returns None if a freeze came first: then ask `next_move` again.
+        """Cast the group's vote, which is a promise (T3).
 
-        No freeze may come between this call and the start of the vote's collective. So the caller starts it while
-        it still holds the lock, or in a group that the freeze's Sever aborts.
+        Return None if a freeze came first. The caller then asks `next_move` again.
+
+        No freeze may come between this call and the start of the vote's collective. So the caller
+        starts it while it still holds the lock, or in a group that the freeze's Sever aborts.
         """
-        if (
-            self.is_frozen
-            or not self.is_settled
-            or self.phase is not Phase.RUNNING
-            or self._doubt_at is not None
-        ):
+        if not self._may_vote():
             return None
         assert self.quorum is not None
+        # A vote that is cast again after a failure stays as it was.
         if self.vote is None:
-            self.vote, self.objection = not ballot.objection, ballot.objection
-        reduced = (ballot.reduced_in, ballot.contributors, ballot.samples)
-        self.tag = LineageEntry(self.step + 1, self.attempt, *reduced)
+            self.vote = not ballot.objection
+            self.objection = ballot.objection
+        self.tag = LineageEntry(
+            self.step + 1, self.attempt, ballot.reduced_in, ballot.contributors, ballot.samples
+        )
         self.voted_for = self._next_quorum(self.quorum, ballot)
-        self._turn(Turn.VOTE_CAST)
+        self._change_phase(Transition.VOTE_CAST)
         return VoteCast(self.quorum.id, self.vote, self.voted_for, ballot.weights)
 
-    def _next_quorum(self, quorum: Quorum, ballot: Ballot) -> QuorumId:
-        """The newest proposal.
+    def _may_vote(self) -> bool:
+        is_interrupted = self.is_frozen or self._doubt_at is not None
+        return self.is_settled and self.phase is Phase.RUNNING and not is_interrupted
 
-        One with joiners waits for the end of the script's iteration, since joiners begin with one.
+    def _next_quorum(self, quorum: Quorum, ballot: Ballot) -> QuorumId:
+        """Return the quorum to vote for: the newest proposal, or else the current quorum.
+
+        A proposal with joiners waits for the end of the script's iteration, since a joiner's script
+        starts at the beginning of one (T4b).
         """
-        newest = max((q for q in self._proposals if q > quorum.id), default=quorum.id)
+        newest = max((quorum.id, *self._proposals))
         if newest == quorum.id or ballot.ends_iteration or self._held_back >= HELD_BACK_MAX:
             return newest
-        if all(map(quorum.is_member, self._proposals[newest].member_ids)):
+        has_joiners = not all(map(quorum.is_member, self._proposals[newest].member_ids))
+        if not has_joiners:
             return newest
         self._held_back += 1
         return quorum.id
 
     def cast_ballot(self, ballot: Ballot) -> tuple[VoteCast | None, list[Effect]]:
-        """Record this rank's ballot. Returns the group's vote when it is complete."""
+        """Record this rank's ballot. Return the group's vote if it is complete, and effects."""
         return self.cast_vote(ballot), []
 
     def _compared(self, event: Compared) -> list[Effect]:
-        """Accept the vote's result now, unless the weights of this very group are wrong."""
+        """Count the vote that has ended, if the comparison has cleared this group's weights.
+
+        A group whose weights differ from those of most others drops its state instead (T4a).
+        """
         ended = self.vote_to_count
         if ended is None or not self._is_live(event.quorum_id):
             return []
@@ -462,13 +491,14 @@ class Replica(ReplicaState):
         if event.difference is Difference.NO_MAJORITY:
             self.refusal = Refused(RefusalCode.REPLICAS_DIFFER, event.detail)
             return out
-        left = self._leave_group()
+        left = self._leave_quorum()
         self._drop_state()
         self.has_dropped = True
         self.waiting_for = "an invitation to recover the state of the other groups"
         return [*left, *out]
 
     def _vote_ended(self, event: VoteEnded) -> list[Effect]:
+        """Commit or abort the step, and adopt a proposal that all members voted for (T4)."""
         if not self._is_live(event.quorum_id) or self.phase is not Phase.VOTING:
             return []
         if not event.are_equal:
@@ -486,35 +516,30 @@ class Replica(ReplicaState):
             raise LocalProtocolError(
                 f"everybody voted for proposal {event.lowest}, which this member never had"
             )
+        return self._adopt(proposal)
+
+    def _adopt(self, proposal: Quorum) -> list[Effect]:
+        """Enter the proposed quorum, or leave the job if this member is not in it."""
         out = self._send(Adopted(proposal.id))
+        name = str(proposal.id)
+        size = len(proposal.members)
         if not proposal.is_member(self.member):
-            self.has_left, self.others_stay = True, bool(proposal.members)
-            fields: dict[str, object] = {
-                "quorum": str(proposal.id),
-                "step": self.step,
-                "others": len(proposal.members),
-            }
-            return [*out, Log("left", fields)]
+            self.has_left = True
+            self.others_stay = size > 0
+            fields = {"quorum": name, "step": self.step, "others": size}
+            return [*out, Left("left", fields, step=self.step, others_stay=self.others_stay)]
         if self._held_back >= HELD_BACK_MAX:
-            out.append(
-                Log(
-                    "joined within an iteration",
-                    {"quorum": str(proposal.id), "steps": self._held_back},
-                )
-            )
+            steps = self._held_back
+            fields = {"quorum": name, "steps": steps}
+            out.append(JoinedWithinIteration("joined within an iteration", fields, steps=steps))
         self._enter(proposal)
-        return [
-            *out,
-            Log("adopted", {"quorum": str(proposal.id), "members": len(proposal.members)}),
-        ]
+        return [*out, Log("adopted", {"quorum": name, "members": size})]
 
     def _collective_failed(self, event: CollectiveFailed, now: float) -> list[Effect]:
-        if (
-            self.has_left
-            or self.is_frozen
-            or self.quorum is None
-            or event.quorum_id != self.quorum.id
-        ):
+        """Report the failure, and stay in doubt until the lighthouse decides (T5)."""
+        if self.quorum is None or event.quorum_id != self.quorum.id:
+            return []
+        if self.has_left or self.is_frozen:
             return []
         self._doubt_at = now + FAILED_AGAIN_S
         peer = None
@@ -530,14 +555,20 @@ class Replica(ReplicaState):
         return [Log("collective failed", fields), *self._send(failed)]
 
     def _start_from(self, step: int | None) -> None:
+        """Make `step` the step at which this process would begin a history."""
         if step is None:
             return
         self.config = dataclasses.replace(self.config, start_step=step)
-        if self.lineage is not None:  # without a lighthouse the history has begun already
+        if self.lineage is not None:
+            # The history has begun already: there is no lighthouse, or this member has founded it.
             self.lineage = genesis(self.lineage.history, step)
 
     def _send(
         self, message: Adopted | Diverged | Drain | Failed | Goodbye | Heartbeat | Hello | Ready
     ) -> list[Effect]:
-        """Nothing is queued while the link is down, because the next Hello says everything."""
+        """Send it if the link is up. Nothing is queued, because the next Hello says everything."""
         return [Send(message)] if self._is_up else []
+
+
+def _log_refusal(message: Refused) -> Log:
+    return Log("refused", {"code": message.code.value, "detail": message.detail})

@@ -1,8 +1,12 @@
-"""The state of a member's state machine, and everything that only reads it. `replica.py` has what changes it.
+"""The state of a member's machine, the questions that it answers, and its smallest changes.
 
-One table lists every transition between the phases of a step (as in h11). A transition that it does not have is our own
-bug: it raises LocalProtocolError and changes nothing. A freeze (Notice) is no transition. The phase stays, so that
-Ready can report it, and until the Grant only the transitions of L2 and L5 happen. docs/protocol.md shows the table.
+The rules that react to events are in replica.py. A follower (follower.py) has this state too, and
+copies it from its leader.
+
+One table lists every transition between the phases of a step, as in h11. A transition that is not
+in the table is our own bug: it raises LocalProtocolError and changes nothing. The freeze that a
+Notice causes is no transition. The phase stays, so that Ready can report it, and until the Grant
+only the transitions of L2 and L5 happen. docs/protocol.md shows the table and the rules.
 """
 
 import enum
@@ -21,12 +25,8 @@ from everstep.core.member.replica_events import (
     VoteEnded,
     Wait,
 )
+from everstep.core.member.stopwatch import Stopwatch
 from everstep.core.messages import (
-    BETWEEN,
-    EVALUATION,
-    LOADING,
-    MODEL,
-    OF_THE_SCRIPT,
     Activity,
     Effect,
     Heartbeat,
@@ -38,7 +38,7 @@ from everstep.core.messages import (
     applied,
 )
 from everstep.core.recovery import SHOWN_S, Claim, RecoveryPlan, RecoveryReport, plan_recovery
-from everstep.core.status.ledger import Account, JobTime, Ledger
+from everstep.core.status.ledger import Account
 from everstep.core.types import (
     NAMES_MAX,
     NO_ROUND,
@@ -54,177 +54,158 @@ from everstep.core.types import (
     Report,
 )
 
-# of a process: they compile, allocate and fill caches, and say nothing of those that follow
-STEPS_WARM_UP = 3
-LONGEST_DECAY = 0.99  # a step: one slow step is forgotten after some hundred
-SECTION_CHARS_MAX = 64
-SECTIONS_MAX = 8  # whose time is counted apart
-PAUSE_S = 1.0  # a heartbeat so late says that nothing of this process ran meanwhile
-BEATS_MISSED = 4  # until the lighthouse takes a member for silent
+# The lighthouse takes a member for silent after this many missed heartbeats.
+BEATS_MISSED = 4
+# A member waits for this until it is welcomed.
 THE_LIGHTHOUSE = "the lighthouse"
-LISTS_KEPT_MAX = 16  # member lists kept so that the lighthouse may send differences
-PEERS_NAMED_MAX = 16  # in each Hello; a stranger's second one has its whole quorum
+# A member keeps this many member lists, so that the lighthouse may send only differences.
+LISTS_KEPT_MAX = 16
+# A Hello names this many peers at most. Only a stranger's second Hello has its whole quorum.
+PEERS_NAMED_MAX = 16
 
 
-class Turn(enum.Enum):
-    """A transition between the phases of a step. Its value says when it happens, with the rule of docs/protocol.md."""
+class Transition(enum.Enum):
+    """A transition between the phases of a step. Its value says when, and by which rule."""
 
     STATE_TAKEN = "T1, L4: a member without state enters a quorum, or has recovered the state"
     VOTE_CAST = "T3: the vote is issued, and is a promise from here on"
     COMMITTED = "T4: everybody voted ok; L2: COMMIT, or the others committed already (late commit)"
     ABORTED = "T4: somebody voted no; L2: ABORT, or the others aborted already (late abort)"
-    WENT_ON = "L2: GO_ON; what the script was given stands, and so does the vote, which is cast again in the new quorum"
+    WENT_ON = (
+        "L2: GO_ON; what the script was given stands, and so does the vote, "
+        "which is cast again in the new quorum"
+    )
     EVICTED = "L5: left out of the quorum, or found to differ from it; the state counts no more"
 
 
-TRANSITIONS: dict[tuple[Phase, Turn], Phase] = {
-    (Phase.RUNNING, Turn.STATE_TAKEN): Phase.RUNNING,
-    (Phase.RUNNING, Turn.VOTE_CAST): Phase.VOTING,
-    (Phase.RUNNING, Turn.WENT_ON): Phase.RUNNING,
-    (Phase.RUNNING, Turn.EVICTED): Phase.RUNNING,
-    (Phase.VOTING, Turn.COMMITTED): Phase.RUNNING,
-    (Phase.VOTING, Turn.ABORTED): Phase.RUNNING,
-    (Phase.VOTING, Turn.WENT_ON): Phase.RUNNING,
-    (Phase.VOTING, Turn.EVICTED): Phase.RUNNING,
+TRANSITIONS: dict[tuple[Phase, Transition], Phase] = {
+    (Phase.RUNNING, Transition.STATE_TAKEN): Phase.RUNNING,
+    (Phase.RUNNING, Transition.VOTE_CAST): Phase.VOTING,
+    (Phase.RUNNING, Transition.WENT_ON): Phase.RUNNING,
+    (Phase.RUNNING, Transition.EVICTED): Phase.RUNNING,
+    (Phase.VOTING, Transition.COMMITTED): Phase.RUNNING,
+    (Phase.VOTING, Transition.ABORTED): Phase.RUNNING,
+    (Phase.VOTING, Transition.WENT_ON): Phase.RUNNING,
+    (Phase.VOTING, Transition.EVICTED): Phase.RUNNING,
 }
 
 
-def after(phase: Phase, turn: Turn) -> Phase:
-    """The phase after `turn`. Raises LocalProtocolError if that transition does not exist."""
+def after(phase: Phase, transition: Transition) -> Phase:
+    """Return the phase after `transition`. Raises LocalProtocolError if it cannot happen here."""
     try:
-        return TRANSITIONS[phase, turn]
+        return TRANSITIONS[phase, transition]
     except KeyError:
-        raise LocalProtocolError(f"{turn.name} cannot happen in phase {phase.name}") from None
+        raise LocalProtocolError(f"{transition.name} cannot happen in phase {phase.name}") from None
 
 
 class ReplicaState:
-    """The state of one member. Read its attributes under the lock that all calls of the state machine share."""
+    """The state of one member. Read it under the lock that all calls of the machine share."""
 
     def __init__(self, config: ReplicaConfig) -> None:
         self.config = config
+
+        # -- Its link to the lighthouse.
+        # The incarnation is 0 until a Welcome assigns one.
         self.member = MemberId(config.replica_id, 0)
+        # The lighthouse's identity, and the gaps in its record, as the last Welcome told them.
         self.lighthouse = ""
-        self.lineage: Lineage | None = None
-        self.quorum: Quorum | None = None
-        self.is_settled = False
-        self.is_frozen = False
-        self.round: FailureRound = NO_ROUND
-        self.attempt = 0
-        self.units = 0  # results of this attempt that the script was given: they are final
-        # the try that went with the state, and its units
-        self._dropped: tuple[Batch, int] | None = None
-        self.phase = Phase.RUNNING
-        self.vote: bool | None = None
-        self.voted_for: QuorumId | None = None
-        # it ended, and showed that the members' weights differ
-        self.vote_to_count: VoteEnded | None = None
-        self.tag: LineageEntry | None = None
-        self.plan: RecoveryPlan | None = None
-        self.evictions = 0
-        # its state, since it entered a quorum last: the others' was another
-        self.has_dropped = False
-        self.has_left = False
-        self.others_stay = False  # it has left a job that goes on without it
-        self.refusal: Refused | None = None
-        self.min_replicas = config.min_replicas
-        self.objection = ""  # why this group's ranks voted no, last; a group of one knows without
-        self.waiting_for = THE_LIGHTHOUSE
-        self._proposals: dict[QuorumId, Quorum] = {}
-        # steps of this quorum in which one with joiners had to wait for the next iteration
-        self._held_back = 0
-        self._lists: dict[QuorumId, Quorum] = Newest(LISTS_KEPT_MAX)
-        # the newest that it severed while it had no state
-        self._left_quorum: QuorumId | None = None
-        self._is_up = False
-        # Why the lighthouse that it asked last has refused it as a stranger; "" if it has not.
-        self._stranger_because = ""
-        self._warned_of = ""
         self._gaps: tuple[Gap, ...] = ()
-        self._is_ready = False  # to join: no Hello before
-        self.wants_to_leave = False
-        self._leave_at: float | None = None
-        self._gone: dict[MemberId, None] = {}  # seems so, for a lighthouse that knows nothing of it
-        self._doubt_at: float | None = None  # a collective failed; when to report it again
+        self._is_up = False
+        # No Hello is sent before the process is ready to join.
+        self._is_ready = False
+        # When the next heartbeat is due. It is None until a Welcome has come on this link.
         self._beat_at: float | None = None
         self._beat_interval_s = 0.0
-        self._doing = (Activity.STARTING, 0.0)
-        self._pause = (0.0, 0.0)  # the last: until when, and how long
-        self._sections: tuple[str, ...] = ()
-        self._had_section = False  # since it began to compute
-        self._recovery: RecoveryReport | None = None  # the latest
-        self._recovery_until = 0.0  # heartbeats carry it until then
-        self.ledger = Ledger()
-        # What the script's thread knows of the job, for people; each is replaced in one store.
-        self.job_time = JobTime()
-        self.saved_at: float | None = None  # the newest checkpoint
-        self.loss: tuple[int, float] | None = None
-        self._is_disturbed = False  # by a failure, since the training thread computed last
+        # Why the lighthouse that it asked last has refused it as a stranger, or "".
+        self._stranger_because = ""
+        # The last warning for the operator. The same one is not logged twice in a row.
+        self._warned_of = ""
+
+        # -- Its quorum.
+        self.quorum: Quorum | None = None
+        # The quorum's barrier has ended, and this member holds the state.
+        self.is_settled = False
+        # Who takes over the state from whom. The quorum's barrier yields this.
+        self.plan: RecoveryPlan | None = None
+        self.min_replicas = config.min_replicas
+        # What it waits for while it has no quorum, for the log.
+        self.waiting_for = THE_LIGHTHOUSE
+        self._proposals: dict[QuorumId, Quorum] = {}
+        # In this many steps of this quorum, joiners had to wait for the script's next iteration.
+        self._held_back = 0
+        # The newest member lists that it has heard of, its own and proposed ones.
+        self._lists: dict[QuorumId, Quorum] = Newest(LISTS_KEPT_MAX)
+        # The newest quorum that it has left and severed. It can never enter that one again.
+        self._left_quorum: QuorumId | None = None
+
+        # -- Its step.
+        # The lineage is None while it holds no state.
+        self.lineage: Lineage | None = None
+        self.attempt = 0
+        # The script was given this many units of this attempt. Their results are final.
+        self.units = 0
+        self.phase = Phase.RUNNING
+        # Whether it has voted ok in this attempt. It is None until it has voted.
+        self.vote: bool | None = None
+        # The quorum that its vote wants for the next step.
+        self.voted_for: QuorumId | None = None
+        # The entry that extends the lineage if the step commits. It is fixed with the vote.
+        self.tag: LineageEntry | None = None
+        # This vote has ended, but showed that the weights differ. It counts after the comparison.
+        self.vote_to_count: VoteEnded | None = None
+        # Why this group voted no last. A leader learns the objections of its followers this way.
+        self.objection = ""
+
+        # -- Failures.
+        # The newest failure round. A member with state is frozen from the Notice until the Grant.
+        self.round: FailureRound = NO_ROUND
+        self.is_frozen = False
+        # This is set while the member is in doubt: a collective has failed, and the lighthouse has
+        # not decided yet. It is the time at which the failure is reported again.
+        self._doubt_at: float | None = None
+        # These members seem to be gone. A Hello names them, in case the lighthouse does not know.
+        self._gone: dict[MemberId, None] = {}
+        # How often it has lost its state.
+        self.evictions = 0
+        # The batch that was under way when it last lost its state, and the units given in it.
+        self._dropped: tuple[Batch, int] | None = None
+        # It has dropped its state since it last entered a quorum, because its weights differed.
+        self.has_dropped = False
+
+        # -- Its end.
+        self.wants_to_leave = False
+        # At this time it leaves, even if no step boundary has come.
+        self._leave_at: float | None = None
+        self.has_left = False
+        # It has left a job that goes on without it.
+        self.others_stay = False
+        # This refusal has ended its part in the job. The training thread raises it as an error.
+        self.refusal: Refused | None = None
+
+        # -- What its heartbeats report. No rule depends on these.
+        self.stopwatch = Stopwatch()
+        # The newest failure round that `book` has seen.
         self._round_booked = NO_ROUND
-        self._steps = 0  # committed in this process
-        self._longest_s = 0.0
-        self._computed_s: dict[str, float] = {}  # by section, or what else the script did
-        self._counted_at = 0.0  # last
-        self._part = MODEL  # of the step
-        self._shows_passes = False  # the script's module tells when a forward pass begins
-        self._is_loading = False
+        # The latest report of a fetch. Heartbeats carry it until `_recovery_until`.
+        self._recovery: RecoveryReport | None = None
+        self._recovery_until = 0.0
+        # The training thread sets these two without the lock: the time of the newest checkpoint,
+        # and the step and value of the last loss that the script has told.
+        self.saved_at: float | None = None
+        self.loss: tuple[int, float] | None = None
 
-    # ---- what the training thread is doing: its own, and without the lock (each is one store)
-
-    def mark(self, activity: Activity, now: float) -> None:
-        """The training thread begins something else. Cheap enough to call for every collective."""
-        before, since = self._doing
-        self._count(now)
-        self._doing = (activity, now)
-        if activity is Activity.COMPUTING:
-            self._is_disturbed = False
-            self.ledger.enter(Account.TRAINING, now)
-        if before is not Activity.COMPUTING:
-            return
-        if self._steps > STEPS_WARM_UP and not self._had_section:
-            self._longest_s = max(now - since, self._longest_s * LONGEST_DECAY)
-        self._had_section = bool(self._sections)
-
-    def _count(self, now: float) -> None:
-        """The time since the last call went into what the script has done until now."""
-        if self._doing[0] in OF_THE_SCRIPT:
-            name = (
-                EVALUATION
-                if self._doing[0] is Activity.EVALUATING
-                else LOADING
-                if self._is_loading
-                else self._part
-            )
-            name = self._sections[-1][:SECTION_CHARS_MAX] if self._sections else name
-            if name in self._computed_s or len(self._computed_s) < SECTIONS_MAX:
-                self._computed_s[name] = self._computed_s.get(name, 0.0) + now - self._counted_at
-        self._counted_at = now
-
-    def evaluate(self, now: float) -> None:
-        """A forward pass in eval mode begins: a sign of life, after which anything may follow (a metric, more data)."""
-        self._count(now)
-        if self._doing[0] in OF_THE_SCRIPT:
-            self._doing = (Activity.EVALUATING, now)
-
-    def train(self, now: float) -> None:
-        """A forward pass in training mode begins."""
-        self._count(now)
-        self._part, self._shows_passes = MODEL, True
-        if self._doing[0] is Activity.EVALUATING:
-            self._doing = (Activity.COMPUTING, now)
-
-    def load(self, now: float, *, is_over: bool) -> None:
-        """The script asks a DataLoader for a batch, or has it."""
-        self._count(now)
-        self._is_loading = not is_over
+    # ---- time and heartbeats
 
     def book(self, move: Move, now: float) -> None:
-        """Record in the ledger what the time from now on is spent on. Training thread, under the lock."""
+        """Tell the stopwatch which account the time of this move belongs to.
+
+        The training thread calls this under the lock, before it makes the move.
+        """
         is_struck = self._doubt_at is not None or self.round != self._round_booked
-        if is_struck and not self._is_disturbed and self.lineage is not None:
-            self._is_disturbed = True
-            self.ledger.rebook(Account.DETECTING, self._doing[1], now)
+        if is_struck and self.lineage is not None:
+            self.stopwatch.note_failure(now)
         self._round_booked = self.round
-        self.ledger.enter(self._account_of(move), now)
+        self.stopwatch.ledger.enter(self._account_of(move), now)
 
     def _account_of(self, move: Move) -> Account:
         if self.lineage is None:
@@ -241,75 +222,57 @@ class ReplicaState:
         )
         if is_short or awaits_joiners:
             return Account.WAITING
-        return Account.RECONFIGURING if self._is_disturbed else Account.TRAINING
-
-    def step_ended(self) -> None:
-        """The script goes on to the next one."""
-        self._part = BETWEEN if self._shows_passes else MODEL
-
-    def open_section(self, name: str, now: float) -> None:
-        """Until it is closed nobody calls this member stuck."""
-        self._count(now)
-        self._had_section = True
-        self._sections = (*self._sections, name)
-
-    def close_section(self, now: float) -> None:
-        self._count(now)
-        self._sections = self._sections[:-1]
-        if self._doing[0] in OF_THE_SCRIPT:
-            self._doing = (self._doing[0], now)
+        return Account.RECONFIGURING if self.stopwatch.is_disturbed else Account.TRAINING
 
     def heartbeat(self, now: float) -> Heartbeat:
-        activity, since = self._doing
-        if self._beat_at is not None and now - self._beat_at >= PAUSE_S:
-            self._pause = (now, now - self._beat_at)
-        if self.lineage is None:  # a group reports its recovery until every rank has its part
+        """Return the heartbeat to send now."""
+        stopwatch = self.stopwatch
+        if self._beat_at is not None:
+            stopwatch.note_heartbeat(self._beat_at, now)
+        if self.lineage is None:
+            # A group reports its recovery until every rank has its part, and a little longer.
             self._recovery_until = now + SHOWN_S
-        paused_until, paused_s = self._pause
-        if since < paused_until:
-            since += paused_s  # its own lateness is held against nobody
+        activity, activity_s = stopwatch.activity_at(now)
         return Heartbeat(
             step=max(0, self.step),
             phase=int(self.phase),
             activity=activity,
-            activity_s=max(0.0, now - since),
-            section=self._sections[-1][:SECTION_CHARS_MAX] if self._sections else "",
-            steps=self._steps,
-            longest_s=self._longest_s,
-            computed_ms={
-                name: round(seconds * 1e3) for name, seconds in self._computed_s.copy().items()
-            },
-            spent=self.ledger.spent(now),
+            activity_s=activity_s,
+            section=stopwatch.section,
+            steps=stopwatch.steps,
+            longest_s=stopwatch.longest_s,
+            computed_ms=stopwatch.computed_ms(),
+            spent=stopwatch.ledger.spent(now),
             recovery=self._recovery if now < self._recovery_until else None,
-            job_time=self.job_time,
+            job_time=stopwatch.job_time,
             saved_s_ago=max(0.0, now - self.saved_at) if self.saved_at is not None else 0.0,
             loss=self.loss,
         )
 
     def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
-        """Report how the current fetch is going. Any thread, under the lock.
+        """Report how the current fetch is going. Any thread may call this, under the lock.
 
-        Its beginning and its end are sent to the lighthouse at once.
+        The beginning and the end of a fetch are sent to the lighthouse at once.
         """
-        return (
-            [Send(self.heartbeat(now))]
-            if self._is_turn(report) and self._beat_at is not None
-            else []
-        )
+        begins_or_ends = self._keep_recovery(report)
+        if begins_or_ends and self._beat_at is not None:
+            return [Send(self.heartbeat(now))]
+        return []
 
-    def _is_turn(self, report: RecoveryReport) -> bool:
-        before, self._recovery = self._recovery, report
-        return before is None or (before.quorum_id, before.outcome) != (
-            report.quorum_id,
-            report.outcome,
-        )
+    def _keep_recovery(self, report: RecoveryReport) -> bool:
+        """Keep the report for the heartbeats. Return whether a fetch begins or ends with it."""
+        before = self._recovery
+        self._recovery = report
+        if before is None:
+            return True
+        return before.quorum_id != report.quorum_id or before.outcome != report.outcome
 
     # ---- questions
 
     @property
     def waits_since(self) -> float | None:
-        """Since when it has been waiting for others in collectives; None if it is not."""
-        activity, since = self._doing
+        """The time since when it has waited for other members in a collective, or None."""
+        activity, since = self.stopwatch.doing
         waits_for_lighthouse = self.is_frozen or self._doubt_at is not None
         if activity is not Activity.WAITING or waits_for_lighthouse or self.quorum is None:
             return None
@@ -317,26 +280,33 @@ class ReplicaState:
 
     @property
     def probe_after_s(self) -> float:
-        """How long a collective may take before anybody asks why: as long as the lighthouse waits for a heartbeat."""
+        """How long a collective may take before this member checks that its peers can be reached.
+
+        That is as long as the lighthouse waits for a heartbeat.
+        """
         return BEATS_MISSED * self._beat_interval_s
 
     @property
     def step(self) -> int:
-        """Committed steps; -1 without state."""
+        """How many steps have committed, or -1 while this member holds no state."""
         return self.lineage.step if self.lineage is not None else -1
 
     @property
     def rank(self) -> int | None:
+        """This member's rank in its quorum, or None."""
         return self.quorum.rank_of(self.member) if self.quorum is not None else None
 
     @property
     def awaits_plan(self) -> bool:
-        """The quorum's barrier has not ended on every rank of the group, and nothing has interrupted it."""
+        """Whether a rank of this group is still in the barrier, and nothing has interrupted it."""
         is_undecided = self.plan is None and not self.is_settled and self._doubt_at is None
         return is_undecided and self.quorum is not None and not self.is_frozen and not self.has_left
 
     def next_move(self, *, at_vote: bool = False) -> Move:
-        """What the training thread must do next. `at_vote`: the script has all results and wants the step decided."""
+        """Return what the training thread must do next.
+
+        `at_vote` says that the script has all results, and wants the step decided.
+        """
         if self.has_left:
             return Wait("this group has left the job")
         if self.quorum is None:
@@ -364,38 +334,44 @@ class ReplicaState:
         is_short = self._is_short(quorum)
         if is_short and self.vote is None and not self._proposals:
             return Wait(
-                f"{len(quorum.members)} replica groups are fewer than min_replicas={self.min_replicas}"
+                f"{len(quorum.members)} replica groups are fewer than "
+                f"min_replicas={self.min_replicas}"
             )
-        # Too few to commit, but others want in: a vote that says no lets them (T4 adopts whatever the vote says).
+        # A quorum that is too small to commit votes no if it has a proposal. That lets the joiners
+        # in, because a proposal is adopted whether the step commits or not (T4).
         return Vote(quorum, must_be_no=is_short and self.vote is None)
 
     @property
     def batch(self) -> Batch:
-        """The current attempt."""
+        """The batch of the current attempt."""
         return Batch(self.step, self.attempt, self.evictions)
 
     def given_in(self, batch: Batch) -> int:
-        """How many results the script gets in `batch`, even if the state was dropped since.
+        """Return how many units the script gets in `batch`, even if the state was dropped since.
 
-        A late rank must get them, too: the other ranks' scripts have them, and may wait for this rank in a collective
-        of the group.
+        A late rank must get them too. The other ranks' scripts have them, and may wait for this
+        rank in a collective of the group.
         """
         if batch == self.batch:
             return self.units
-        return self._dropped[1] if self._dropped is not None and self._dropped[0] == batch else 0
+        if self._dropped is None:
+            return 0
+        dropped_batch, units = self._dropped
+        return units if dropped_batch == batch else 0
 
     @property
     def has_begun(self) -> bool:
-        """The group's leader has begun the batch that is next on this rank. Always false on the leader."""
+        """Whether the leader has begun this rank's next batch. Only a follower ever says so."""
         return False
 
     def beginning(self) -> Beginning:
-        """Describes a batch that this group begins now."""
+        """Describe a batch that this group would begin now."""
         return Beginning(
             self.batch, self.quorum.member_ids if self.quorum is not None else (), self.member
         )
 
     def report(self) -> Report:
+        """Return this member's state, as Hello and Ready report it."""
         return Report(
             member=self.member,
             quorum_id=self.quorum.id if self.quorum is not None else None,
@@ -411,6 +387,7 @@ class ReplicaState:
         )
 
     def hello(self) -> Hello:
+        """Return the first message on a link, which says all that this member knows of itself."""
         config = self.config
         last = self.quorum or max(self._lists.values(), key=lambda known: known.id, default=None)
         peers = last.member_ids[:PEERS_NAMED_MAX] if last is not None else ()
@@ -437,31 +414,38 @@ class ReplicaState:
 
     # ---- entering and leaving quorums
 
-    def _leave_group(self) -> list[Effect]:
+    def _leave_quorum(self) -> list[Effect]:
+        """Leave the quorum, and return the effect that aborts its collectives."""
         out: list[Effect] = []
         if self.quorum is not None:
             self._left_quorum = self.quorum.id
             out.append(Sever(self.quorum.id))
-        self.quorum, self.plan, self._doubt_at = None, None, None
+        self.quorum = None
+        self.plan = None
+        self._doubt_at = None
         self.is_settled = False
         self._proposals.clear()
         return out
 
     def _cut(self) -> list[Effect]:
-        """Abort its collectives: it has left, and may wait in one that has no deadline."""
+        """Abort the collectives of a member that has left. It may wait in one without a limit."""
         return [Sever(self.quorum.id)] if self.quorum is not None else []
 
     def _enter(self, quorum: Quorum) -> None:
-        self.quorum, self.plan, self._doubt_at = quorum, None, None
+        """Make this the member's quorum, in which it has yet to settle."""
+        self.quorum = quorum
+        self.plan = None
+        self._doubt_at = None
         self.vote_to_count = None
         self.is_settled = False
         self._gone.clear()
         self._held_back = 0
         self._lists[quorum.id] = quorum
-        for older in [q for q in self._proposals if q <= quorum.id]:
+        for older in [proposed for proposed in self._proposals if proposed <= quorum.id]:
             del self._proposals[older]
 
     def _resolve(self, quorum_id: QuorumId, change: MembersChange) -> Quorum | None:
+        """Return the quorum that `change` describes, or None if the list it builds on is gone."""
         base = self._lists.get(change.base) if change.base is not None else None
         if change.base is not None and base is None:
             return None
@@ -472,9 +456,10 @@ class ReplicaState:
     def _plan(self, claims: tuple[Claim, ...]) -> RecoveryPlan:
         return plan_recovery(claims)
 
-    # ---- bookkeeping
+    # ---- steps and attempts
 
     def _is_live(self, quorum_id: QuorumId) -> bool:
+        """Return whether a result from this quorum still counts (L7)."""
         is_current = self.quorum is not None and quorum_id == self.quorum.id
         return is_current and self.is_settled and not self.is_frozen and self._doubt_at is None
 
@@ -482,19 +467,22 @@ class ReplicaState:
         if self.tag is None or self.lineage is None:
             raise LocalProtocolError(f"nothing to commit: {self.report()}")
         lineage = self.lineage.extended(self.tag)
-        self._turn(Turn.COMMITTED)
+        self._change_phase(Transition.COMMITTED)
         self.lineage = lineage
-        self._steps += 1
+        self.stopwatch.steps += 1
         self._begin_attempt(0)
 
     def _abort(self, next_attempt: int) -> None:
-        self._turn(Turn.ABORTED)
+        self._change_phase(Transition.ABORTED)
         self._begin_attempt(next_attempt)
 
     def _begin_attempt(self, attempt: int) -> None:
-        self.attempt, self.units = attempt, 0
-        self.tag, self.vote, self.voted_for = None, None, None
+        self.attempt = attempt
+        self.units = 0
+        self.tag = None
+        self.vote = None
+        self.voted_for = None
 
-    def _turn(self, turn: Turn) -> None:
+    def _change_phase(self, transition: Transition) -> None:
         """Make a transition. Nothing else changes the phase."""
-        self.phase = after(self.phase, turn)
+        self.phase = after(self.phase, transition)

@@ -1,0 +1,297 @@
+"""The state machine of a follower, which is any rank of a replica group but rank 0.
+
+A follower asks its training thread for the same moves as replica.py does, except that only the
+leader casts the group's vote. It decides nothing. It reports its results to the leader (leader.py),
+and the leader's next View says what follows from them.
+"""
+
+from everstep.core.member.replica_events import (
+    AllLeft,
+    Applied,
+    Apply,
+    AskToLeave,
+    Ballot,
+    BarrierEnded,
+    Began,
+    Beginning,
+    Build,
+    CollectiveFailed,
+    Compare,
+    Compared,
+    Decided,
+    GroupEnds,
+    Leave,
+    Move,
+    Outcome,
+    RankBeat,
+    RankDid,
+    RankFroze,
+    ReadyToJoin,
+    Recover,
+    Reduce,
+    ReplicaConfig,
+    ReplicaEvent,
+    StateRecovered,
+    StepKey,
+    ToFollower,
+    UnitReduced,
+    View,
+    Vote,
+    VoteCast,
+    Wait,
+)
+from everstep.core.member.replica_state import ReplicaState
+from everstep.core.messages import (
+    Effect,
+    Log,
+    Sever,
+    Tell,
+)
+from everstep.core.recovery import RecoveryReport
+from everstep.core.types import LocalProtocolError, Quorum, QuorumId
+
+# A follower sends its leader a beat at least this often.
+BEAT_S = 0.125
+# A follower in doubt sets `_doubt_at` to this. Only "not None" counts there, and the time is never
+# read, because it is the leader that reports a failure again.
+IN_DOUBT = 0.0
+
+
+class Follower(ReplicaState):
+    """The machine of any rank but the leader. Only events change it. Read it under the lock."""
+
+    def __init__(self, config: ReplicaConfig) -> None:
+        super().__init__(config)
+        # Only the leader checks whether the quorum is large enough.
+        self.min_replicas = 0
+        self.waiting_for = "the leader of this group"
+        # The leader's first View has come.
+        self.has_view = False
+        self.has_everyone_left = False
+        # How the leader has begun and ended batches, by their number. The leader may be a batch
+        # ahead, after an eviction that this rank's script has yet to notice.
+        self._began: dict[int, Beginning] = {}
+        self._decided: dict[int, Outcome] = {}
+        self._batches_ended = 0
+        # The lighthouse wants the group's heartbeat this often.
+        self.beat_interval_s = 0.0
+        # The newest quorum whose collectives this rank has aborted.
+        self._severed: QuorumId | None = None
+        # Every rank has its part of the state, and this rank has yet to put its own in place.
+        self._has_to_apply = False
+        self._is_comparing = False
+        # For each type of event, the quorum or attempt in which this rank last reported one. For
+        # UnitReduced it is the attempt and the unit.
+        self._told: dict[type, object] = {}
+
+    def receive(self, event: ToFollower | ReplicaEvent, now: float) -> list[Effect]:  # noqa: ARG002
+        match event:
+            case View():
+                return self._show(event)
+            case Began(number, batch):
+                self._began[number] = Beginning(batch, self.beginning().members, self.member)
+                return []
+            case Decided(number, outcome):
+                self._decided[number] = outcome
+                return []
+            case AllLeft():
+                self.has_everyone_left = True
+                return []
+            case GroupEnds():
+                # FollowerPresence acts on this message.
+                return []
+        return self._from_own(event)
+
+    def tick(self, now: float) -> list[Effect]:  # noqa: ARG002
+        return []
+
+    def next_deadline(self) -> float | None:
+        return None
+
+    def beat(self, now: float) -> RankBeat:
+        """Return what this rank's training thread does, for the group's heartbeat."""
+        own = self.heartbeat(now)
+        self._beat_at = now + self.beat_interval_s
+        return RankBeat(
+            own.activity, own.activity_s, own.section, own.longest_s, own.recovery, own.computed_ms
+        )
+
+    def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
+        return [Tell(self.beat(now))] if self._keep_recovery(report) else []
+
+    @property
+    def beat_after_s(self) -> float:
+        """The seconds between two beats.
+
+        They are half a heartbeat interval at most, so the leader takes no late beat for silence.
+        """
+        return min(BEAT_S, self.beat_interval_s / 2) if self.beat_interval_s > 0 else BEAT_S
+
+    def next_move(self, *, at_vote: bool = False) -> Move:
+        """Return the next move. Once this rank has reported its part, it waits for the leader."""
+        move = super().next_move(at_vote=at_vote)
+        key = self._key
+        if self._has_to_apply:
+            return Apply()
+        match move:
+            case Build(quorum) if self._told.get(BarrierEnded) == quorum.id:
+                return Wait("the other ranks of this group to settle")
+            case Recover(quorum) if self._told.get(StateRecovered) == quorum.id:
+                return Wait("the other ranks of this group to recover")
+            case Reduce() if not self.has_begun:
+                return Wait("the leader of this group to begin the step")
+            case Reduce() if self._told.get(UnitReduced) == (key, self.units):
+                return Wait("the other ranks' reductions")
+            case Vote(quorum) if self._told.get(Ballot) == key:
+                compares = self._is_comparing and self._told.get(Compared) != key
+                return Compare(quorum) if compares else Wait("the vote")
+        return move
+
+    def cast_ballot(self, ballot: Ballot) -> tuple[VoteCast | None, list[Effect]]:
+        """Send this rank's ballot to the leader, which alone casts the group's vote."""
+        key = self._key
+        if self.is_frozen or not self.is_settled or self._doubt_at is not None or key is None:
+            return None, []
+        self._told[Ballot] = key
+        return None, [Tell(RankDid(ballot, key))]
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the leader's script has begun the batch that is next on this rank.
+
+        This rank must begin it even while `next_move` asks for something else. The leader's script
+        may wait for it in a collective of the group, and until then the group cannot enter another
+        quorum.
+        """
+        return self._batch_number in self._began
+
+    def begin_batch(self) -> Beginning:
+        """Return the next batch as the leader began it. Call this once `has_begun` is true."""
+        return self._began[self._batch_number]
+
+    def end_batch(self) -> Outcome | None:
+        """Return how the batch has ended, or None if the leader has not said so yet."""
+        outcome = self._decided.pop(self._batch_number, None)
+        if outcome is not None:
+            self._began.pop(self._batch_number, None)
+            self._batches_ended += 1
+        return outcome
+
+    @property
+    def _batch_number(self) -> int:
+        return self._batches_ended + 1
+
+    def _show(self, view: View) -> list[Effect]:
+        """Take over the leader's state. Abort the collectives if the leader has aborted its own."""
+        if view.lineage is not None and view.lineage.step == self.step + 1:
+            self.stopwatch.steps += 1
+        gets_state = self.lineage is None and view.lineage is not None
+        has_fetched = StateRecovered in self._told and self._told[StateRecovered] == view.quorum_id
+        # If it gets a state that it has not fetched in this quorum, its group founds the history.
+        if gets_state and has_fetched:
+            self._has_to_apply = True
+        if view.evictions != self.evictions:
+            self._dropped = (self.batch, self.units)
+        is_new_round = view.round != self.round
+        self._copy(view)
+
+        out: list[Effect] = []
+        if view.severed is not None and (self._severed is None or view.severed > self._severed):
+            self._severed = view.severed
+            out.append(Sever(view.severed))
+        if is_new_round:
+            out.append(Tell(RankFroze(view.round)))
+        return out
+
+    def _copy(self, view: View) -> None:
+        self.has_view = True
+        self.quorum = self._quorum_of(view)
+        self.member = view.member
+        self.lighthouse = view.lighthouse
+        self.round = view.round
+        self.lineage = view.lineage
+        self.attempt = view.attempt
+        self.units = view.units
+        self.evictions = view.evictions
+        self.is_settled = view.is_settled
+        self.is_frozen = view.is_frozen
+        self.plan = view.plan
+        self.has_left = view.has_left
+        self.others_stay = view.others_stay
+        self.refusal = view.refusal
+        self.waiting_for = view.waiting_for
+        self.beat_interval_s = view.beat_interval_s
+        self._is_comparing = view.is_comparing
+        # The leader may have sent this view before it heard of this rank's own failure.
+        has_failed = (CollectiveFailed, view.quorum_id) in self._told.items()
+        self._doubt_at = IN_DOUBT if view.is_in_doubt or has_failed else None
+
+    def _from_own(self, event: ReplicaEvent) -> list[Effect]:
+        """Report this rank's event to the leader, unless its quorum or attempt is over."""
+        key = self._key
+        quorum_id = self._quorum_id
+        out: list[Effect] = []
+        match event:
+            case Applied():
+                self._has_to_apply = False
+                return []
+            case BarrierEnded():
+                if self.is_frozen or event.quorum_id != quorum_id:
+                    return []
+                self._told[BarrierEnded] = quorum_id
+                # The claims are left out, since the leader has the same ones.
+                event = BarrierEnded(event.quorum_id, ())
+            case StateRecovered():
+                if event.quorum_id != quorum_id:
+                    return []
+                self._told[StateRecovered] = quorum_id
+                out.append(Log("rank recovered", {"quorum": str(quorum_id)}))
+            case UnitReduced():
+                if key is None or not self._is_live(event.quorum_id):
+                    return []
+                self._told[UnitReduced] = key, event.unit
+                return [Tell(RankDid(event, key))]
+            case Compared():
+                if key is None or event.quorum_id != quorum_id:
+                    return []
+                self._told[Compared] = key
+                return [Tell(RankDid(event, key))]
+            case CollectiveFailed(_, peer, detail):
+                if self.is_frozen or event.quorum_id != quorum_id:
+                    return []
+                self._told[CollectiveFailed] = quorum_id
+                self._doubt_at = IN_DOUBT
+                fields: dict[str, object] = {
+                    "quorum": str(quorum_id),
+                    "peer": peer,
+                    "detail": detail,
+                }
+                out.append(Log("collective failed", fields))
+            case AskToLeave():
+                self.wants_to_leave = True
+            case ReadyToJoin() | Leave():
+                pass
+            case _:
+                raise LocalProtocolError(f"unknown event {event!r}")
+        return [*out, Tell(RankDid(event))]
+
+    @property
+    def _quorum_id(self) -> QuorumId | None:
+        return self.quorum.id if self.quorum is not None else None
+
+    @property
+    def _key(self) -> StepKey | None:
+        """The current attempt, or None while the group has no quorum or no state."""
+        if self.quorum is None or self.lineage is None:
+            return None
+        return StepKey(self.quorum.id, self.step, self.attempt)
+
+    def _quorum_of(self, view: View) -> Quorum | None:
+        """Return the view's quorum. The leader leaves it out if this rank has it already."""
+        if view.quorum is not None or view.quorum_id is None:
+            return view.quorum
+        if view.quorum_id != self._quorum_id:
+            raise LocalProtocolError(
+                f"a view of quorum {view.quorum_id}, which this rank was never shown"
+            )
+        return self.quorum

@@ -1,0 +1,355 @@
+"""The state machine of the leader, which is rank 0 of a replica group of several ranks.
+
+The other ranks are its followers (follower.py). The leader applies the rules of replica.py when
+every rank has done its part:
+
+    barrier ended, gradients reduced    counts when all ranks have reported it
+    state recovered                     counts when all ranks have fetched it; then they apply it
+    vote                                is cast when all ballots are in, and is ok if they all are
+    collective failed, drain            counts at once, whichever rank reports it
+    Ready (answer to a Notice)          is sent when all ranks have aborted their collectives
+    heartbeat, Hello                    is sent only while every rank is heard (vouching.py)
+    Goodbye                             is sent when all ranks have left
+
+A rank's report names its quorum, step and attempt, so that a late report changes nothing.
+"""
+
+import collections
+import hashlib
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from everstep.core.member.replica import Replica
+from everstep.core.member.replica_events import (
+    AllLeft,
+    Applied,
+    Apply,
+    AskToLeave,
+    Ballot,
+    BarrierEnded,
+    Began,
+    CollectiveFailed,
+    Compare,
+    Compared,
+    Decided,
+    FromRank,
+    Leave,
+    LinkUp,
+    Move,
+    Outcome,
+    RankBeat,
+    RankDid,
+    RankEvent,
+    RankFroze,
+    ReadyToJoin,
+    Recover,
+    Reduce,
+    ReplicaConfig,
+    ReplicaEvent,
+    StateRecovered,
+    StepKey,
+    ToLeader,
+    TrainAlone,
+    UnitReduced,
+    View,
+    Vote,
+    VoteCast,
+    Wait,
+)
+from everstep.core.member.vouching import Vouching
+from everstep.core.messages import (
+    Effect,
+    Heartbeat,
+    Ready,
+    Send,
+    Sever,
+    Tell,
+    ToMember,
+)
+from everstep.core.recovery import RecoveryReport
+from everstep.core.types import LocalProtocolError, QuorumId
+
+OWN = 0  # the leader's rank in its group
+
+
+class Leader(Replica):
+    """The machine of rank 0 in a group of `group_size` ranks, which are two or more.
+
+    Its followers are connected from the start.
+    """
+
+    def __init__(self, config: ReplicaConfig, group_size: int, now: float) -> None:
+        super().__init__(config)
+        self.group_size = group_size
+        # The events that the ranks have reported, by the event's type and then by rank. An event
+        # that belongs to a quorum or an attempt is forgotten when that is over.
+        self._reports: collections.defaultdict[type, dict[int, Any]] = collections.defaultdict(dict)
+        # The quorum and the attempt that those reports belong to.
+        self._quorum_id: QuorumId | None = None
+        self._key: StepKey | None = None
+        self._vouching = Vouching(range(1, group_size), now)
+        # This group trains without a lighthouse.
+        self._is_alone = False
+        # The newest quorum whose collectives all ranks must abort.
+        self._severed: QuorumId | None = None
+        # The view that the followers were sent last.
+        self._shown: View | None = None
+        # How many batches the script has begun.
+        self._batches = 0
+        # Every rank has its part of the state, and this rank has yet to put its own in place.
+        self._has_to_apply = False
+
+    def receive(self, event: ToMember | ReplicaEvent | FromRank, now: float) -> list[Effect]:
+        if isinstance(event, FromRank):
+            return self._finish(self._from_rank(event.rank, event.message, now), now)
+        return self._finish(self._from_own(event, now), now)
+
+    def tick(self, now: float) -> list[Effect]:
+        return self._finish(super().tick(now), now)
+
+    def heartbeat(self, now: float) -> Heartbeat:
+        """Return the heartbeat of the whole group."""
+        return self._vouching.heartbeat(super().heartbeat(now))
+
+    def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
+        return self._finish(super().show_recovery(report, now), now)
+
+    @property
+    def has_everyone_left(self) -> bool:
+        return len(self._reports[Leave]) == self.group_size
+
+    def next_move(self, *, at_vote: bool = False) -> Move:
+        """Return the next move. Once this rank has done its part, it waits for the others."""
+        move = super().next_move(at_vote=at_vote)
+        reports = self._reports
+        if self._has_to_apply:
+            return Apply()
+        match move:
+            case Recover() if OWN in reports[StateRecovered]:
+                return Wait("the other ranks of this group to recover")
+            case Reduce() if OWN in reports[UnitReduced]:
+                return Wait("the other ranks' reductions")
+            case Vote() if OWN in reports[Ballot] and len(reports[Ballot]) < self.group_size:
+                return Wait("the other ranks' votes")
+            case Compare() if OWN in reports[Compared]:
+                return Wait("the other ranks to compare their weights")
+        return move
+
+    def cast_ballot(self, ballot: Ballot) -> tuple[VoteCast | None, list[Effect]]:
+        """Record this rank's ballot, and cast the group's vote if all ballots are in."""
+        if not self._may_vote():
+            return None, []
+        ballots = self._reports[Ballot]
+        ballots[OWN] = ballot
+        if len(ballots) != self.group_size:
+            return None, []
+        return self.cast_vote(_group_ballot(ballots)), []
+
+    def begin_batch(self) -> list[Effect]:
+        """Tell the followers that the script begins a batch."""
+        self._batches += 1
+        self.objection = ""
+        return [Tell(Began(self._batches, self.batch))]
+
+    def end_batch(self, outcome: Outcome) -> list[Effect]:
+        """Tell the followers how the batch has ended."""
+        return [Tell(Decided(self._batches, outcome))]
+
+    def _from_own(self, event: ToMember | ReplicaEvent, now: float) -> list[Effect]:
+        """Handle an event of the leader's own process, or a message of the lighthouse."""
+        match event:
+            case ReadyToJoin(start_step):
+                self._start_from(start_step)
+            case Applied():
+                self._has_to_apply = False
+                return []
+            case TrainAlone():
+                self._is_alone = True
+        if isinstance(event, RankEvent):
+            return self._rank_did(OWN, event, self._key, now)
+        return super().receive(event, now)
+
+    def _from_rank(self, rank: int, message: ToLeader, now: float) -> list[Effect]:
+        """Handle a follower's message."""
+        if not 0 < rank < self.group_size:
+            raise LocalProtocolError(f"a message of rank {rank} in a group of {self.group_size}")
+        self._vouching.heard_at[rank] = now
+        match message:
+            case RankBeat():
+                self._vouching.beats[rank] = message
+            case RankFroze(round_):
+                self._vouching.froze(rank, round_)
+            case RankDid(Compared() | CollectiveFailed() as event, key) if event.detail:
+                told = msgspec.structs.replace(event, detail=f"rank {rank}: {event.detail}")
+                return self._rank_did(rank, told, key, now)
+            case RankDid(event, key):
+                return self._rank_did(rank, event, key, now)
+        return []
+
+    def _rank_did(
+        self, rank: int, event: RankEvent, key: StepKey | None, now: float
+    ) -> list[Effect]:
+        """Note one rank's event, which happened in the attempt `key`. Act if all ranks have it."""
+        if isinstance(event, AskToLeave) and self._is_alone:
+            # There is no lighthouse to ask.
+            self.has_left = True
+            return []
+        if isinstance(event, CollectiveFailed | AskToLeave):
+            return super().receive(event, now)
+        if not self._is_timely(event, key):
+            return []
+        reports = self._reports[type(event)]
+        reports[rank] = event
+        return self._all_did(event, reports, now) if len(reports) == self.group_size else []
+
+    def _is_timely(self, event: RankEvent, key: StepKey | None) -> bool:
+        """Return whether the event is about what the group does now, and not about the past."""
+        match event:
+            case BarrierEnded(quorum_id) | StateRecovered(quorum_id):
+                return quorum_id == self._quorum_id
+            case UnitReduced(quorum_id, unit):
+                is_current = key == self._key and quorum_id == self._quorum_id
+                return is_current and unit == self.units and not self.is_frozen
+            case Compared(quorum_id):
+                is_current = key == self._key and quorum_id == self._quorum_id
+                return is_current and self.vote_to_count is not None
+            case Ballot():
+                return key == self._key
+        return True
+
+    def _all_did(self, event: RankEvent, reports: dict[int, Any], now: float) -> list[Effect]:
+        """Apply a member's rule, now that every rank has reported its event. `event` came last."""
+        match event:
+            case ReadyToJoin():
+                return super().receive(ReadyToJoin(), now)
+            case BarrierEnded():
+                # Only the leader's own report has the claims.
+                return super().receive(reports[OWN], now)
+            case StateRecovered() if self.lineage is None:
+                out = super().receive(event, now)
+                self._has_to_apply |= self.lineage is not None
+                # The heartbeat shows at once that the group's recovery has ended.
+                return [*out, *self._send(self.heartbeat(now))]
+            case UnitReduced():
+                reports.clear()
+                return super().receive(event, now)
+            case Compared():
+                return super().receive(_worst(reports), now)
+            case Leave():
+                return [*super().receive(reports[OWN], now), Tell(AllLeft())]
+        return []
+
+    def _finish(self, effects: list[Effect], now: float) -> list[Effect]:
+        """Turn the effects of a member's rules into those of the group.
+
+        Messages are held back until the leader can speak for every rank, and the followers are sent
+        what has changed.
+        """
+        self._vouching.interval_s = self._beat_interval_s
+        self._forget_what_is_over()
+        out: list[Effect] = []
+        for effect in effects:
+            if isinstance(effect, Sever):
+                if self._severed is None or effect.up_to > self._severed:
+                    self._severed = effect.up_to
+                out.append(effect)
+            elif not isinstance(effect, Send) or self._vouching.may_send(effect, now):
+                out.append(effect)
+        if self._is_up:
+            if self._vouching.takes_ready(self.round):
+                out += self._send(Ready(self.round, self.report()))
+            if self._vouching.takes_hello(now):
+                out += super().receive(LinkUp(), now)
+        view = self._view()
+        if view != self._shown:
+            known_quorum = self._shown.quorum if self._shown is not None else None
+            self._shown = view
+            if view.quorum == known_quorum:
+                # The followers have the quorum of the last view already.
+                view = msgspec.structs.replace(view, quorum=None)
+            out.append(Tell(view))
+        return out
+
+    def _forget_what_is_over(self) -> None:
+        """Drop the reports about an earlier quorum or attempt."""
+        quorum_id = self.quorum.id if self.quorum is not None else None
+        key = None
+        if quorum_id is not None and self.lineage is not None:
+            key = StepKey(quorum_id, self.step, self.attempt)
+        if quorum_id != self._quorum_id:
+            self._reports[BarrierEnded].clear()
+            self._reports[StateRecovered].clear()
+        if key != self._key:
+            self._reports[UnitReduced].clear()
+            self._reports[Ballot].clear()
+            self._reports[Compared].clear()
+        self._quorum_id = quorum_id
+        self._key = key
+
+    def _view(self) -> View:
+        # Without a lighthouse, the quorum exists before the step of the newest checkpoint is known.
+        # The followers must not see it until then.
+        is_early = self._is_alone and OWN not in self._reports[ReadyToJoin]
+        quorum = None if is_early else self.quorum
+        return View(
+            member=self.member,
+            lighthouse=self.lighthouse,
+            round=self.round,
+            severed=self._severed,
+            quorum_id=quorum.id if quorum is not None else None,
+            quorum=quorum,
+            lineage=None if is_early else self.lineage,
+            attempt=self.attempt,
+            units=self.units,
+            evictions=self.evictions,
+            is_settled=self.is_settled,
+            is_frozen=self.is_frozen,
+            is_in_doubt=self._doubt_at is not None,
+            has_left=self.has_left or OWN in self._reports[Leave],
+            others_stay=self.others_stay,
+            is_comparing=self.vote_to_count is not None,
+            plan=self.plan,
+            refusal=self.refusal,
+            waiting_for=self.waiting_for,
+            beat_interval_s=self._beat_interval_s,
+        )
+
+
+def _worst(by_rank: Mapping[int, Compared]) -> Compared:
+    """Return the highest difference. Among equal ones, prefer a detail, and then a low rank."""
+    in_order = [compared for _, compared in sorted(by_rank.items())]
+    return max(in_order, key=lambda compared: (compared.difference, bool(compared.detail)))
+
+
+def _group_ballot(by_rank: Mapping[int, Ballot]) -> Ballot:
+    """Return the group's ballot, made from the ballots of all its ranks."""
+    ballots = [ballot for _, ballot in sorted(by_rank.items())]
+    weights = [ballot.weights for ballot in ballots]
+    is_compared = any(digest is not None for digest in weights)
+    return msgspec.structs.replace(
+        ballots[OWN],
+        objection=_objection(ballots),
+        samples=_digest([ballot.samples for ballot in ballots]),
+        weights=_group_weights(weights) if is_compared else None,
+    )
+
+
+def _objection(ballots: list[Ballot]) -> str:
+    """Return why the group votes no, or "". The ballots are in rank order."""
+    for rank, ballot in enumerate(ballots):
+        if ballot.objection:
+            return ballot.objection if rank == OWN else f"rank {rank}: {ballot.objection}"
+    if len({(ballot.shares, ballot.reduced_in) for ballot in ballots}) > 1:
+        return "the ranks of this group contributed different numbers of batches"
+    return ""
+
+
+def _digest(parts: list[bytes]) -> bytes:
+    return hashlib.blake2b(b"".join(parts), digest_size=16).digest()
+
+
+def _group_weights(weights: list[int | None]) -> int:
+    """Return one digest of the ranks' digests. It has 62 bits, like each of those."""
+    return int.from_bytes(_digest([repr(weights).encode()])[:8], "little") >> 2

@@ -1,0 +1,170 @@
+"""The one account of what a member's training thread does, and of where its time goes.
+
+The training thread tells the Stopwatch of each change. Heartbeats, `Manager.metrics` and the job's
+time are all read from it. From the heartbeats the lighthouse learns who is stuck and who is slow.
+No rule of a member's protocol depends on it.
+
+The training thread writes without the machine's lock, and other threads read at any time. So values
+that belong together are kept in a tuple, which is replaced in one assignment.
+"""
+
+import dataclasses
+
+from everstep.core.messages import BETWEEN, EVALUATION, LOADING, MODEL, OF_THE_SCRIPT, Activity
+from everstep.core.status.ledger import Account, JobTime, Ledger
+
+# The first steps of a process compile, allocate and fill caches. They say nothing about later ones.
+STEPS_WARM_UP = 3
+# The longest time shrinks by this factor in each step. So one slow step is forgotten after some
+# hundred steps.
+LONGEST_DECAY = 0.99
+SECTION_CHARS_MAX = 64
+# The script's time is counted under this many names at most.
+SECTIONS_MAX = 8
+# If a heartbeat is this late, then nothing in this process has run meanwhile.
+PAUSE_S = 1.0
+
+
+@dataclasses.dataclass
+class Stopwatch:
+    """The times of one process. Every `now` is on the monotonic clock."""
+
+    # What the training thread does, and since when.
+    doing: tuple[Activity, float] = (Activity.STARTING, 0.0)
+    # How many steps have committed in this process. The machine counts them.
+    steps: int = 0
+    # The longest time that the script has lately computed without waiting for other members.
+    longest_s: float = 0.0
+    ledger: Ledger = dataclasses.field(default_factory=Ledger)
+    # The time of the whole job, as heartbeats report it. engine/job_time.py adds the ledger to it.
+    job_time: JobTime = dataclasses.field(default_factory=JobTime)
+    # A failure has struck since the script last began to compute.
+    is_disturbed: bool = False
+
+    # The open sections, with the innermost one last.
+    _sections: tuple[str, ...] = ()
+    # A section was open since the script began to compute. Such a time is no usual step's.
+    _had_section: bool = False
+    # When the last pause of the whole process ended, and how long it was.
+    _pause: tuple[float, float] = (0.0, 0.0)
+
+    # The seconds that the script has computed, by the name of what it did, up to `_counted_at`.
+    _computed_s: dict[str, float] = dataclasses.field(default_factory=dict)
+    _counted_at: float = 0.0
+    # The part of its loop that the script is in: MODEL or BETWEEN.
+    _part: str = MODEL
+    # The script's module tells when a forward pass begins. Without that, all counts as MODEL.
+    _shows_passes: bool = False
+    _is_loading: bool = False
+
+    # ---- what the training thread tells
+
+    def mark(self, activity: Activity, now: float) -> None:
+        """Note that another activity begins. This is cheap enough to call for every collective."""
+        before, since = self.doing
+        self._count(now)
+        self.doing = (activity, now)
+        if activity is Activity.COMPUTING:
+            self.is_disturbed = False
+            self.ledger.enter(Account.TRAINING, now)
+        if before is not Activity.COMPUTING:
+            return
+        if self.steps > STEPS_WARM_UP and not self._had_section:
+            self.longest_s = max(now - since, self.longest_s * LONGEST_DECAY)
+        self._had_section = bool(self._sections)
+
+    def note_failure(self, now: float) -> None:
+        """Note that a failure has struck. The wait up to now was spent on detecting it."""
+        if not self.is_disturbed:
+            self.is_disturbed = True
+            _, since = self.doing
+            self.ledger.rebook(Account.DETECTING, since, now)
+
+    def evaluate(self, now: float) -> None:
+        """Note that a forward pass in eval mode begins.
+
+        It is a sign of life, after which anything may follow, such as a metric or more data.
+        """
+        self._count(now)
+        activity, _ = self.doing
+        if activity in OF_THE_SCRIPT:
+            self.doing = (Activity.EVALUATING, now)
+
+    def train(self, now: float) -> None:
+        """Note that a forward pass in training mode begins."""
+        self._count(now)
+        self._part = MODEL
+        self._shows_passes = True
+        activity, _ = self.doing
+        if activity is Activity.EVALUATING:
+            self.doing = (Activity.COMPUTING, now)
+
+    def load(self, now: float, *, is_over: bool) -> None:
+        """Note that the script asks a DataLoader for a batch or, with `is_over`, has got it."""
+        self._count(now)
+        self._is_loading = not is_over
+
+    def step_ended(self) -> None:
+        """Note that the script goes on to its next step."""
+        self._part = BETWEEN if self._shows_passes else MODEL
+
+    def open_section(self, name: str, now: float) -> None:
+        """Open a section. Until it is closed, the lighthouse does not call this member stuck."""
+        self._count(now)
+        self._had_section = True
+        self._sections = (*self._sections, name[:SECTION_CHARS_MAX])
+
+    def close_section(self, now: float) -> None:
+        """Close the innermost section. The time of the script's activity starts again."""
+        self._count(now)
+        self._sections = self._sections[:-1]
+        activity, _ = self.doing
+        if activity in OF_THE_SCRIPT:
+            self.doing = (activity, now)
+
+    def _count(self, now: float) -> None:
+        """Add the time since the last call to what the script was doing, if the script ran."""
+        activity, _ = self.doing
+        if activity in OF_THE_SCRIPT:
+            if self._sections:
+                name = self._sections[-1]
+            elif activity is Activity.EVALUATING:
+                name = EVALUATION
+            elif self._is_loading:
+                name = LOADING
+            else:
+                name = self._part
+            if name in self._computed_s or len(self._computed_s) < SECTIONS_MAX:
+                self._computed_s[name] = self._computed_s.get(name, 0.0) + now - self._counted_at
+        self._counted_at = now
+
+    # ---- for heartbeats, on any thread
+
+    def note_heartbeat(self, due_at: float, now: float) -> None:
+        """Note when a heartbeat is made. A very late one shows that the process has paused."""
+        late_s = now - due_at
+        if late_s >= PAUSE_S:
+            self._pause = (now, late_s)
+
+    def activity_at(self, now: float) -> tuple[Activity, float]:
+        """Return the training thread's activity, and for how many seconds it has lasted.
+
+        A pause of this process is left out, so that it is not held against any member.
+        """
+        activity, since = self.doing
+        paused_until, paused_s = self._pause
+        if since < paused_until:
+            since += paused_s
+        return activity, max(0.0, now - since)
+
+    @property
+    def section(self) -> str:
+        """The name of the innermost open section, or ""."""
+        sections = self._sections
+        return sections[-1] if sections else ""
+
+    def computed_ms(self) -> dict[str, int]:
+        """Return the milliseconds that the script has computed, by the name of what it did."""
+        # The training thread may add a name meanwhile.
+        computed_s = self._computed_s.copy()
+        return {name: round(seconds * 1e3) for name, seconds in computed_s.items()}

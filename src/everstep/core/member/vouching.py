@@ -1,0 +1,129 @@
+"""How the leader of a replica group speaks to the lighthouse for all the group's ranks.
+
+A rank that is stopped or unreachable must not hide behind a healthy leader. The whole group must
+then look silent to the lighthouse, as a single process would. So the leader sends Ready only when
+every rank has aborted its collectives, and heartbeats and Hello only while it hears every rank.
+"""
+
+from collections.abc import Iterable, Mapping
+
+import msgspec
+
+from everstep.core.member.replica_events import (
+    RankBeat,
+)
+from everstep.core.messages import (
+    MODEL,
+    Activity,
+    Heartbeat,
+    Hello,
+    Ready,
+    Send,
+)
+from everstep.core.recovery import merged
+from everstep.core.types import NO_ROUND, FailureRound
+
+# Until the Welcome tells the heartbeat interval, a rank is silent after this time.
+SILENT_AFTER_S = 0.5
+
+
+class Vouching:
+    """Holds the leader's messages back while it cannot speak for every rank of the group."""
+
+    def __init__(self, ranks: Iterable[int], now: float) -> None:
+        """`ranks` are the followers."""
+        # A rank that is not heard for this long is silent. It is 0 until the Welcome.
+        self.interval_s = 0.0
+        # These hold, for each rank, when it was last heard, its latest beat, and the newest
+        # failure round for which it has aborted its collectives.
+        self.heard_at = dict.fromkeys(ranks, now)
+        self.beats: dict[int, RankBeat] = {}
+        self._froze: dict[int, FailureRound] = dict.fromkeys(self.heard_at, NO_ROUND)
+        # Such a message was held back, and must be sent as soon as it may.
+        self._owes_ready = False
+        self._owes_hello = False
+
+    def heartbeat(self, own: Heartbeat) -> Heartbeat:
+        """Return the group's heartbeat, made from the leader's and the followers' beats.
+
+        The group waits for other groups only when all its ranks do. Until then the heartbeat shows
+        a rank that is in a section, or else the one that has been busy for longest.
+        """
+        beats: list[Heartbeat | RankBeat] = [own, *self.beats.values()]
+        busy = [beat for beat in beats if beat.activity is not Activity.WAITING]
+        shown = max(busy or beats, key=lambda beat: (bool(beat.section), beat.activity_s))
+        computed_ms = {0: own.computed_ms}
+        for rank, beat in self.beats.items():
+            computed_ms[rank] = beat.computed_ms
+        return msgspec.structs.replace(
+            own,
+            activity=shown.activity,
+            activity_s=shown.activity_s,
+            section=shown.section,
+            longest_s=max(beat.longest_s for beat in beats),
+            computed_ms=_computed_by_group(computed_ms),
+            slowest_rank=_slowest_rank(computed_ms),
+            recovery=merged([beat.recovery for beat in beats], ranks=1 + len(self.heard_at)),
+        )
+
+    def froze(self, rank: int, round_: FailureRound) -> None:
+        """Note that a rank has aborted its collectives for this failure round."""
+        self._froze[rank] = max(round_, self._froze[rank])
+
+    def may_send(self, effect: Send, now: float) -> bool:
+        """Return whether to send this message now.
+
+        If not, a Ready or a Hello is made anew later, and a heartbeat is dropped.
+        """
+        match effect.message:
+            case Ready(round_):
+                self._owes_ready = not self._have_all_frozen(round_)
+                return not self._owes_ready
+            case Heartbeat():
+                return not self._is_anyone_silent(now)
+            case Hello():
+                self._owes_hello = self._is_anyone_silent(now)
+                # A Hello says all that a Ready would.
+                self._owes_ready = False
+                return not self._owes_hello
+        return True
+
+    def takes_ready(self, round_: FailureRound) -> bool:
+        """Return True once, when a Ready that was held back is due. The caller makes a new one."""
+        is_due = self._owes_ready and self._have_all_frozen(round_)
+        if is_due:
+            self._owes_ready = False
+        return is_due
+
+    def takes_hello(self, now: float) -> bool:
+        """Return True once, when a Hello that was held back is due. The caller makes a new one."""
+        is_due = self._owes_hello and not self._is_anyone_silent(now)
+        if is_due:
+            self._owes_hello = False
+        return is_due
+
+    def _have_all_frozen(self, round_: FailureRound) -> bool:
+        return all(froze >= round_ for froze in self._froze.values())
+
+    def _is_anyone_silent(self, now: float) -> bool:
+        limit = self.interval_s or SILENT_AFTER_S
+        return any(now - heard_at > limit for heard_at in self.heard_at.values())
+
+
+def _computed_by_group(by_rank: Mapping[int, Mapping[str, int]]) -> dict[str, int]:
+    """Return the group's milliseconds under each name: those of the rank that took longest.
+
+    The model's time is the exception. Fast ranks wait for slow ones within the model, so its
+    shortest time is the true one.
+    """
+    group: dict[str, int] = {}
+    for computed_ms in by_rank.values():
+        for name, milliseconds in computed_ms.items():
+            group[name] = max(milliseconds, group.get(name, 0))
+    group[MODEL] = min(computed_ms.get(MODEL, 0) for computed_ms in by_rank.values())
+    return group
+
+
+def _slowest_rank(by_rank: Mapping[int, Mapping[str, int]]) -> int:
+    """Return the rank that spends most time outside the model, since the others wait for it."""
+    return max(by_rank, key=lambda rank: sum(by_rank[rank].values()) - by_rank[rank].get(MODEL, 0))

@@ -1,0 +1,55 @@
+"""Turns SIGTERM and SIGUSR1 into a request to leave the job at the next step boundary."""
+
+import contextlib
+import os
+import signal
+import threading
+from collections.abc import Callable
+from types import FrameType
+
+_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
+_STDERR = 2
+
+
+class DrainOnSigterm:
+    """Calls `ask` on each of the two signals, unless the script handles that signal itself.
+
+    A second SIGTERM ends the process as usual. SIGUSR1 is an early warning, and may come again.
+    """
+
+    def __init__(self, ask: Callable[[], None]) -> None:
+        self._ask = ask
+        # The signals that this object handles now, and the process that installed the handlers.
+        self._installed: list[int] = []
+        self._pid = 0
+
+    def install(self) -> None:
+        """Install the handlers. Only the main thread may do so, and on others this does nothing."""
+        if threading.current_thread() is threading.main_thread():
+            self._installed = [
+                number for number in _SIGNALS if signal.getsignal(number) is signal.SIG_DFL
+            ]
+            self._pid = os.getpid()
+            for number in self._installed:
+                signal.signal(number, self._on_signal)
+
+    def remove(self) -> None:
+        if threading.current_thread() is threading.main_thread():
+            while self._installed:
+                signal.signal(self._installed.pop(), signal.SIG_DFL)
+
+    def _on_signal(self, number: int, _frame: FrameType | None) -> None:
+        if number == signal.SIGTERM:
+            self._installed.remove(number)
+            signal.signal(number, signal.SIG_DFL)
+        if os.getpid() != self._pid:
+            # A forked child inherits the handler, but it is no member. SIGTERM ends it as usual.
+            if number == signal.SIGTERM:
+                os.kill(os.getpid(), number)
+            return
+        self._ask()
+        name = signal.Signals(number).name
+        line = f"everstep: {name}: this group leaves at the next step boundary\n"
+        # The write fails if nobody reads stderr any more.
+        with contextlib.suppress(OSError):
+            os.write(_STDERR, line.encode())

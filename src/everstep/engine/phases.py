@@ -1,0 +1,84 @@
+"""Shows the rank monitor what the training thread does, so it can watch a script that adds nothing.
+
+The monitor runs in the agent's process, and reads this worker's heartbeats and sections from a
+shared page (monitor/beats.py). The Manager writes a heartbeat for each step, and opens a section of
+its own for each phase in which the script does not compute. Only the Timekeeper calls this.
+"""
+
+import contextlib
+from collections.abc import Iterator
+
+from everstep.core.messages import Activity
+from everstep.errors import ConfigError
+from everstep.monitor.beats import here
+
+# These are the Manager's own sections. In the first three, the thread waits for other ranks.
+WAITING = "everstep:waiting"
+REDUCTION = "everstep:reduction"
+VOTE = "everstep:vote"
+RECOVERY = "everstep:recovery"
+EVALUATION = "everstep:evaluation"
+NO_SECTION = ""
+
+_SECTION_OF = {Activity.WAITING: WAITING, Activity.RECOVERING: RECOVERY}
+
+
+class Phases:
+    """The Manager's sections. At most one is open, and none while the script computes.
+
+    Any thread may call `evaluate`. The rest belongs to the training thread.
+    """
+
+    def __init__(self) -> None:
+        self._open = NO_SECTION
+        # These two wait for other groups, on any node. The lighthouse finds the one that is stuck.
+        for name in (REDUCTION, VOTE):
+            here.describe(name, waits=True, is_judged=True)
+        # This one also waits for groups that start again, however long that takes them.
+        here.describe(WAITING, waits=True, is_mixed=True)
+        here.describe(RECOVERY, is_mixed=True)
+
+    def mark(self, activity: Activity) -> None:
+        """Enter the section that stands for this activity, if there is one."""
+        self.enter(_SECTION_OF.get(activity, NO_SECTION))
+
+    def enter(self, name: str) -> None:
+        """Close the open section, and open this one unless it is NO_SECTION."""
+        if name == self._open:
+            return
+        if self._open:
+            here.end(self._open)
+        self._open = NO_SECTION
+        if name:
+            # Another Manager in this thread may have the section open.
+            with contextlib.suppress(ConfigError):
+                here.start(name)
+                self._open = name
+
+    def evaluate(self) -> None:
+        """Note a forward pass in eval mode, so that the time outside of sections starts again."""
+        with here.section(EVALUATION):
+            here.heartbeat()
+
+    def step_ended(self) -> None:
+        here.heartbeat()
+
+    @contextlib.contextmanager
+    def section(self, name: str) -> Iterator[None]:
+        """Keep a section of the script's open. It may have any name, and may be open already."""
+        here.describe(name, is_mixed=True)
+        has_opened = False
+        with contextlib.suppress(ConfigError):
+            here.start(name)
+            has_opened = True
+        try:
+            yield
+        finally:
+            if has_opened:
+                here.end(name)
+
+    def end(self) -> None:
+        """Take the Manager's sections off the page, since the Manager has ended."""
+        with contextlib.suppress(ConfigError):
+            self.enter(NO_SECTION)
+        here.put_away((WAITING, REDUCTION, VOTE, RECOVERY, EVALUATION))

@@ -1,0 +1,95 @@
+"""The one place that is told what the training thread does. Each change is told once.
+
+    Timekeeper --> Stopwatch (core/member/stopwatch.py) --> heartbeats, metrics, the job's time
+               --> Phases (phases.py) --> the rank monitor
+
+The Stopwatch keeps the account, and everything in this process reads from it. The rank monitor runs
+in another process and cannot read it, so the Timekeeper also writes each change to its page.
+"""
+
+import contextlib
+import time
+from collections.abc import Iterator
+
+from everstep.core.member.replica_events import Move
+from everstep.core.member.replica_state import ReplicaState
+from everstep.core.messages import Activity
+from everstep.core.status.ledger import Spent
+from everstep.engine.phases import REDUCTION, VOTE, Phases
+
+
+class Timekeeper:
+    """Keeps the time of one start of a Manager. The training thread tells it what it does."""
+
+    def __init__(self, replica: ReplicaState) -> None:
+        self._replica = replica
+        self._stopwatch = replica.stopwatch
+        self._phases = Phases()
+
+    def begin(self) -> None:
+        self._stopwatch.ledger.begin(time.monotonic())
+
+    def end(self) -> None:
+        self._phases.end()
+
+    def spent(self) -> Spent:
+        """Return the time on each account since `begin`. Any thread may call this."""
+        return self._stopwatch.ledger.spent(time.monotonic())
+
+    # ---- what the engine does
+
+    def mark(self, activity: Activity) -> None:
+        """Note that another activity begins."""
+        self._stopwatch.mark(activity, time.monotonic())
+        self._phases.mark(activity)
+
+    def book(self, move: Move) -> None:
+        """Note the machine's next move, which decides on the account. Call this under the lock."""
+        self._replica.book(move, time.monotonic())
+
+    def wait_for_reduction(self) -> None:
+        """Note that the wait which was marked goes on in a reduction."""
+        self._phases.enter(REDUCTION)
+
+    def wait_for_vote(self) -> None:
+        """Note that the wait which was marked goes on in the vote."""
+        self._phases.enter(VOTE)
+
+    def step_ended(self) -> None:
+        self._phases.step_ended()
+        self._stopwatch.step_ended()
+
+    @contextlib.contextmanager
+    def section(self, name: str) -> Iterator[None]:
+        """While the block runs, the lighthouse does not call this member stuck."""
+        self._stopwatch.open_section(name, time.monotonic())
+        try:
+            yield
+        finally:
+            self._stopwatch.close_section(time.monotonic())
+
+    # ---- what the script does
+
+    @contextlib.contextmanager
+    def script_section(self, name: str) -> Iterator[None]:
+        """Open a `section` for `Manager.section`, which the rank monitor sees too."""
+        with self._phases.section(name), self.section(name):
+            yield
+
+    @contextlib.contextmanager
+    def loading(self) -> Iterator[None]:
+        """While the block runs, the script waits for a batch."""
+        self._stopwatch.load(time.monotonic(), is_over=False)
+        try:
+            yield
+        finally:
+            self._stopwatch.load(time.monotonic(), is_over=True)
+
+    def note_forward(self) -> None:
+        """Note that a forward pass in training mode begins."""
+        self._stopwatch.train(time.monotonic())
+
+    def note_evaluation(self) -> None:
+        """Note that a forward pass in eval mode begins. Any thread may call this."""
+        self._stopwatch.evaluate(time.monotonic())
+        self._phases.evaluate()

@@ -1,0 +1,64 @@
+"""The numbers that the members exchange in a vote, and what their minimum means.
+
+A vote is one reduction with MIN over all members. Most values are sent twice, once negated. The
+minimum of the negated ones is the negated maximum, so every member learns whether all were equal.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from everstep.core.member.replica_events import VoteCast, VoteEnded
+from everstep.core.types import QuorumId
+from everstep.engine.comparison import are_equal, extremes
+
+# A quorum's id is sent as one integer: its epoch above this many bits, and its `seq` within them.
+_SEQ_BITS = 32
+_SEQ_MASK = (1 << _SEQ_BITS) - 1
+
+
+class VoteNumbers(NamedTuple):
+    """A member's vote, in the order in which it travels."""
+
+    # This is 1 for ok and 0 for no, so one no makes the minimum 0.
+    is_ok: int
+    # The quorum that the member wants for the next step.
+    negated_proposal: int
+    proposal: int
+    # A digest of the optimizers' settings.
+    settings: int
+    negated_settings: int
+    # A digest of a part of the weights. A member without one sends numbers that never win.
+    weights: int
+    negated_weights: int
+
+
+def numbers_of(vote: VoteCast, settings: int) -> VoteNumbers:
+    """Return what this member sends. `settings` is the digest of its optimizers' settings."""
+    proposal = _as_number(vote.proposal)
+    weights, negated_weights = extremes(vote.weights)
+    return VoteNumbers(
+        int(vote.is_ok), -proposal, proposal, settings, -settings, weights, negated_weights
+    )
+
+
+def result_of(quorum_id: QuorumId, minimum: Sequence[int]) -> VoteEnded:
+    """Return how the vote has ended, from the minimum of all members' numbers."""
+    least = VoteNumbers._make(minimum)
+    are_settings_equal = are_equal(least.settings, least.negated_settings)
+    are_weights_equal = are_equal(least.weights, least.negated_weights)
+    return VoteEnded(
+        quorum_id,
+        is_ok=bool(least.is_ok),
+        lowest=_as_quorum_id(least.proposal),
+        highest=_as_quorum_id(-least.negated_proposal),
+        are_equal=are_settings_equal and are_weights_equal,
+    )
+
+
+def _as_number(quorum_id: QuorumId) -> int:
+    """Return the id as an integer. A newer quorum has a greater one."""
+    return quorum_id.epoch << _SEQ_BITS | quorum_id.seq
+
+
+def _as_quorum_id(number: int) -> QuorumId:
+    return QuorumId(number >> _SEQ_BITS, number & _SEQ_MASK)

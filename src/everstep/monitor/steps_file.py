@@ -1,0 +1,58 @@
+"""The file in which a worker tells its agent how far it has trained.
+
+The agent reads it after the worker has ended, and gives restarts back to a group that makes
+progress (core/restarts/restart_policy.py).
+"""
+
+import contextlib
+import logging
+import os
+import struct
+
+log = logging.getLogger("everstep")
+
+# The file holds how many steps the process has committed, the job's number of the last of them, and
+# whether its training is done.
+STEPS = struct.Struct("<QQ?")
+_DONE_OFFSET = STEPS.size - 1
+
+
+class StepsFile:
+    """The worker's end of the file. A write costs a microsecond, and none follows a failed one."""
+
+    def __init__(self, path: str) -> None:
+        """`path` is "" for a worker without an agent. Then nothing is written."""
+        self._steps = 0
+        self._path = path
+        self._fd = -1
+
+    def open(self) -> None:
+        if self._path and self._fd < 0:
+            try:
+                self._fd = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)
+                # A file that is not empty tells the agent that the script has a Manager.
+                os.ftruncate(self._fd, STEPS.size)
+            except OSError as error:
+                log.warning("the agent cannot see this process's progress: %s", error)
+
+    def count(self, step: int) -> None:
+        """Note that one more step has committed, which is the job's step number `step`."""
+        self._steps += 1
+        self._write(STEPS.pack(self._steps, step, False), 0)
+
+    def finish(self) -> None:
+        """Note that the training is done: the script has left its Manager without an error."""
+        self._write(b"\1", _DONE_OFFSET)
+
+    def _write(self, data: bytes, offset: int) -> None:
+        if self._fd >= 0:
+            try:
+                os.pwrite(self._fd, data, offset)
+            except OSError:
+                self.close()
+
+    def close(self) -> None:
+        if self._fd >= 0:
+            with contextlib.suppress(OSError):
+                os.close(self._fd)
+            self._fd = -1
