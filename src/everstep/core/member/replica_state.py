@@ -182,7 +182,10 @@ class ReplicaState:
         # This refusal has ended its part in the job. The training thread raises it as an error.
         self.refusal: Refused | None = None
 
-        # -- What its heartbeats report. No rule depends on these.
+        self._init_heartbeats()
+
+    def _init_heartbeats(self) -> None:
+        """Set up what the heartbeats report. No rule of a member depends on these fields."""
         self.stopwatch = Stopwatch()
         # The newest failure round that `book` has seen.
         self._round_booked = NO_ROUND
