@@ -7,7 +7,7 @@ import msgspec
 
 from everstep.core.recovery import RecoveryOutcome, RecoveryReport, merged
 from everstep.core.types import QuorumId
-from everstep.engine.recovering import watched as watching
+from everstep.engine.fetch_watch import watched as watching
 from everstep.recovery import Snapshot
 from everstep.recovery.http_fetch import Fetch
 from everstep.recovery.manifest import CHUNK_BYTES_MIN

@@ -13,7 +13,7 @@ import torch
 from everstep.compat.releases import takes_before_step
 from everstep.engine.engine import AllReduce, Engine, Samples
 from everstep.engine.journal import Reduction
-from everstep.engine.recovering import Checkpoints, LiveState
+from everstep.engine.live_state import Checkpoints, LiveState
 from everstep.engine.stepper import StepResult
 from everstep.engine.turns import BY_SCRIPT
 from everstep.engine.wrapped_modules import Reducer

@@ -33,10 +33,11 @@ from everstep.engine.header import Contribution, Contributions
 from everstep.engine.holdings import Holdings
 from everstep.engine.job_time import JobTimes
 from everstep.engine.journal import Reduction, TensorReduction
+from everstep.engine.live_state import Checkpoints, LiveState
 from everstep.engine.main_rank import MainRank, is_main_before_first_step
 from everstep.engine.own_count import OwnCount
 from everstep.engine.presence import Presence
-from everstep.engine.recovering import Checkpoints, LiveState, Recovery
+from everstep.engine.recovering import Recovery
 from everstep.engine.regrouping import start_again_as_groups
 from everstep.engine.stepper import Stepper, StepResult
 from everstep.engine.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS, STEPS_KEPT, Turns

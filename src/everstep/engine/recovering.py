@@ -1,14 +1,12 @@
 """How a rank settles in a new quorum, lends its live state to joiners, or takes over the state.
 
-`Recovery` does these things when the Stepper calls it. `LiveState` holds what the script has
-registered, and `Checkpoints` is how the engine sees the job's state on disk.
+`Recovery` does these things when the Stepper calls it. The state itself is in live_state.py, and
+the transport (recovery/transport.py) moves its bytes.
 """
 
 import contextlib
-import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Protocol
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
@@ -22,14 +20,15 @@ from everstep.core.member.replica_events import (
 )
 from everstep.core.messages import Activity
 from everstep.core.recovery import (
-    DETAIL_CHARS_MAX,
     Claim,
-    RecoveryOutcome,
     RecoveryPlan,
     RecoveryReport,
 )
 from everstep.core.types import NO_ROUND, Lineage, Quorum, QuorumId
+from everstep.engine.fetch_watch import first_line, watched
 from everstep.engine.journal import StepJournal
+from everstep.engine.live_state import Checkpoints, LiveState
+from everstep.engine.live_state import Stateful as Stateful
 from everstep.engine.presence import Presence
 from everstep.engine.rank_exchange import RankExchange
 from everstep.errors import (
@@ -39,238 +38,13 @@ from everstep.errors import (
     RemoteProtocolError,
     StepInterrupted,
 )
-from everstep.recovery import Arrival, FetchReport, Meeting, Peer, Snapshot, Transfer
+from everstep.recovery import Arrival, Meeting, Peer, Snapshot, Transfer
 
-# The progress of a fetch is reported at this interval.
-LOOK_S = 0.25
 # A long wait is cut into slices, so that Python runs signal handlers in between.
 WAIT_SLICE_S = 0.5
 # The pause after a failed fetch doubles with each failure, between these bounds.
 FETCH_AGAIN_MIN_S = 0.05
 FETCH_AGAIN_MAX_S = 2.0
-
-
-class Stateful(Protocol):
-    """Anything that has a state dict, such as torch's modules, optimizers and schedulers."""
-
-    def state_dict(self) -> dict[str, object]: ...
-
-    def load_state_dict(self, state_dict: dict[str, object], /) -> object: ...
-
-
-Save = Callable[[], Mapping[str, object]]
-Load = Callable[[dict[str, object]], object]
-
-
-class Checkpoints:
-    """The job's state on disk, as the engine sees it. Only the training thread calls it.
-
-    A Checkpointer overrides the methods. This class itself stores nothing, and stands in when the
-    script has no Checkpointer.
-    """
-
-    since_due_s = 0.0
-    """The seconds since the last checkpoint was due, whichever group wrote it."""
-    is_asked_for = False
-    """Whether this group writes a checkpoint before the next step."""
-    saved_at: float | None = None
-    """The monotonic time of the newest checkpoint that this process has written or resumed from."""
-
-    saves_to = ""
-    """The folder of the checkpoints, or "" if it is not known."""
-    saved_job = ""
-    """The name that the job has in its checkpoints. It stays the same over all its starts."""
-
-    def open(self, rank: int, ranks: int) -> None:
-        """Get ready to serve as `rank` of this replica group's `ranks`. Raises ConfigError."""
-
-    def newest(self) -> int | None:
-        """Return the step of the newest checkpoint, at which this process would begin a history."""
-        return None
-
-    def load(self, step: int, own: Mapping[str, object]) -> dict[str, object] | None:
-        """Return the state that was saved after `step`, or None if it is in place already.
-
-        Raises ConfigError if it does not fit `own`, the state that the script has now.
-        """
-        raise NotImplementedError
-
-    def begin_history(
-        self,
-        lineage: Lineage,
-        own: Callable[[], Mapping[str, object]],
-        *,
-        is_expected: bool,
-    ) -> tuple[int, dict[str, object] | None] | None:
-        """Read the checkpoint that a history begins with. Return None if it begins without one.
-
-        Otherwise return the checkpoint's step, and what `load` returns. `is_expected` says that the
-        step of `lineage` comes from a checkpoint, and not from the script's own state.
-        """
-        newest = self.newest()
-        if newest is None and not is_expected:
-            return None
-        if newest != lineage.step:
-            found = "this group has none" if newest is None else f"the newest is of step {newest}"
-            raise RecoveryFailed(
-                f"the job was to begin with the checkpoint of step {lineage.step}, but {found}: "
-                "let all groups see the same checkpoints, and start this one again"
-            )
-        return lineage.step, self.load(lineage.step, own())
-
-    def meet_groups(self, history: str, saved_job: str, folders: Mapping[str, str]) -> None:
-        """Learn each group's folder in a new quorum, and how holders of the state name the job."""
-
-    def state_replaced(self, since_due_s: float) -> None:
-        """Note that a checkpoint or the state of another group has replaced this group's state."""
-
-    def is_due(self, step: int) -> bool:  # noqa: ARG002
-        """Return whether a checkpoint is due. This is asked once after each committed step.
-
-        The leader answers for all ranks of its group.
-        """
-        return False
-
-    def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:
-        """Note a committed step. Of the groups that made it, the one with `is_first` writes."""
-
-    def save(self, state: Mapping[str, object]) -> None:
-        """Write a checkpoint. Return as soon as `state` may change again."""
-
-    def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
-        """Write the last checkpoint, and return when nothing is being written any more.
-
-        `state` is None if other groups go on with the job. Then no last checkpoint is written.
-        """
-
-
-class LiveState:
-    """Everything that a joiner takes over, in named parts. Only the training thread uses it.
-
-    A script may make a part while it trains, such as a new optimizer when it unfreezes layers. A
-    joiner's script makes that part during its first step, after the recovery. The new part then
-    gets the state that was recovered for it.
-    """
-
-    def __init__(self) -> None:
-        self._parts: dict[str, tuple[Save, Load]] = {}
-        # The recovered state is kept until this group has made a step.
-        self._recovered: dict[str, object] = {}
-        # These parts have yet to load it: they were made, or have changed, since the recovery.
-        self._late: dict[str, None] = {}
-        self.checkpoints = Checkpoints()
-        # This rank agrees with the others of its group through this, once the Manager has started.
-        self.ranks: RankExchange | None = None
-        # What this group begins with has come from a checkpoint, not from another group.
-        self.is_from_checkpoint = False
-
-    def register(self, name: str, save: Save, load: Load, *, may_replace: bool) -> None:
-        if name in self._parts and not may_replace:
-            raise ConfigError(_GIVE_NAMES.format(name))
-        self._parts[name] = (save, load)
-        self.load_again(name)
-
-    def check_place(self, name: str, load: Load) -> None:
-        """Raise ConfigError if another object has replaced the owner of `load` under this name."""
-        _, registered = self._parts[name]
-        if registered != load:
-            raise ConfigError(_GIVE_NAMES.format(name))
-
-    def save(self) -> dict[str, object]:
-        return {name: dict(save()) for name, (save, _) in self._parts.items()}
-
-    def load(self, state: dict[str, object], *, is_from_checkpoint: bool = False) -> None:
-        """Apply a state whose every byte is verified."""
-        self.is_from_checkpoint = is_from_checkpoint
-        self._recovered = state
-        self._late = dict.fromkeys(self._parts)
-        self.load_late()
-
-    def load_again(self, name: str) -> None:
-        """Note that a part has changed, so that `load_late` gives it what was recovered for it."""
-        if name in self._recovered:
-            self._late[name] = None
-
-    def load_late(self) -> None:
-        """Give the recovered state to the parts that have not loaded it yet."""
-        while self._late:
-            name = next(iter(self._late))
-            del self._late[name]
-            part = self._recovered[name]
-            assert isinstance(part, dict)
-            _, load = self._parts[name]
-            load(part)
-
-    def end_first_step(self) -> None:
-        """Drop the recovered state. Raises ConfigError if the script has not made all its parts."""
-        unknown = [name for name in self._recovered if name not in self._parts]
-        self._recovered = {}
-        self.is_from_checkpoint = False
-        if unknown:
-            raise ConfigError(
-                f"the others' scripts have registered {unknown}, and this one has not: "
-                "run the same script everywhere"
-            )
-
-
-_GIVE_NAMES = "{!r} is registered already; give the second object a name of its own"
-
-
-@contextlib.contextmanager
-def watched(
-    first: RecoveryReport,
-    names: Mapping[str, str],
-    fetch: FetchReport,
-    show: Callable[[RecoveryReport], object],
-) -> Iterator[None]:
-    """Report the progress of the fetch that runs in this block.
-
-    `show` is called at the start, a few times a second on another thread, and at the end. Each
-    report is `first` with the current figures. `names` maps the keys by which `fetch` knows the
-    donors to their names.
-    """
-    began_at = time.monotonic()
-    is_over = threading.Event()
-
-    def look(outcome: RecoveryOutcome = RecoveryOutcome.FETCHING, detail: str = "") -> None:
-        seconds = time.monotonic() - began_at
-        lost = dict(fetch.lost)
-        done_bytes = fetch.done_bytes
-        report = msgspec.structs.replace(
-            first,
-            outcome=outcome,
-            detail=detail[:DETAIL_CHARS_MAX],
-            done_bytes=done_bytes,
-            total_bytes=fetch.total_bytes,
-            bytes_per_s=round(done_bytes / seconds) if seconds > 0 else 0,
-            seconds=seconds,
-            donors=tuple(name for url, name in names.items() if url not in lost),
-            retries=fetch.retries,
-            digest_errors=fetch.digest_errors,
-            transport=first.transport if fetch.bytes_from else "",
-        )
-        show(report)
-
-    def watch() -> None:
-        while not is_over.wait(LOOK_S):
-            look()
-
-    show(msgspec.structs.replace(first, donors=tuple(names.values()), transport=""))
-    watcher = threading.Thread(target=watch, name="everstep-fetch-watch", daemon=True)
-    watcher.start()
-    outcome = RecoveryOutcome.DONE
-    detail = ""
-    try:
-        yield
-    except BaseException as error:
-        is_interrupted = isinstance(error, StepInterrupted)
-        outcome = RecoveryOutcome.CUT_SHORT if is_interrupted else RecoveryOutcome.FAILED
-        detail = _first_line(error)
-        raise
-    finally:
-        is_over.set()
-        watcher.join()
-        look(outcome, detail)
 
 
 @contextlib.contextmanager
@@ -283,7 +57,7 @@ def reporting(presence: Presence, quorum_id: QuorumId) -> Iterator[None]:
         yield
     except StepInterrupted as error:
         peer = error.peer if isinstance(error, PeerLost) else None
-        presence.feed(CollectiveFailed(quorum_id, peer, _first_line(error)))
+        presence.feed(CollectiveFailed(quorum_id, peer, first_line(error)))
 
 
 class RankClaim(msgspec.Struct, frozen=True, array_like=True):
@@ -578,7 +352,7 @@ class Recovery:
                 "recovery failed: %s; trying again in %.2f s", error, self._fetch_again_s
             )
             presence.feed(
-                CollectiveFailed(quorum_id, move.source, f"recovery: {_first_line(error)}")
+                CollectiveFailed(quorum_id, move.source, f"recovery: {first_line(error)}")
             )
             with presence.changed:
                 presence.changed.wait(self._fetch_again_s)
@@ -662,7 +436,3 @@ class Recovery:
 
 def _ms_since(started_at: float) -> float:
     return (time.monotonic() - started_at) * 1e3
-
-
-def _first_line(error: BaseException) -> str:
-    return str(error).partition("\n")[0][:200]

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 
 from everstep.core.commands import everstep_command
-from everstep.engine.recovering import Checkpoints
+from everstep.engine.live_state import Checkpoints
 from everstep.errors import ConfigError
 from everstep.integrations.accelerate import Accelerated
 from everstep.integrations.trainer import (

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 
 from everstep.core.commands import everstep_command
-from everstep.engine.recovering import Checkpoints
+from everstep.engine.live_state import Checkpoints
 from everstep.errors import ConfigError
 from everstep.integrations.trainer import SharedLoader, is_position, let_first_write, make_manager
 from everstep.monitor.client import RankMonitorClient

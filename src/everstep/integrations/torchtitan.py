@@ -18,7 +18,7 @@ from typing import Any, Literal
 
 import torch
 
-from everstep.engine.recovering import Checkpoints
+from everstep.engine.live_state import Checkpoints
 from everstep.errors import ConfigError
 from everstep.train.ddp import DistributedDataParallel
 from everstep.train.diloco import DiLoCo, nesterov, whole_way

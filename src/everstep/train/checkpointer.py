@@ -15,7 +15,8 @@ from pathlib import Path
 import msgspec
 
 from everstep.core.types import Lineage
-from everstep.engine.recovering import WAIT_SLICE_S, Checkpoints
+from everstep.engine.live_state import Checkpoints
+from everstep.engine.recovering import WAIT_SLICE_S
 from everstep.errors import ConfigError
 from everstep.monitor.beats import here
 from everstep.settings.config import check_count

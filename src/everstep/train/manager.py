@@ -20,7 +20,7 @@ from everstep.compat.former_methods import FormerMethods
 from everstep.engine.comparison import WITHIN_STEPS, Comparison
 from everstep.engine.engine import AllReduce as AllReduce
 from everstep.engine.engine import Engine
-from everstep.engine.recovering import Stateful
+from everstep.engine.live_state import Stateful
 from everstep.engine.stepper import StepResult as StepResult
 from everstep.errors import ConfigError
 from everstep.recovery import RecoveryTransport

@@ -1,0 +1,83 @@
+"""Reports how a joiner's fetch of the live state is going, for its heartbeats."""
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+
+import msgspec
+
+from everstep.core.recovery import (
+    DETAIL_CHARS_MAX,
+    RecoveryOutcome,
+    RecoveryReport,
+)
+from everstep.errors import (
+    StepInterrupted,
+)
+from everstep.recovery import FetchReport
+
+# The progress of a fetch is reported at this interval.
+LOOK_S = 0.25
+
+
+@contextlib.contextmanager
+def watched(
+    first: RecoveryReport,
+    names: Mapping[str, str],
+    fetch: FetchReport,
+    show: Callable[[RecoveryReport], object],
+) -> Iterator[None]:
+    """Report the progress of the fetch that runs in this block.
+
+    `show` is called at the start, a few times a second on another thread, and at the end. Each
+    report is `first` with the current figures. `names` maps the keys by which `fetch` knows the
+    donors to their names.
+    """
+    began_at = time.monotonic()
+    is_over = threading.Event()
+
+    def look(outcome: RecoveryOutcome = RecoveryOutcome.FETCHING, detail: str = "") -> None:
+        seconds = time.monotonic() - began_at
+        lost = dict(fetch.lost)
+        done_bytes = fetch.done_bytes
+        report = msgspec.structs.replace(
+            first,
+            outcome=outcome,
+            detail=detail[:DETAIL_CHARS_MAX],
+            done_bytes=done_bytes,
+            total_bytes=fetch.total_bytes,
+            bytes_per_s=round(done_bytes / seconds) if seconds > 0 else 0,
+            seconds=seconds,
+            donors=tuple(name for url, name in names.items() if url not in lost),
+            retries=fetch.retries,
+            digest_errors=fetch.digest_errors,
+            transport=first.transport if fetch.bytes_from else "",
+        )
+        show(report)
+
+    def watch() -> None:
+        while not is_over.wait(LOOK_S):
+            look()
+
+    show(msgspec.structs.replace(first, donors=tuple(names.values()), transport=""))
+    watcher = threading.Thread(target=watch, name="everstep-fetch-watch", daemon=True)
+    watcher.start()
+    outcome = RecoveryOutcome.DONE
+    detail = ""
+    try:
+        yield
+    except BaseException as error:
+        is_interrupted = isinstance(error, StepInterrupted)
+        outcome = RecoveryOutcome.CUT_SHORT if is_interrupted else RecoveryOutcome.FAILED
+        detail = first_line(error)
+        raise
+    finally:
+        is_over.set()
+        watcher.join()
+        look(outcome, detail)
+
+
+def first_line(error: BaseException) -> str:
+    """Return the beginning of an error's text, short enough to send to the lighthouse."""
+    return str(error).partition("\n")[0][:200]
