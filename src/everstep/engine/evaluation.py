@@ -151,7 +151,7 @@ class Evaluation:
         total: torch.Tensor | None = None
         with torch.no_grad():
             for batch in batches:
-                self._presence.evaluate()
+                self._presence.timekeeper.note_evaluation()
                 found = torch.as_tensor(measure(batch)).double()
                 total = found if total is None else total + found
         return ((), ()) if total is None else (tuple(total.shape), tuple(total.flatten().tolist()))
@@ -171,8 +171,8 @@ class Evaluation:
                     meetings[number] = self._meet(
                         stack, first, name, int(number < self._rank), 2, value
                     )
-            self._presence.mark(Activity.WAITING)
-            stack.callback(self._presence.mark, Activity.COMPUTING)
+            self._presence.timekeeper.mark(Activity.WAITING)
+            stack.callback(self._presence.timekeeper.mark, Activity.COMPUTING)
             deadline = time.monotonic() + timeout_s
             for number, take in meetings.items():
                 if values := take(number, deadline):
@@ -199,7 +199,7 @@ class Evaluation:
         """The one that is waited for may have to settle with this one before it can come."""
         if len(self._members) > 1 and not self._presence.replica.is_settled:
             self._settle()
-            self._presence.mark(Activity.WAITING)
+            self._presence.timekeeper.mark(Activity.WAITING)
 
     def _missing_on_a_rank(self, missing: list[int]) -> list[int]:
         """The shares that any rank lacks. All ranks evaluate the same: forward passes may need each other."""

@@ -56,7 +56,6 @@ from everstep.core.member.replica_events import (
 )
 from everstep.core.messages import (
     DONE,
-    Activity,
     Cause,
     Effect,
     Exit,
@@ -410,14 +409,6 @@ class Presence:
         raise AssertionError(f"nobody to tell {message}")
 
     # ---- the training thread
-
-    def mark(self, activity: Activity) -> None:
-        """Tell the Timekeeper that another activity begins."""
-        self.timekeeper.mark(activity)
-
-    def evaluate(self) -> None:
-        """Tell the Timekeeper that a forward pass in eval mode begins."""
-        self.timekeeper.note_evaluation()
 
     @contextlib.contextmanager
     def fetching(self, fetch: Fetching, quorum_id: QuorumId) -> Iterator[Fetching]:

@@ -131,11 +131,11 @@ class Siblings:
     @contextlib.contextmanager
     def _waiting(self) -> Iterator[None]:
         """Show that this rank is not the one that holds the others up."""
-        self._presence.mark(Activity.WAITING)
+        self._presence.timekeeper.mark(Activity.WAITING)
         try:
             yield
         finally:
-            self._presence.mark(Activity.COMPUTING)
+            self._presence.timekeeper.mark(Activity.COMPUTING)
 
     @contextlib.contextmanager
     def _errors(self) -> Iterator[None]:
