@@ -192,3 +192,38 @@ def test_a_number_of_restarts_that_was_given_holds_for_automatic_groups(spawn, t
     assert agent.wait() == ExitCode.USER_CODE
     assert agent.stdout_path.read_text().count("up") == 1
     assert "--max-restarts auto" in stderr_of(agent)
+
+
+@pytest.mark.soak
+def test_a_node_that_comes_back_as_the_job_ends_is_told_so(spawn, tmp_path):
+    loads_slowly = "import sys\nif 'slow' in sys.argv:\n    input()\n"
+    with reserved_port() as port:
+        command = (*nodes(port, 2), "--replica-groups=auto", script(tmp_path, loads_slowly + TRAIN))
+        command += (str(tmp_path), "1000000")
+        first = start_agent(spawn, tmp_path, *command)
+        wait_until(lambda: "to see this job's status" in stderr_of(first), DEADLINE_S)
+        second = start_agent(spawn, tmp_path, *command)
+        ranks_train(tmp_path, 2, participants=2)
+        second.kill()
+        second.wait()
+        ranks_train(tmp_path, 1, participants=1)
+        again = start_agent(spawn, tmp_path, *command, "slow")
+        wait_until(lambda: "this node is replica group 1" in stderr_of(again), DEADLINE_S)
+        (tmp_path / "enough").touch()
+        ends_well(again, first)
+    assert sorted(weights(first, again)) == ["0-0"]
+    assert "the other nodes have finished the job" in stderr_of(again)
+
+
+@pytest.mark.soak
+def test_the_first_node_keeps_its_lighthouse_while_another_still_works(spawn, tmp_path):
+    program = script(tmp_path, TRAIN + "if name == '1-0':\n    input()\n")
+    with reserved_port() as port:
+        command = (*nodes(port, 2), "--replica-groups=auto", program, str(tmp_path), "5")
+        first = start_agent(spawn, tmp_path, *command)
+        wait_until(lambda: "to see this job's status" in stderr_of(first), DEADLINE_S)
+        second = start_agent(spawn, tmp_path, *command)
+        wait_until(lambda: "other nodes are still at work" in stderr_of(first), DEADLINE_S)
+        second.kill(signal.SIGTERM)
+        assert second.wait() == ExitCode.DRAINED
+        ends_well(first)

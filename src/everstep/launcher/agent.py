@@ -55,7 +55,12 @@ from everstep.core.restarts.restart_policy import (
 )
 from everstep.errors import ConfigError, RendezvousEnded
 from everstep.launcher import automatic_groups
-from everstep.launcher.embedded import lighthouse_of, url_for_workers, with_token
+from everstep.launcher.embedded import (
+    lighthouse_of,
+    url_for_workers,
+    wait_for_other_nodes,
+    with_token,
+)
 from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
 from everstep.launcher.machine import cpus_near_gpus, cuda_devices, torch_accelerator
 from everstep.launcher.node_health import NodeHealth, quick
@@ -111,6 +116,8 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         log.info("%s: %s", why, automatic_groups.described(settings))
         if automatic_groups.has_several_nodes(settings):
             code = _run_as_group(settings, budget, lighthouse, hosted)
+            if code == CODE_OK and hosted is not None:
+                wait_for_other_nodes(hosted)
         else:
             code = _run_agent(automatic_groups.groups_of_workers(settings), budget, lighthouse)
         assert code is not None, "only a world is regrouped"
@@ -249,6 +256,7 @@ class Agent:
         self._finished: list[str] = []  # groups whose training is complete
         self._code: int | None = None
         self._is_regrouped = False
+        self._is_too_late = False
         # The exceptions that were told of workers that had not made a step.
         self._told_causes: set[str] = set()
 
@@ -285,7 +293,12 @@ class Agent:
             return CODE_DRAINED if self._was_signalled else None
         if self._code not in (0, CODE_DRAINED):
             self._report()
-        elif self._code == 0 and self.settings.replica_groups and self._workers:
+        elif (
+            self._code == 0
+            and self.settings.replica_groups
+            and self._workers
+            and not self._is_too_late
+        ):
             self._look_for_manager()
         if last_line := agent_notes.last_line(self.scratch):
             sys.stderr.write(f"everstep: {last_line}\n")
@@ -322,10 +335,16 @@ class Agent:
             self._rendezvous[""].regroup()
         if self._seats is None:
             return
+        group = self.settings.replica_groups[0]
         if self._seats.closed is not None:
             self._perform(self._machine.receive(JobFinished(), time.monotonic()))
+            if not self._is_too_late and not self._finds_manager():
+                # Workers that are still loading would find no job, and begin a new one.
+                self._is_too_late = True
+                why = "the other nodes have finished the job while this one was starting"
+                log.info("%s", why)
+                self._queue.put(Closed(group, closing_reason(CODE_OK, why)))
         # A spare has got this node's group while this node was cut off.
-        group = self.settings.replica_groups[0]
         seat = self._seats.seat
         if seat is not None and str(seat.number) != group:
             self._move(group, str(seat.number))

@@ -22,6 +22,8 @@ from everstep.link.operate import job_report
 from everstep.settings.config import LighthouseSettings, is_loopback
 
 OTHERS_S = 5.0  # at the end, for the other nodes to hear of it and to go
+# A finished node keeps its lighthouse this long for nodes that still work, as torchrun waits.
+LAST_NODES_S = 300.0
 LOOK_S = 0.02
 
 log = logging.getLogger("everstep.launcher")
@@ -92,9 +94,7 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
         else:
             log.info("to get the address of this job's web page, run: %s", shown.command("page"))
         yield meeting.lighthouse or lighthouse.url, lighthouse
-        deadline = time.monotonic() + OTHERS_S
-        while lighthouse.links > 0 and time.monotonic() < deadline:
-            time.sleep(LOOK_S)
+        _is_left_within(lighthouse, OTHERS_S)
         # scripts without a Manager are no job to it
         with contextlib.suppress(ConfigError, LighthouseUnreachable):
             report = job_report(target)
@@ -102,6 +102,31 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
                 local_lighthouses.keep_report(job, report)
             except ConfigError as error:  # the job has ended, and may have ended well
                 log.warning("how this job went is not kept for `everstep report`: %s", error)
+
+
+def wait_for_other_nodes(hosted: Lighthouse) -> None:
+    """Keep the lighthouse for nodes whose workers still run, after this node's have finished.
+
+    A node that came back during the last steps may still be loading. Only the lighthouse can tell
+    it that the job is over. Without one it would wait for a job that never returns.
+    """
+    if not _is_left_within(hosted, OTHERS_S):
+        log.info(
+            "this node has finished, and other nodes are still at work: their lighthouse stays "
+            "here for at most %.0f s",
+            LAST_NODES_S,
+        )
+        _is_left_within(hosted, LAST_NODES_S)
+
+
+def _is_left_within(lighthouse: Lighthouse, timeout_s: float) -> bool:
+    """Wait until no node or member is connected any more. Return False if the time runs out."""
+    deadline = time.monotonic() + timeout_s
+    while lighthouse.links > 0:
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(LOOK_S)
+    return True
 
 
 def url_for_workers(url: str, hosted: Lighthouse, local_addr: str | None) -> str:

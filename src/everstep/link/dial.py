@@ -69,7 +69,8 @@ def page_instead(url: str) -> str:
     lighthouse = option_words(lighthouse=addresses.shortest(page.lighthouse))
     return (
         f"{url} is the web page of a job, not the lighthouse's own address: give {lighthouse}, "
-        f"and name the job by {option_words(job=page.job_id)} (--rdzv-id, EVERSTEP_JOB_ID)"
+        f"and name the job by {option_words(job=page.job_id)}, or for `everstep run` by "
+        f"{option_words(rdzv_id=page.job_id)}, or by EVERSTEP_JOB_ID"
     )
 
 
