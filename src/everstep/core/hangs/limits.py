@@ -1,24 +1,42 @@
-"""How long a rank may take. A limit is configured, calculated by its client, or learned from the ranks of its node.
+"""How long the ranks of a node may take for a section, between heartbeats, and outside sections.
 
-A learned limit is a safety factor times the longest recent interval of any rank. An interval's weight halves after a
-hundred times its own length. So a phase that takes half a percent of a job's time always stays within its limit, and a
-single slow step is forgotten. The safety factor is from NVIDIA's resiliency extension, the forgetting is ours.
+A limit comes from the first of these that has one:
+
+1. A script has *calculated* it, with a RankMonitorClient.
+2. The user has *given* it, in the agent's settings.
+3. It is *learned* from the intervals that the node's ranks have seen (learning.py).
+
+A rank forgets a long interval slowly: the interval's weight halves after a hundred times its own
+length. So a phase that takes half a percent of a job's time always stays within its limit, while a
+single slow step is forgotten.
 """
 
 import dataclasses
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 
-HEARTBEAT = "<heartbeat>"  # keys beside the sections' names, which may not begin with <
-OUTSIDE = "<outside>"  # of every section
+from everstep.core.hangs.learning import LearnedLimit
 
-WARM_UP = 3  # first intervals of each kind in a process: compilation, caches, first allocations
-ENOUGH = 16  # intervals after them, on one rank, before a limit is learned without a call
-HALF_LIFE = 100.0  # times its own length
+# Each kind of interval has a key. The key of a section is its name, which may not begin with "<".
+HEARTBEAT = "<heartbeat>"
+OUTSIDE = "<outside>"
+
+# This many first intervals of each kind in a process are not learned from. They compile, fill
+# caches and make the first allocations.
+WARM_UP = 3
+# A limit is learned once one rank has seen this many intervals after its warm-up.
+ENOUGH = 16
+# An interval's weight halves after this many times its own length.
+HALF_LIFE = 100.0
+
+
+def is_section(key: str) -> bool:
+    """Return whether this key is the name of a section, and not one of our own."""
+    return not key.startswith("<")
 
 
 @dataclasses.dataclass(frozen=True)
 class Observed:
-    """How many intervals came after the warm-up, and the longest recent one."""
+    """How many intervals of one kind came after the warm-up, and the longest recent one."""
 
     count: int
     longest_s: float
@@ -26,113 +44,128 @@ class Observed:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class LimitPolicy:
-    """The configured limits, and how others are learned. `given` wins over what is learned; None means no limit.
+    """The limits that the user has given, and how the others are learned."""
 
-    `mixed_floor_s` is the lowest learned limit where anything may happen: between heartbeats, outside of sections, and
-    in sections that say so.
-    """
-
+    # These are seconds, by key. None means that there is no limit.
     given: Mapping[str, float | None] = dataclasses.field(default_factory=dict)
     learns: bool = True
     safety_factor: float = 5.0
+    # No learned or calculated limit is shorter than this.
     floor_s: float = 10.0
+    # This replaces the floor of learned limits where anything may happen: between heartbeats,
+    # outside of sections, and in sections that are marked as mixed.
     mixed_floor_s: float = 300.0
 
 
 class Limits:
-    """The limits of one job on one node. `limit` is called often: O(1) after `note`."""
+    """The limits of one job on one node. `limit` is called often, and takes O(1)."""
 
     def __init__(self, policy: LimitPolicy) -> None:
         self._policy = policy
-        self._set: dict[str, float | None] = {}
-        self._of: dict[object, dict[str, float | None]] = {}
-        self._seen: dict[object, dict[str, Observed]] = {}
-        self._longest: dict[str, float] = {}  # of keys that are learned
+        self._calculated_by_rank: dict[Hashable, dict[str, float | None]] = {}
+        # Each key has the longest limit that any rank has calculated for it.
+        self._calculated: dict[str, float | None] = {}
+        self._observed_by_rank: dict[Hashable, dict[str, Observed]] = {}
+        # Each key that was observed is in the first of these. It is in the second as well once one
+        # rank has seen ENOUGH of it.
+        self._learning: dict[str, LearnedLimit[Hashable]] = {}
+        self._learned: dict[str, LearnedLimit[Hashable]] = {}
 
     def limit(self, key: str, is_mixed: bool = False) -> float | None:
-        """`is_mixed`: anything may happen in it, or it is one of the first of its process."""
-        longest = self._longest.get(key)
-        if (calculated := self._set.get(key)) is not None and longest is not None:
-            # ranks of other nodes may take longer
-            return max(calculated, self._policy.safety_factor * longest)
-        if key in self._set:
-            return calculated
-        if key in self._policy.given:
-            return self._policy.given[key]
-        if key not in self._longest:
+        """Return the limit in seconds, or None if there is none.
+
+        `is_mixed` asks for the higher floor. That is for a section in which anything may happen,
+        and for the first sections of a process.
+        """
+        policy = self._policy
+        learned = self._learned.get(key)
+        if key in self._calculated:
+            calculated = self._calculated[key]
+            if calculated is None or learned is None:
+                return calculated
+            # A script calculates once, from what its own rank saw. Other ranks may take longer.
+            return learned.seconds(policy.safety_factor, floor_s=calculated)
+        if key in policy.given:
+            return policy.given[key]
+        if learned is None:
             return None
-        is_mixed = is_mixed or key in (HEARTBEAT, OUTSIDE)
-        floor = self._policy.mixed_floor_s if is_mixed else self._policy.floor_s
-        return max(floor, self._policy.safety_factor * self._longest[key])
+        if is_mixed or key in (HEARTBEAT, OUTSIDE):
+            return learned.seconds(policy.safety_factor, policy.mixed_floor_s)
+        return learned.seconds(policy.safety_factor, policy.floor_s)
 
     def is_learned(self, key: str) -> bool:
-        """It is learned, or will be: nobody configured or calculated it."""
-        return key not in self._set and key not in self._policy.given
+        """Return whether this limit is left to learning, since nobody gave or calculated it."""
+        return key not in self._calculated and key not in self._policy.given
 
     def is_unlimited_on_purpose(self, key: str) -> bool:
         return self.limit(key) is None and not self.is_learned(key)
 
     def shortest(self) -> float | None:
-        """The shortest limit that anything could have that begins now."""
-        keys = {**self._set, **self._policy.given, **self._longest}
-        return min((limit for key in keys if (limit := self.limit(key)) is not None), default=None)
+        """Return the shortest limit that an interval could have which begins now."""
+        keys = {*self._calculated, *self._policy.given, *self._learned}
+        limits = (self.limit(key) for key in keys)
+        return min((limit for limit in limits if limit is not None), default=None)
 
-    def set_by(self, rank: object, timeouts: Mapping[str, float | None]) -> None:
-        """Limits that this rank's client calculated, for all ranks. Of several the longest counts; None is longest.
+    def set_by(self, rank: Hashable, timeouts: Mapping[str, float | None]) -> None:
+        """Take the limits that this rank's script has calculated. They hold for all ranks.
 
-        They may rest on a single interval, so the lowest learned limit applies to them, too.
+        They may rest on a single interval, so the floor of learned limits applies to them, too.
         """
         floor_s = self._policy.floor_s
-        self._of[rank] = {
-            key: limit if limit is None else max(floor_s, limit) for key, limit in timeouts.items()
+        self._calculated_by_rank[rank] = {
+            key: None if limit is None else max(floor_s, limit) for key, limit in timeouts.items()
         }
-        self._combine()
+        self._combine_calculated()
 
-    def note(self, rank: object, observed: Mapping[str, Observed]) -> None:
-        """Until a new process has seen ENOUGH of a kind, what the rank's last one saw counts too."""
-        seen, before = dict(observed), self._seen.get(rank, {})
-        merge(
-            seen,
-            [
-                (key, one)
-                for key, one in before.items()
-                if key not in seen or seen[key].count < ENOUGH
-            ],
-        )
-        if seen != before and self._policy.learns:
-            self._seen[rank] = seen
-            every: dict[str, Observed] = {}
-            for of_rank in self._seen.values():
-                merge(every, of_rank.items())
-            self._longest = {
-                key: one.longest_s for key, one in every.items() if one.count >= ENOUGH
-            }
+    def note(self, rank: Hashable, observed: Mapping[str, Observed]) -> None:
+        """Learn from the intervals that this rank's process has seen."""
+        if not self._policy.learns:
+            return
+        before = self._observed_by_rank.get(rank, {})
+        seen = dict(observed)
+        # What the rank's last process saw counts too, until the new one has seen ENOUGH of a kind.
+        inherited = [key for key in before if key not in seen or seen[key].count < ENOUGH]
+        merge(seen, [(key, before[key]) for key in inherited])
+        if seen == before:
+            return
+        self._observed_by_rank[rank] = seen
+        for key, intervals in seen.items():
+            if key not in self._learning:
+                self._learning[key] = LearnedLimit()
+            self._learning[key].note(rank, intervals.longest_s)
+            if intervals.count >= ENOUGH:
+                self._learned[key] = self._learning[key]
 
-    def forget(self, rank: object) -> None:
-        """The rank's process has ended. What it saw still counts."""
-        if self._of.pop(rank, None) is not None:
-            self._combine()
+    def forget(self, rank: Hashable) -> None:
+        """Drop what a process that has ended had calculated. What it has seen still counts."""
+        if self._calculated_by_rank.pop(rank, None) is not None:
+            self._combine_calculated()
 
-    def _combine(self) -> None:
-        self._set = {}
-        for timeouts in self._of.values():
+    def _combine_calculated(self) -> None:
+        """Keep the longest calculated limit of each key. No limit at all is the longest."""
+        self._calculated = {}
+        for timeouts in self._calculated_by_rank.values():
             for key, timeout in timeouts.items():
-                before = self._set.get(key, 0.0)
-                self._set[key] = None if timeout is None or before is None else max(timeout, before)
+                before = self._calculated.get(key, 0.0)
+                if timeout is None or before is None:
+                    self._calculated[key] = None
+                else:
+                    self._calculated[key] = max(timeout, before)
 
 
 def merge(into: dict[str, Observed], more: Iterable[tuple[str, Observed]]) -> None:
-    """Keep the larger count and the longer interval of each kind."""
-    for key, one in more:
-        before = into.get(key)
-        if before is None:
-            into[key] = one
+    """Add observations to `into`, keeping the larger count and the longer interval of each key."""
+    for key, new in more:
+        old = into.get(key)
+        if old is None:
+            into[key] = new
         else:
-            into[key] = Observed(max(one.count, before.count), max(one.longest_s, before.longest_s))
+            into[key] = Observed(max(new.count, old.count), max(new.longest_s, old.longest_s))
 
 
 def faded(longest_s: float, after_s: float) -> float:
-    """What remains of an interval's weight `after_s` later."""
+    """Return what remains of an interval's weight `after_s` later."""
     if longest_s <= 0.0:
         return 0.0
-    return float(longest_s * 0.5 ** max(after_s / (HALF_LIFE * longest_s), 0.0))
+    half_lives = max(after_s / (HALF_LIFE * longest_s), 0.0)
+    return float(longest_s * 0.5**half_lives)

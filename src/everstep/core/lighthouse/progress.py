@@ -1,200 +1,223 @@
-"""Finds a stuck member: it is connected, but its training thread stands still while all others wait for it.
+"""Finds a stuck member: it is connected, but its training thread stands still while others wait.
 
-Heartbeats say what a member's training thread is doing, and for how long. The limit is ten times the longest time that
-any member computed lately between two collectives. It counts from the moment when the last of the others began to wait.
-A member with few steps (imports, compilation, first batches) gets a long fixed limit, and so does one that evaluates,
-from each forward pass in eval mode on. A member with an open section is never judged, and neither is a majority.
+Heartbeats say what a member's training thread is doing, and for how long. A member that does not
+wait for the others is a *laggard*. Its limit is ten times the longest time that any member has
+lately computed between two collectives (core/hangs/learning.py). The limit counts from the moment
+when the last of the others began to wait.
 
-When a newcomer compiles for long, groups that have trained for a while go on without it. It joins again when it is
-done.
+A member that has made few steps gets a long fixed limit, for imports, compilation and its first
+batches. So does a member that evaluates, from each forward pass in eval mode on. A member with an
+open section is never judged, and neither is a majority.
 
-The limit's idea is from adaptive accrual detectors and NVIDIA's resiliency extension (learned section timeouts).
-Judging by whether others wait is our own: a job whose members all compute for an hour is healthy.
+When a newcomer compiles for long, groups that have trained for a while go on without it. It joins
+again when it is done.
+
+The idea of the limit comes from adaptive accrual detectors, and from the learned section timeouts
+of NVIDIA's resiliency extension. Judging by whether others wait is our own: a job whose members all
+compute for an hour is healthy.
 """
 
 from collections.abc import Callable
 
 import msgspec
 
+from everstep.core.hangs.learning import LearnedLimit
 from everstep.core.messages import OF_THE_SCRIPT, Activity, Cause, Heartbeat
 from everstep.core.types import MemberId, Quorum
 
 FACTOR = 10.0
-STEPS_ENOUGH = 10  # of one process, before its limit is the learned one
-LAGGARDS_MAX = 16  # with more members still computing nobody is being waited for
-NEWCOMER_S = 1.0  # that others wait at least for the first steps of one that has joined them
-NEWCOMER_FACTOR = 3.0  # times the longest that they compute themselves
+# After this many steps of its process, a member is learned from, and gets the learned limit.
+STEPS_ENOUGH = 10
+# While more members than this still compute, nobody is being waited for.
+LAGGARDS_MAX = 16
+# The others wait for a newcomer's first steps this many times as long as they compute themselves,
+# and at least NEWCOMER_S.
+NEWCOMER_FACTOR = 3.0
+NEWCOMER_S = 1.0
+# Two heartbeats tell of the same activity if they place its beginning at most this far apart.
+SAME_BEGINNING_S = 0.05
 
 
 class Stuck(msgspec.Struct, frozen=True):
+    """The verdict that the others are to go on without this member."""
+
     member: MemberId
     detail: str
     cause: Cause = Cause.STUCK
 
 
-class _Row(msgspec.Struct):
+class _Laggard(msgspec.Struct):
+    """A member that does not wait for the others, with its latest heartbeat."""
+
     beat: Heartbeat
-    since: float  # on the lighthouse's clock: when its training thread last moved on
-    asked_at: float = -1.0
+    # Its training thread last moved on at this instant, on the lighthouse's clock.
+    since: float
+    # The member was asked for a fresh heartbeat, since it seemed to have passed its limit.
+    is_asked: bool = False
 
 
 class ProgressJudge:
-    """Gets every heartbeat of the quorum's members. O(1) per heartbeat, O(LAGGARDS_MAX) per judgement.
+    """Gets every heartbeat of the quorum's members, and says which member is stuck.
 
-    `timeout_s` replaces the learned limit; `initial_s` is the limit during a process's first steps.
+    A heartbeat takes O(1), and a judgement O(LAGGARDS_MAX).
     """
 
     def __init__(
         self, *, timeout_s: float | None = None, floor_s: float = 10.0, initial_s: float = 300.0
     ) -> None:
-        self._timeout_s, self._floor_s, self._initial_s = timeout_s, floor_s, initial_s
-        self._laggards: dict[MemberId, _Row] = {}
-        self._waiting: dict[MemberId, None] = {}
+        """`timeout_s` replaces the learned limit. `initial_s` is the long fixed limit."""
+        self._timeout_s = timeout_s
+        self._floor_s = floor_s
+        self._initial_s = initial_s
+        self._learned: LearnedLimit[MemberId] = LearnedLimit()
         self._quorum: Quorum | None = None
-        self._waited_since = 0.0  # when the last one to begin to wait did so
-        self._longest: dict[MemberId, float] = {}
-        self._longest_s = 0.0
+        self._laggards: dict[MemberId, _Laggard] = {}
+        self._waiting: dict[MemberId, None] = {}
+        # At this instant the last member began to wait.
+        self._waited_since = 0.0
+        # Each member's last recovery took this long.
         self._recovery_s: dict[MemberId, float] = {}
-        self._went_on_without: dict[str, int] = {}  # newcomers, and how often
+        # The others have gone on this often without each newcomer, which is known by its name.
+        self._went_on_without: dict[str, int] = {}
 
     def beat(self, member: MemberId, beat: Heartbeat, now: float) -> None:
         if beat.recovery is not None:
             self._recovery_s[member] = beat.recovery.seconds
+        since = now - beat.activity_s
         if beat.activity is Activity.WAITING:
             self._laggards.pop(member, None)
             self._waiting[member] = None
-            self._waited_since = max(self._waited_since, now - beat.activity_s)
+            self._waited_since = max(self._waited_since, since)
         else:
             self._waiting.pop(member, None)
-            since = now - beat.activity_s
-            row = self._laggards.get(member)
-            if (
-                row is None
-                or abs(row.since - since) > 0.05
-                or beat.activity is not row.beat.activity
-            ):
-                self._laggards[member] = _Row(beat, since)
+            laggard = self._laggards.get(member)
+            has_not_moved = (
+                laggard is not None
+                and abs(laggard.since - since) <= SAME_BEGINNING_S
+                and beat.activity is laggard.beat.activity
+            )
+            if has_not_moved:
+                self._laggards[member].beat = beat
             else:
-                row.beat = beat
+                self._laggards[member] = _Laggard(beat, since)
         if beat.steps >= STEPS_ENOUGH:
             self._went_on_without.pop(member.replica_id, None)
-            self._learn(member, beat.longest_s)
+            self._learned.note(member, beat.longest_s)
 
     def forget(self, member: MemberId) -> None:
         self._laggards.pop(member, None)
         self._waiting.pop(member, None)
         self._recovery_s.pop(member, None)
-        if self._longest.pop(member, None) == self._longest_s:
-            self._longest_s = max(self._longest.values(), default=0.0)
+        self._learned.forget(member)
 
     def keep_only(self, quorum: Quorum | None) -> None:
-        """Forget members that are not in this quorum. Cheap while the quorum stays the same."""
+        """Forget members that are not in this quorum. This is cheap while the quorum stays."""
         if quorum is self._quorum:
             return
         self._quorum = quorum
-        for rows in (self._longest, self._laggards, self._waiting):
-            for member in [m for m in rows if quorum is None or not quorum.is_member(m)]:
-                del rows[member]
-        self._longest_s = max(self._longest.values(), default=0.0)
+
+        def is_member(member: MemberId) -> bool:
+            return quorum is not None and quorum.is_member(member)
+
+        self._learned.keep_only(is_member)
+        for known in (self._laggards, self._waiting):
+            for member in list(known):
+                if not is_member(member):
+                    del known[member]
 
     def next_deadline(self) -> float | None:
-        """When to ask the slow members for a heartbeat; None while nobody is being waited for."""
-        if not self._are_few():
+        """Return when to ask the laggards for a heartbeat, or None while nobody can be stuck."""
+        if not self._are_laggards_few():
             return None
         deadlines = []
-        for row in self._laggards.values():
-            if not is_of_the_script(row.beat):
+        for laggard in self._laggards.values():
+            if not is_of_the_script(laggard.beat):
                 return None
-            if row.asked_at < 0:
-                deadlines.append(max(row.since, self._waited_since) + self.limit_of(row.beat))
+            if not laggard.is_asked:
+                deadlines.append(self._awaited_since(laggard) + self.limit_of(laggard.beat))
         return max(deadlines, default=None)
 
     def ask(self, now: float) -> list[MemberId]:
-        """Members that seem to have passed their limit. The heartbeat that they answer with is judged."""
+        """Return the members that seem to have passed their limit.
+
+        The caller asks them for a heartbeat, and has the answer judged by `verdict`.
+        """
         deadline = self.next_deadline()
         if deadline is None or now < deadline:
             return []
-        for row in self._laggards.values():
-            row.asked_at = now
+        for laggard in self._laggards.values():
+            laggard.is_asked = True
         return list(self._laggards)
 
     def verdict(self, member: MemberId, now: float) -> Stuck | None:
-        """Judge `member` after its heartbeat. It is stuck if every other member waits, or has passed its own limit."""
-        row = self._laggards.get(member)
-        if (
-            row is None
-            or row.asked_at < 0
-            or not self._are_few()
-            or now < self._waited_since + self.limit_of(row.beat)
-        ):
+        """Judge a member after its heartbeat.
+
+        It is stuck if it has passed its limit, and every other member waits or has done so, too.
+        """
+        laggard = self._laggards.get(member)
+        if laggard is None or not laggard.is_asked or not self._are_laggards_few():
             return None
-        if any(not self._is_over(other) for other in self._laggards.values()):
+        limit = self.limit_of(laggard.beat)
+        if now < self._waited_since + limit:
             return None
-        limit = self.limit_of(row.beat)
-        return Stuck(
-            member,
-            f"no progress for {row.beat.activity_s:.1f} s (limit {limit:.1f} s) while others wait",
-        )
+        if not all(self._is_past_limit(other) for other in self._laggards.values()):
+            return None
+        stood_s = laggard.beat.activity_s
+        detail = f"no progress for {stood_s:.1f} s (limit {limit:.1f} s) while others wait"
+        return Stuck(member, detail)
 
     def judge_newcomer(
         self, member: MemberId, now: float, can_go_on: Callable[[], bool]
     ) -> Stuck | None:
-        """Judge after `member`'s heartbeat whether the others have waited too long for its first steps.
+        """Judge after a heartbeat whether the others wait too long for this member's first steps.
 
-        Going on without it costs them another transfer of their state, so they wait at least as long as the last one
-        took. The limit doubles each time, since some newcomers never get faster. `can_go_on`: the others are enough to
-        commit.
+        `can_go_on` says whether the others are enough to commit without it.
         """
-        row, laggards = self._laggards.get(member), self._laggards
-        if (
-            row is None
-            or not self._longest
-            or len(laggards) > LAGGARDS_MAX
-            or not all(map(_begins, laggards.values()))
-        ):
+        laggard = self._laggards.get(member)
+        if laggard is None or not self._learned.has_reports or len(self._laggards) > LAGGARDS_MAX:
             return None
-        limit = max(
-            NEWCOMER_S, NEWCOMER_FACTOR * self._longest_s, self._recovery_s.get(member, 0.0)
-        )
-        name, times = member.replica_id, self._went_on_without.get(member.replica_id, 0)
-        limit *= 2**times
-        waited_s = now - max(row.since, self._waited_since)
+        if not all(map(_is_newcomer, self._laggards.values())):
+            return None
+        # Going on without the newcomer costs the others another transfer of their state. So they
+        # wait at least as long as the last transfer took.
+        floor_s = max(NEWCOMER_S, self._recovery_s.get(member, 0.0))
+        # The limit doubles each time, since some newcomers never get faster.
+        times = self._went_on_without.get(member.replica_id, 0)
+        limit = self._learned.seconds(NEWCOMER_FACTOR, floor_s) * 2**times
+        waited_s = now - self._awaited_since(laggard)
         if waited_s < limit or not can_go_on():
             return None
-        self._went_on_without[name] = times + 1
-        detail = f"the others have waited {waited_s:.1f} s for its first steps, and go on until it is done"
+        self._went_on_without[member.replica_id] = times + 1
+        detail = (
+            f"the others have waited {waited_s:.1f} s for its first steps, and go on until it is "
+            "done"
+        )
         return Stuck(member, detail, Cause.WARMING_UP)
 
-    def _are_few(self) -> bool:
-        """A majority is never stuck: what most members do for long, they do on purpose."""
-        return 0 < len(self._laggards) <= min(LAGGARDS_MAX, len(self._waiting))
-
     def limit_of(self, beat: Heartbeat) -> float:
-        usual = self._timeout_s or max(self._floor_s, FACTOR * self._longest_s)
+        """Return for how many seconds the member that sent this heartbeat may stand still."""
+        usual = self._timeout_s or self._learned.seconds(FACTOR, self._floor_s)
         is_usual = beat.steps >= STEPS_ENOUGH and beat.activity is not Activity.EVALUATING
         return usual if is_usual else max(self._initial_s, usual)
 
-    def _is_over(self, row: _Row) -> bool:
-        return is_of_the_script(row.beat) and row.beat.activity_s >= self.limit_of(row.beat)
+    def _awaited_since(self, laggard: _Laggard) -> float:
+        return max(laggard.since, self._waited_since)
 
-    def _learn(self, member: MemberId, longest_s: float) -> None:
-        before = self._longest.get(member, 0.0)
-        self._longest[member] = longest_s
-        if longest_s >= self._longest_s:
-            self._longest_s = longest_s
-        elif before == self._longest_s:
-            self._longest_s = max(self._longest.values())
+    def _are_laggards_few(self) -> bool:
+        """Return whether the laggards are a few. What most members do for long, they mean to do."""
+        return 0 < len(self._laggards) <= min(LAGGARDS_MAX, len(self._waiting))
+
+    def _is_past_limit(self, laggard: _Laggard) -> bool:
+        beat = laggard.beat
+        return is_of_the_script(beat) and beat.activity_s >= self.limit_of(beat)
 
 
-def _begins(row: _Row) -> bool:
-    """A newcomer in its first steps. If it evaluates, the others wait on purpose."""
-    return (
-        row.beat.steps < STEPS_ENOUGH
-        and row.beat.activity is Activity.COMPUTING
-        and not row.beat.section
-    )
+def _is_newcomer(laggard: _Laggard) -> bool:
+    """Return whether it computes its first steps. If it evaluates, the others wait on purpose."""
+    beat = laggard.beat
+    return beat.steps < STEPS_ENOUGH and beat.activity is Activity.COMPUTING and not beat.section
 
 
 def is_of_the_script(beat: Heartbeat) -> bool:
-    """The member's script runs: it neither waits nor recovers, and has no section open."""
+    """Return whether the member's script runs outside of sections: it does not wait or recover."""
     return beat.activity in OF_THE_SCRIPT and not beat.section

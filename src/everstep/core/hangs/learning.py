@@ -1,0 +1,56 @@
+"""How a time limit is learned. Both judges of hangs learn in this way.
+
+Each process reports the longest interval that it has seen of late. The limit is a safety factor
+times the longest of these reports, and never less than a floor. The judges differ in their numbers:
+
+                         an agent (limits.py)              the lighthouse (lighthouse/progress.py)
+    who reports          the ranks of its node             the members of the quorum
+    the interval         a section, or between beats       computing between two collectives
+    who measures it      monitor/track.py                  the member, for its Heartbeat
+    it is learned after  16 intervals of one rank          10 steps of a member
+    the factor           5, or --ft-safety-factor          10
+
+The safety factor is an idea of NVIDIA's resiliency extension.
+"""
+
+from collections.abc import Callable, Hashable
+from typing import Generic, TypeVar
+
+_Reporter = TypeVar("_Reporter", bound=Hashable)
+
+
+class LearnedLimit(Generic[_Reporter]):
+    """The limit of one kind of interval, which follows the latest report of each process."""
+
+    def __init__(self) -> None:
+        self._reports: dict[_Reporter, float] = {}
+        # This is the longest of the reports, or 0 if there are none.
+        self._longest_s = 0.0
+
+    @property
+    def has_reports(self) -> bool:
+        return bool(self._reports)
+
+    def seconds(self, factor: float, floor_s: float) -> float:
+        """Return the limit. Without reports it is the floor."""
+        return max(floor_s, factor * self._longest_s)
+
+    def note(self, reporter: _Reporter, longest_s: float) -> None:
+        """Replace the report of one process. This takes O(1) unless the longest report shrinks."""
+        before = self._reports.get(reporter, 0.0)
+        self._reports[reporter] = longest_s
+        if longest_s >= self._longest_s:
+            self._longest_s = longest_s
+        elif before == self._longest_s:
+            self._find_longest()
+
+    def forget(self, reporter: _Reporter) -> None:
+        if self._reports.pop(reporter, None) == self._longest_s:
+            self._find_longest()
+
+    def keep_only(self, is_kept: Callable[[_Reporter], bool]) -> None:
+        self._reports = {who: report for who, report in self._reports.items() if is_kept(who)}
+        self._find_longest()
+
+    def _find_longest(self) -> None:
+        self._longest_s = max(self._reports.values(), default=0.0)
