@@ -1,88 +1,117 @@
-"""Finds the rank of a node that hangs, from its page (monitor/page.py) and from /proc.
+"""Finds the rank of a node that hangs, from views of its page (monitor/page.py) and of /proc.
 
-It asks for a look at a rank only when a deadline may have passed. `due(now)` returns the ranks to look at; `receive`
-takes what was seen, judges it, and sets the next deadline:
+The judge asks for a look at a rank only when a deadline may have passed. `due` returns the ranks to
+look at. `receive` takes what was seen, judges it, and plans the next look:
 
-- An activity with a limit is due at that limit, and at a share of it (the soft deadline, which makes it suspect).
-- An activity that may have begun since the last look is due after the shortest limit at the earliest.
+- An activity with a limit is due at that limit, which is its hard deadline. It is also due at a
+  share of the limit. That is its soft deadline, after which the rank is suspect.
+- An activity that may have begun since the last look is due after the shortest limit at the
+  earliest. So a rank may open 100,000 sections a second, and costs one look per shortest limit.
 
-So a rank may open 100,000 sections a second and costs one look per shortest limit. The rules:
+These are the rules:
 
- R1 The initial limit runs from the start of the process to its first heartbeat or section: imports, joining, loading.
- R2 Heartbeats, sections and time outside of sections are independent. Each counts once the rank has used it. A learned
-    limit of heartbeats pauses in a section, which may be a first long validation, and starts again after it.
- R3 Every open section of every thread counts, nested or not. "Outside" means that the training thread is in none.
- R4 A stopped process (T), and an uninterruptible one (D) that uses no CPU time, have limits of their own.
- R5 If another rank of the node holds a waiting rank up, the waiting rank does not hang. A rank holds others up if it is
-    not waiting, and has not come out of a wait since they began to wait. It is judged by its own limits, or, if it has
-    none, by those of the ranks that wait. When it is found to hang, the time of the ranks that waited starts again.
- R6 If the monitor itself was stopped or late, every rank gets that time in addition.
- R7 A rank is found to hang once. `forget` and `watch` start again.
+R1  The initial limit runs from the start of the process to its first heartbeat or section. It
+    covers imports, joining and loading.
+R2  Heartbeats, sections and the time outside of sections are judged independently. Each counts
+    once the rank has used it. A learned limit of heartbeats pauses in a section, which may be a
+    first long validation, and starts again after it.
+R3  Every open section of every thread counts, nested or not. "Outside" means that the training
+    thread is in no section.
+R4  A stopped process (state T) has a limit of its own. So has an uninterruptible one (state D)
+    that uses no CPU time.
+R5  A waiting rank does not hang if another rank of the node holds it up. A rank holds others up if
+    it does not wait, and has not come out of a wait since they began to wait. It is judged by its
+    own limits. If it has none, it is judged by those of the ranks that wait. When it is found to
+    hang, the time of the ranks that waited starts again.
+R6  If the monitor itself was stopped or late, every rank gets that time in addition.
+R7  A rank is found to hang only once. After `forget` and `watch` it is judged anew.
 """
 
 import dataclasses
 import enum
 import math
 from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 import msgspec
 
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Limits, Observed
 
-LOOK_MIN_S = 0.05  # between two looks, whatever the limits
-LOOK_MAX_S = 10.0  # to learn
-# of the shortest limit, between looks at one that is suspect; of that of stopped ones, always
+# Only a hard deadline brings two looks at a rank closer together than this.
+LOOK_MIN_S = 0.05
+# A rank is looked at at least this often, so that its limits are learned.
+LOOK_MAX_S = 10.0
+# A suspect is looked at again after this share of the shortest limit. Every rank is looked at
+# after this share of the limit for stopped processes.
 LOOK_SUSPECT = 0.1
-LOOK_AGAIN_S = 1.0  # a look that was asked for and did not come is asked for again
+# A look that was asked for and did not come is asked for again after this time.
+LOOK_AGAIN_S = 1.0
+# The monitor counts as late from this delay on (R6), and remembers this many of its delays.
 LATENESS_MIN_S = 0.05
 PAUSES_MAX = 16
 
+# These are states of a process, as /proc has them.
+_STOPPED = "T"
+_UNINTERRUPTIBLE = "D"
+
 
 class Mechanism(enum.Enum):
-    """What ran out."""
+    """The kinds of limits that can run out."""
 
-    INITIAL = "initial"  # no sign of life since the process was started
-    HEARTBEAT = "heartbeat"  # no heartbeat since the last one
-    SECTION = "section"  # a section is open for too long
-    OUTSIDE = "out-of-section"  # the training thread is in no section for too long
-    STOPPED = "stopped"  # by a signal
-    UNINTERRUPTIBLE = "uninterruptible"  # in the kernel: a disk, a network file system, a driver
+    # The rank has given no sign of life since its process was started.
+    INITIAL = "initial"
+    # The next heartbeat does not come.
+    HEARTBEAT = "heartbeat"
+    # A section is open for too long.
+    SECTION = "section"
+    # The training thread is in no section for too long.
+    OUTSIDE = "out-of-section"
+    # A signal has stopped the process.
+    STOPPED = "stopped"
+    # The process waits in the kernel, for a disk, a network file system or a driver.
+    UNINTERRUPTIBLE = "uninterruptible"
 
 
 class Section(msgspec.Struct, frozen=True):
-    """An open section of a thread.
-
-    `waits`: it waits for other ranks. `is_mixed`: anything may happen in it. `is_cold`: it is one of the first of its
-    process. `is_judged`: somebody else judges it, so no limit is learned for it here.
-    """
+    """An open section of a thread."""
 
     name: str
     since: float
     thread: int = 0
+    # The thread waits for other ranks in this section.
     waits: bool = False
+    # Anything may happen in this section, so its learned limit has the higher floor.
     is_mixed: bool = False
+    # This is one of the first sections of its name in the process. It has the higher floor, too.
     is_cold: bool = False
+    # Somebody else judges this section, so a learned limit does not apply to it here.
     is_judged: bool = False
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True):
-    """What a look at a rank has shown. `outside_since` is None inside a section, and if none was ever used."""
+    """What a look at a rank has shown."""
 
     heartbeat_at: float | None = None
     sections: tuple[Section, ...] = ()
+    # This is None while the training thread is in a section, and before it has used one.
     outside_since: float | None = None
-    passed_at: float | None = None  # when it last came out of a section that waits for others
+    # At this instant the rank last came out of a section in which it waited for others.
+    passed_at: float | None = None
     observed: Mapping[str, Observed] = {}
-    state: str = ""  # R S D T..., as in /proc
+    # This is the letter that /proc has for the process, such as R, S, D or T.
+    state: str = ""
     cpu_s: float = 0.0
-    is_over: bool = False  # the script has said that it wants to be watched no more
+    # The script has said that it wants to be watched no more.
+    is_over: bool = False
 
     @property
     def waits_since(self) -> float | None:
+        """When the rank began to wait for others, or None if it does not wait."""
         return min((section.since for section in self.sections if section.waits), default=None)
 
     @property
     def has_given_sign(self) -> bool:
+        """Whether the rank has sent a heartbeat or used a section."""
         return (
             self.heartbeat_at is not None or bool(self.sections) or self.outside_since is not None
         )
@@ -90,13 +119,15 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class HangPolicy:
-    """Limits in seconds; None means no limit. `limits` has those of heartbeats and sections."""
+    """The limits of a node's ranks, in seconds. None means that there is no limit."""
 
     initial_s: float | None = None
+    # These are the limits of heartbeats and sections.
     limits: LimitPolicy = dataclasses.field(default_factory=LimitPolicy)
     stopped_s: float | None = 30.0
     uninterruptible_s: float | None = 600.0
-    soft_share: float = 0.5  # of a limit, after which a rank is suspect
+    # A rank is suspect after this share of a limit.
+    soft_share: float = 0.5
 
 
 class Clock(msgspec.Struct, frozen=True):
@@ -108,6 +139,7 @@ class Clock(msgspec.Struct, frozen=True):
     section: str = ""
 
     def told(self, now: float) -> str:
+        """Return what people read about this activity."""
         age = now - self.since
         what = {
             Mechanism.INITIAL: f"no heartbeat and no section in the {age:.1f} s since its start",
@@ -121,12 +153,14 @@ class Clock(msgspec.Struct, frozen=True):
 
 
 class Finding(msgspec.Struct, frozen=True):
+    """News about one rank. `detail` is for people."""
+
     rank: int
     detail: str
 
 
 class Suspected(Finding, frozen=True):
-    """Past the soft deadline of `clock`."""
+    """The rank has passed the soft deadline of `clock`."""
 
     clock: Clock
 
@@ -136,99 +170,119 @@ class Cleared(Finding, frozen=True):
 
 
 class Hung(Finding, frozen=True):
-    """The rank has passed the hard deadline of `clock`. `waiting`: the ranks that it holds up, and where they wait.
-
-    If the rank has no limit of its own, the clock is that of another rank, `blamed_by`.
-    """
+    """The rank has passed the hard deadline of `clock`."""
 
     clock: Clock
+    # The rank holds these ranks up. Each comes with the section in which it waits.
     waiting: tuple[tuple[int, str], ...] = ()
+    # If the rank has no limit of its own, `clock` belongs to this other rank, which waits for it.
     blamed_by: int | None = None
 
 
 class _Rank(msgspec.Struct):
+    """What the judge knows of one rank's process."""
+
+    number: int
     spawned_at: float
     view: View = View()
+    # The process was first seen in its present state at this instant.
     state_since: float = 0.0
     look_at: float = 0.0
-    excused_at: float = -math.inf  # it waited for one that was found to hang: its time begins anew
+    # The rank has waited for one that was found to hang, so its time began anew at this instant.
+    excused_at: float = -math.inf
     is_suspect: bool = False
     is_hung: bool = False
 
 
+class _Pause(NamedTuple):
+    """A time in which the monitor itself did not run."""
+
+    over_at: float
+    length_s: float
+
+
 class HangJudge:
-    """Finds the rank that hangs among those of one node. Ranks are local ranks, or any other numbers."""
+    """Finds the rank that hangs among those of one node. Any numbers may name the ranks."""
 
     def __init__(self, policy: HangPolicy) -> None:
         self._policy = policy
         self.limits = Limits(policy.limits)
         self._ranks: dict[int, _Rank] = {}
-        self._pauses: list[tuple[float, float]] = []  # (when it was over, how long)
+        self._pauses: list[_Pause] = []
+        # The judge has asked to be woken at this instant.
         self._wake_at: float | None = None
 
     def watch(self, rank: int, spawned_at: float, now: float) -> None:
-        """A new process has started."""
-        self._ranks[rank] = _Rank(spawned_at, state_since=now, look_at=now + LOOK_MIN_S)
+        """Begin to watch a new process."""
+        self._ranks[rank] = _Rank(rank, spawned_at, state_since=now, look_at=now + LOOK_MIN_S)
 
     def forget(self, rank: int) -> None:
         if self._ranks.pop(rank, None) is not None:
             self.limits.forget(rank)
 
     def set_timeouts(self, rank: int, timeouts: Mapping[str, float | None], now: float) -> None:
-        """Limits that this rank's client calculated."""
+        """Take the limits that this rank's script has calculated."""
         self.limits.set_by(rank, timeouts)
         self._look_soon(now)
 
-    def next_deadline(self) -> float | None:
-        self._wake_at = min(
-            (one.look_at for one in self._ranks.values() if not one.is_hung), default=None
-        )
-        return self._wake_at
-
-    def due(self, now: float) -> list[int]:
-        """The ranks to look at now. If one may hang, it returns all: only then can it tell who waits for whom."""
-        self._forgive_own_lateness(now)
-        due = [rank for rank, one in self._ranks.items() if not one.is_hung and now >= one.look_at]
-        if any(self._expired(self._ranks[rank], now) for rank in due):
-            due = [rank for rank, one in self._ranks.items() if not one.is_hung]
-        for rank in due:
-            self._ranks[rank].look_at = now + LOOK_AGAIN_S
-        return due
-
-    def receive(self, views: Mapping[int, View], now: float) -> list[Finding]:
-        """What a look at these ranks has shown. `now` is a time before the first of them was read."""
-        seen = {
-            rank: self._ranks[rank]
-            for rank in views
-            if rank in self._ranks and not self._ranks[rank].is_hung
-        }
-        shortest = self.limits.shortest()
-        for rank, one in seen.items():
-            view = views[rank]
-            if view.state != one.view.state or (view.state == "D" and view.cpu_s != one.view.cpu_s):
-                one.state_since = now
-            one.view = view
-            self.limits.note(rank, view.observed)
-        findings: list[Finding] = []
-        for rank, one in seen.items():
-            findings += self._suspect(rank, one, now)
-        for rank, one in seen.items():
-            if not one.is_hung and (clock := self._expired(one, now)) is not None:
-                findings += self._convict(rank, clock, now)
-        for one in seen.values():
-            self._set_look(one, now)
-        if self.limits.shortest() != shortest:
-            self._look_soon(now)
-        return findings
-
     def excuse(self, ranks: Iterable[int], now: float) -> None:
-        """Their stacks show that they waited for a rank that is being ended: their time starts again."""
+        """Start the time of these ranks again, since they waited for a rank that is being ended."""
         for rank in ranks:
             if rank in self._ranks:
                 self._ranks[rank].excused_at = now
 
-    def _clocks(self, one: _Rank) -> list[Clock]:
-        view, policy = one.view, self._policy
+    def next_deadline(self) -> float | None:
+        self._wake_at = min((rank.look_at for rank in self._not_hung()), default=None)
+        return self._wake_at
+
+    def due(self, now: float) -> list[int]:
+        """Return the ranks to look at now.
+
+        If one of them may hang, all ranks are due. Only then can it be told who waits for whom.
+        """
+        self._forgive_own_lateness(now)
+        due = [rank for rank in self._not_hung() if now >= rank.look_at]
+        if any(self._expired_clock(rank, now) is not None for rank in due):
+            due = self._not_hung()
+        for rank in due:
+            rank.look_at = now + LOOK_AGAIN_S
+        return [rank.number for rank in due]
+
+    def receive(self, views: Mapping[int, View], now: float) -> list[Finding]:
+        """Judge what a look at these ranks has shown. Take `now` before the first view is read."""
+        watched = [self._ranks[number] for number in views if number in self._ranks]
+        seen = [rank for rank in watched if not rank.is_hung]
+        shortest_before = self.limits.shortest()
+        for rank in seen:
+            self._take_view(rank, views[rank.number], now)
+        findings: list[Finding] = []
+        for rank in seen:
+            findings += self._update_suspicion(rank, now)
+        for rank in seen:
+            # A rank may have been blamed earlier in this loop.
+            if not rank.is_hung and (clock := self._expired_clock(rank, now)) is not None:
+                findings += self._find_hung(rank, clock, now)
+        for rank in seen:
+            self._plan_look(rank, now)
+        if self.limits.shortest() != shortest_before:
+            self._look_soon(now)
+        return findings
+
+    def _not_hung(self) -> list[_Rank]:
+        return [rank for rank in self._ranks.values() if not rank.is_hung]
+
+    def _take_view(self, rank: _Rank, view: View, now: float) -> None:
+        works_in_kernel = view.state == _UNINTERRUPTIBLE and view.cpu_s != rank.view.cpu_s
+        if view.state != rank.view.state or works_in_kernel:
+            rank.state_since = now
+        rank.view = view
+        self.limits.note(rank.number, view.observed)
+
+    # ---- deadlines
+
+    def _clocks(self, rank: _Rank) -> list[Clock]:
+        """Return all activities of this rank that have a limit now (R1 to R4)."""
+        view = rank.view
         clocks: list[Clock] = []
 
         def add(
@@ -237,24 +291,16 @@ class HangJudge:
             if limit_s is not None:
                 clocks.append(Clock(mechanism, since, limit_s, section))
 
-        if view.state == "T":
-            add(Mechanism.STOPPED, one.state_since, policy.stopped_s)
-        if view.state == "D":
-            add(Mechanism.UNINTERRUPTIBLE, one.state_since, policy.uninterruptible_s)
+        if view.state == _STOPPED:
+            add(Mechanism.STOPPED, rank.state_since, self._policy.stopped_s)
+        if view.state == _UNINTERRUPTIBLE:
+            add(Mechanism.UNINTERRUPTIBLE, rank.state_since, self._policy.uninterruptible_s)
         if view.is_over:
             return clocks
         if not view.has_given_sign:
-            add(Mechanism.INITIAL, one.spawned_at, policy.initial_s)
-        if view.heartbeat_at is not None and not (
-            view.sections and self.limits.is_learned(HEARTBEAT)
-        ):
-            is_learned = self.limits.is_learned(HEARTBEAT)
-            since = (
-                max(view.heartbeat_at, view.outside_since or 0.0)
-                if is_learned
-                else view.heartbeat_at
-            )
-            add(Mechanism.HEARTBEAT, since, self.limits.limit(HEARTBEAT))
+            add(Mechanism.INITIAL, rank.spawned_at, self._policy.initial_s)
+        if (heartbeat_since := self._heartbeat_since(view)) is not None:
+            add(Mechanism.HEARTBEAT, heartbeat_since, self.limits.limit(HEARTBEAT))
         for section in view.sections:
             if section.is_judged and self.limits.is_learned(section.name):
                 continue
@@ -264,118 +310,136 @@ class HangJudge:
             add(Mechanism.OUTSIDE, view.outside_since, self.limits.limit(OUTSIDE))
         return clocks
 
-    def _deadline(self, one: _Rank, clock: Clock, share: float = 1.0) -> float:
-        return (
-            max(clock.since, one.excused_at) + clock.limit_s * share + self._forgiven(clock.since)
-        )
+    def _heartbeat_since(self, view: View) -> float | None:
+        """Return since when the limit of heartbeats runs, or None if it does not run (R2)."""
+        if view.heartbeat_at is None or not self.limits.is_learned(HEARTBEAT):
+            return view.heartbeat_at
+        if view.sections:
+            return None
+        return max(view.heartbeat_at, view.outside_since or 0.0)
 
-    def _soft(self, one: _Rank, clock: Clock) -> float:
-        return self._deadline(one, clock, self._policy.soft_share)
+    def _hard_deadline(self, rank: _Rank, clock: Clock) -> float:
+        return self._deadline(rank, clock, clock.limit_s)
 
-    def _expired(self, one: _Rank, now: float) -> Clock | None:
-        expired = [clock for clock in self._clocks(one) if now >= self._deadline(one, clock)]
-        return min(expired, key=lambda clock: self._deadline(one, clock), default=None)
+    def _soft_deadline(self, rank: _Rank, clock: Clock) -> float:
+        return self._deadline(rank, clock, clock.limit_s * self._policy.soft_share)
 
-    def _set_look(self, one: _Rank, now: float) -> None:
-        """Look exactly at the next hard deadline, else at the next soft one, or when something new may be due."""
-        policy, clocks = self._policy, self._clocks(one)
-        soft = [moment for clock in clocks if (moment := self._soft(one, clock)) > now]
-        hard = [moment for clock in clocks if (moment := self._deadline(one, clock)) > now]
-        share = LOOK_SUSPECT if one.is_suspect else policy.soft_share
-        # When a process was stopped is only known by looking, so that a look may be late by what lies between two.
-        intervals = [
-            (self.limits.shortest(), share),
-            (policy.stopped_s, LOOK_SUSPECT),
-            (policy.uninterruptible_s, share),
-        ]
-        interval = min(
-            [LOOK_MAX_S, *(limit * part for limit, part in intervals if limit is not None)]
-        )
-        next_soft = max(min([*soft, now + interval]), now + LOOK_MIN_S)
-        one.look_at = min([*hard, next_soft])
+    def _deadline(self, rank: _Rank, clock: Clock, allowed_s: float) -> float:
+        paused_s = sum(pause.length_s for pause in self._pauses if pause.over_at > clock.since)
+        return max(clock.since, rank.excused_at) + allowed_s + paused_s
 
-    def _look_soon(self, now: float) -> None:
-        """Limits have changed."""
-        for one in self._ranks.values():
-            one.look_at = min(one.look_at, now + LOOK_MIN_S)
-
-    def _suspect(self, rank: int, one: _Rank, now: float) -> list[Finding]:
-        clocks = self._clocks(one)
-        late = [clock for clock in clocks if now >= self._soft(one, clock)]
-        if late and not one.is_suspect:
-            one.is_suspect = True
-            worst = min(late, key=lambda clock: self._deadline(one, clock))
-            return [Suspected(rank, worst.told(now), worst)]
-        if one.is_suspect and not late:
-            one.is_suspect = False
-            return [Cleared(rank, "it moves on")]
-        return []
-
-    def _convict(self, rank: int, clock: Clock, now: float) -> list[Finding]:
-        """`rank` has passed its limit: find the one to blame (R5)."""
-        holders = self._holders(rank, clock)
-        if not holders:
-            return [self._hang(rank, clock, now, None)]
-        over = [
-            (holder, expired)
-            for holder in holders
-            if (expired := self._expired(self._ranks[holder], now))
-        ]
-        if over:
-            return [self._hang(holder, expired, now, None) for holder, expired in over]
-        blamed = [holder for holder in holders if not self._has_limit(self._ranks[holder])]
-        return [self._hang(holder, clock, now, rank) for holder in blamed]
-
-    def _holders(self, rank: int, clock: Clock) -> list[int]:
-        """The ranks that hold `rank` up, if all it did for too long was wait."""
-        if clock.mechanism in (Mechanism.STOPPED, Mechanism.UNINTERRUPTIBLE):
-            return []
-        able = {other: it for other, it in self._ranks.items() if other != rank and not it.is_hung}
-        able = {
-            other: it
-            for other, it in able.items()
-            if it.view.has_given_sign and not it.view.is_over
-        }
-        return [
-            other for other, it in able.items() if self._is_held_by(self._ranks[rank], it, clock)
-        ]
-
-    def _has_limit(self, one: _Rank) -> bool:
-        """It has a limit, or was deliberately given none."""
-        return bool(self._clocks(one)) or any(
-            self.limits.is_unlimited_on_purpose(s.name) for s in one.view.sections
-        )
-
-    def _hang(self, rank: int, clock: Clock, now: float, blamed_by: int | None) -> Hung:
-        one = self._ranks[rank]
-        one.is_hung = True
-        held = [
-            other
-            for other, it in self._ranks.items()
-            if other != rank and self._is_held_by(it, one, clock)
-        ]
-        for other in held:
-            self._ranks[other].excused_at = now
-        waiting = tuple(
-            (o, section.name)
-            for o in held
-            for section in self._ranks[o].view.sections
-            if section.waits
-        )
-        why = "another rank waits for it: " if blamed_by is not None else ""
-        return Hung(rank, why + clock.told(now), clock, waiting, blamed_by)
-
-    def _is_held_by(self, waiter: _Rank, holder: _Rank, clock: Clock) -> bool:
-        since = waiter.view.waits_since
-        if since is None or holder.view.waits_since is not None:
-            return False
-        slack = clock.limit_s / 2  # their last waits ended at about one time
-        return holder.view.passed_at is None or holder.view.passed_at <= since + slack
+    def _expired_clock(self, rank: _Rank, now: float) -> Clock | None:
+        """Return the activity whose hard deadline has passed first, if any has passed."""
+        expired = [clock for clock in self._clocks(rank) if now >= self._hard_deadline(rank, clock)]
+        return min(expired, key=lambda clock: self._hard_deadline(rank, clock), default=None)
 
     def _forgive_own_lateness(self, now: float) -> None:
         if self._wake_at is not None and now - self._wake_at >= LATENESS_MIN_S:
-            self._pauses = [*self._pauses, (now, now - self._wake_at)][-PAUSES_MAX:]
+            self._pauses.append(_Pause(now, now - self._wake_at))
+            self._pauses = self._pauses[-PAUSES_MAX:]
         self._wake_at = None
 
-    def _forgiven(self, since: float) -> float:
-        return sum(length for over_at, length in self._pauses if over_at > since)
+    # ---- when to look
+
+    def _plan_look(self, rank: _Rank, now: float) -> None:
+        """Plan the next look for the rank's next deadline, or for when something new may be due."""
+        look_at = now + self._look_interval(rank)
+        clocks = self._clocks(rank)
+        for clock in clocks:
+            if (soft := self._soft_deadline(rank, clock)) > now:
+                look_at = min(look_at, soft)
+        look_at = max(look_at, now + LOOK_MIN_S)
+        # A hard deadline is met exactly, however soon it comes.
+        for clock in clocks:
+            if (hard := self._hard_deadline(rank, clock)) > now:
+                look_at = min(look_at, hard)
+        rank.look_at = look_at
+
+    def _look_interval(self, rank: _Rank) -> float:
+        """Return after how long an activity that begins now may need a look."""
+        policy = self._policy
+        share = LOOK_SUSPECT if rank.is_suspect else policy.soft_share
+        intervals = [LOOK_MAX_S]
+        if (shortest := self.limits.shortest()) is not None:
+            intervals.append(shortest * share)
+        # Only a look shows that a process is stopped, so its clock starts up to one interval late.
+        if policy.stopped_s is not None:
+            intervals.append(policy.stopped_s * LOOK_SUSPECT)
+        if policy.uninterruptible_s is not None:
+            intervals.append(policy.uninterruptible_s * share)
+        return min(intervals)
+
+    def _look_soon(self, now: float) -> None:
+        """Bring all looks forward, since the limits have changed."""
+        for rank in self._ranks.values():
+            rank.look_at = min(rank.look_at, now + LOOK_MIN_S)
+
+    # ---- who is suspect, and who hangs
+
+    def _update_suspicion(self, rank: _Rank, now: float) -> list[Finding]:
+        late = [clock for clock in self._clocks(rank) if now >= self._soft_deadline(rank, clock)]
+        if late and not rank.is_suspect:
+            rank.is_suspect = True
+            worst = min(late, key=lambda clock: self._hard_deadline(rank, clock))
+            return [Suspected(rank.number, worst.told(now), worst)]
+        if rank.is_suspect and not late:
+            rank.is_suspect = False
+            return [Cleared(rank.number, "it moves on")]
+        return []
+
+    def _find_hung(self, rank: _Rank, clock: Clock, now: float) -> list[Finding]:
+        """Find who is to blame that this rank has passed its limit (R5). It may be nobody yet."""
+        holders = self._holders(rank, clock)
+        if not holders:
+            return [self._declare_hung(rank, clock, now)]
+        overdue: list[Finding] = [
+            self._declare_hung(holder, own_clock, now)
+            for holder in holders
+            if (own_clock := self._expired_clock(holder, now)) is not None
+        ]
+        if overdue:
+            return overdue
+        unlimited = [holder for holder in holders if not self._has_limit(holder)]
+        return [self._declare_hung(holder, clock, now, rank.number) for holder in unlimited]
+
+    def _holders(self, waiter: _Rank, clock: Clock) -> list[_Rank]:
+        """Return the ranks that hold this one up, if all that it did for too long was to wait."""
+        if clock.mechanism in (Mechanism.STOPPED, Mechanism.UNINTERRUPTIBLE):
+            return []
+        others = [rank for rank in self._not_hung() if rank is not waiter]
+        active = [rank for rank in others if rank.view.has_given_sign and not rank.view.is_over]
+        return [rank for rank in active if _is_held_by(waiter, rank, clock)]
+
+    def _has_limit(self, rank: _Rank) -> bool:
+        """Return whether a limit of the rank runs, or it is in a section with none on purpose."""
+        if self._clocks(rank):
+            return True
+        names = (section.name for section in rank.view.sections)
+        return any(self.limits.is_unlimited_on_purpose(name) for name in names)
+
+    def _declare_hung(
+        self, rank: _Rank, clock: Clock, now: float, blamed_by: int | None = None
+    ) -> Hung:
+        """Mark the rank as hung, and start the time of the ranks again that it has held up."""
+        rank.is_hung = True
+        waiting: list[tuple[int, str]] = []
+        for other in self._ranks.values():
+            if other is not rank and _is_held_by(other, rank, clock):
+                other.excused_at = now
+                names = [section.name for section in other.view.sections if section.waits]
+                waiting += [(other.number, name) for name in names]
+        detail = clock.told(now)
+        if blamed_by is not None:
+            detail = f"another rank waits for it: {detail}"
+        return Hung(rank.number, detail, clock, tuple(waiting), blamed_by)
+
+
+def _is_held_by(waiter: _Rank, holder: _Rank, clock: Clock) -> bool:
+    """Return whether `waiter` waits, and `holder` has not arrived at that wait yet (R5)."""
+    since = waiter.view.waits_since
+    if since is None or holder.view.waits_since is not None:
+        return False
+    # Ranks come out of the same wait at only about the same time. So the holder may have left the
+    # wait before this one a little after the waiter began this one.
+    slack_s = clock.limit_s / 2
+    return holder.view.passed_at is None or holder.view.passed_at <= since + slack_s

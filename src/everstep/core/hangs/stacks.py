@@ -1,19 +1,24 @@
 """Reads stack traces: finds the user's own line, and tells whether a process waits for other ranks.
 
-faulthandler lists a process's threads from the youngest to the oldest, each from its innermost frame outwards.
+The traces are faulthandler's. It lists the threads of a process from the youngest to the oldest,
+so the main thread comes last. It lists each thread from its innermost frame outwards.
 """
 
 import re
 from collections.abc import Sequence
 
+# This is the folder of Everstep's own source.
 OURS = __file__.rpartition("/core/")[0]
 _LIBRARY = re.compile(
     rf"<frozen|.*/(site-packages|dist-packages|lib/python3[^/]*)/|{re.escape(OURS)}/"
 )
 _FRAME = re.compile(r'^  File "(?P<file>[^"]*)", line (?P<line>\d+) in (?P<function>.*)$')
-CHILDREN = "\nProcess "  # DataLoader workers, say: their stacks come after the rank's own
 _THREAD = re.compile(r"^(Current thread|Thread) ", re.MULTILINE)
-# Where a rank is that waits for others: in a collective, or in a backward pass that ends in one.
+# The stacks of a rank's children, such as DataLoader workers, follow its own under such headings.
+_CHILD = "Process "
+_CUT_MARK = "\n..."
+
+# A rank that waits for others stands in a collective, or in a backward pass that ends in one.
 _WAITS_IN_FILES = (
     "torch/distributed/",
     "torch/nn/parallel/distributed.py",
@@ -21,23 +26,37 @@ _WAITS_IN_FILES = (
     "everstep/monitor/client.py",
 )
 _WAITS_IN_FUNCTIONS = ("_engine_run_backward",)
+# These files only pass a call on.
 _PASSED_ON = ("torch/_ops.py", "torch/utils/_contextlib.py")
-_WRAPS = ("forward", "_run_ddp_forward")  # of DistributedDataParallel and its like
+# DistributedDataParallel and its like call the user's module in these functions.
+_WRAPS = ("forward", "_run_ddp_forward")
+
+
+def child_heading(pid: int) -> str:
+    """Return the line that stands before the stacks of a rank's child."""
+    return f"{_CHILD}{pid}, a child of it:\n"
+
+
+def _without_children(stacks: str) -> str:
+    return stacks.partition(f"\n{_CHILD}")[0]
 
 
 def own_line(places: Sequence[tuple[str, str]]) -> str:
-    """The first of these places that is in no library, as "train.py:48"; "" if there is none. Innermost first."""
-    return next(
-        (f"{file.rpartition('/')[2]}:{line}" for file, line in places if not _LIBRARY.match(file)),
-        "",
-    )
+    """Return the first place that is in no library, as "train.py:48", or "" if there is none.
+
+    Each place is a file and a line. The innermost one comes first.
+    """
+    for file, line in places:
+        if not _LIBRARY.match(file):
+            return f"{file.rpartition('/')[2]}:{line}"
+    return ""
 
 
 def main_thread(stacks: str) -> list[tuple[str, str, str]]:
-    """(file, line, function) of the rank's main thread, from the innermost frame outwards."""
+    """Return file, line and function of each frame of the rank's main thread, innermost first."""
     frames: list[tuple[str, str, str]] = []
-    for line in stacks.partition(CHILDREN)[0].splitlines():
-        if line.startswith(("Thread ", "Current thread ")):
+    for line in _without_children(stacks).splitlines():
+        if _THREAD.match(line):
             frames = []
         elif (found := _FRAME.match(line)) is not None:
             frames.append((found["file"], found["line"], found["function"]))
@@ -48,21 +67,23 @@ def cut(stacks: str, chars_max: int) -> str:
     """Shorten the stacks to `chars_max`: keep the main thread from its innermost frame outwards."""
     if len(stacks) <= chars_max:
         return stacks
-    of_rank = stacks.partition(CHILDREN)[0]
-    begins = [found.start() for found in _THREAD.finditer(of_rank)]
-    main = stacks[begins[-1] :] if begins else stacks
-    return main[: chars_max - 4] + "\n..."
+    thread_starts = [found.start() for found in _THREAD.finditer(_without_children(stacks))]
+    from_main = stacks[thread_starts[-1] :] if thread_starts else stacks
+    return from_main[: chars_max - len(_CUT_MARK)] + _CUT_MARK
 
 
 def waits_for_others(stacks: str) -> bool | None:
-    """None if the stacks do not tell."""
+    """Return whether the main thread waits for other ranks, or None if the stacks do not tell."""
     frames = main_thread(stacks)
     if not frames:
         return None
     for file, _, function in frames:
-        if ("/lib/python3" in file and "site-packages" not in file) or file.endswith(_PASSED_ON):
-            continue  # waits for whoever has called it
+        is_standard_library = "/lib/python3" in file and "site-packages" not in file
+        if is_standard_library or file.endswith(_PASSED_ON):
+            # Such code waits on behalf of its caller, so the caller's frame decides.
+            continue
         if function in _WRAPS:
-            return False  # what it wraps is a user's module, in C
+            # The thread is in the user's module. That has no frame, since it is written in C.
+            return False
         return any(part in file for part in _WAITS_IN_FILES) or function in _WAITS_IN_FUNCTIONS
     return False
