@@ -1,7 +1,7 @@
 """The longest interval of late, as a worker keeps it."""
 
 from everstep.core.hangs.limits import ENOUGH, WARM_UP, Observed
-from everstep.monitor.beats import WINDOW_NS, Track
+from everstep.monitor.track import WINDOW_NS, Track
 
 S = 1_000_000_000
 SOON = WARM_UP + ENOUGH

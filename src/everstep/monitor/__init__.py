@@ -1,6 +1,11 @@
-"""Rank monitoring: the worker's beats in a page of shared memory, and the agent's reader of it. No torch.
+"""The rank monitor: a worker writes heartbeats into shared memory, and its agent reads them.
 
-Names are loaded when they are used: every worker imports this package before its script begins.
+    in the worker    beats.py, sections.py, track.py, client.py, agent_pipe.py, error_file.py
+    between them     page.py, events.py, agent_notes.py, steps_file.py
+    in the agent     reader.py, watched_rank.py, page_reader.py, processes.py, ending.py
+
+Nothing here imports torch. The names below are loaded when they are first used, because every
+worker imports this package before its script begins.
 """
 
 import importlib
@@ -18,12 +23,15 @@ __all__ = [
     "WorkloadAction",
     "WorkloadControlRequest",
 ]
+_MODULE_OF = {
+    "RankMonitorClient": "everstep.monitor.client",
+    "RankMonitorClientError": "everstep.monitor.client",
+    "WorkloadAction": "everstep.monitor.events",
+    "WorkloadControlRequest": "everstep.monitor.events",
+}
 
 
 def __getattr__(name: str) -> object:
-    if name not in __all__:
+    if name not in _MODULE_OF:
         raise AttributeError(f"module 'everstep.monitor' has no attribute {name!r}")
-    return getattr(
-        importlib.import_module(f"everstep.monitor.{'client' if 'Client' in name else 'events'}"),
-        name,
-    )
+    return getattr(importlib.import_module(_MODULE_OF[name]), name)

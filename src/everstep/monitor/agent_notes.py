@@ -42,11 +42,14 @@ def was_shown_before(error: BaseException) -> bool:
         (frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)
     ]
     digest = zlib.crc32(ascii((type(error).__name__, lines)).encode())
+    marker = f"{agent_folder()}/{_SHOWN}{digest:08x}"
     try:
         with open(steps_file, "rb") as file:
-            if any(file.read()):  # its Manager has counted steps
-                return False
-        os.close(os.open(f"{agent_folder()}/{_SHOWN}{digest:08x}", os.O_CREAT | os.O_EXCL))
+            has_made_steps = any(file.read())
+        if has_made_steps:
+            return False
+        # Only the first worker with this exception can create the marker.
+        os.close(os.open(marker, os.O_CREAT | os.O_EXCL))
     except OSError as problem:
         return isinstance(problem, FileExistsError)
     return False

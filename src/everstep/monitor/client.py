@@ -1,8 +1,11 @@
-"""RankMonitorClient: the method names that users of NVIDIA's resiliency extension know.
+"""RankMonitorClient, with the method names that users of NVIDIA's resiliency extension know.
 
-Differences, all on purpose: it works without a monitor (it says so once), never blocks and never raises because of one;
-every open section counts; limits are learned without a call. Calculating is no collective: the agents compare what the
-ranks of a job saw.
+It differs from NVIDIA's client on purpose:
+
+- It works without a monitor, and warns of that once. It never blocks or raises because of one.
+- Every open section counts, not only the last one that was opened.
+- Limits are learned even if the script never asks to calculate them.
+- Calculating is no collective. The agent compares what the ranks of its node have calculated.
 """
 
 import dataclasses
@@ -10,21 +13,22 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from everstep import __version__
-from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Observed
+from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Observed, is_section
 from everstep.errors import EverstepError
-from everstep.monitor.beats import Beats, attach, here, say, tell
-from everstep.monitor.events import REASON_CHARS_MAX, WorkloadControlRequest
+from everstep.monitor.agent_pipe import tell_request, tell_timeouts
+from everstep.monitor.beats import Beats, attach, here, warn_once
+from everstep.monitor.events import WorkloadControlRequest
 
 STATE_VERSION = 1
 
 
 class RankMonitorClientError(EverstepError):
-    """It was used in a wrong order, or there is no interval to calculate from."""
+    """The client was used in a wrong order, has nothing to calculate from, or got a newer state."""
 
 
 @dataclasses.dataclass(frozen=True)
 class HeartbeatTimeouts:
-    """Seconds; None: no limit, or not calculated."""
+    """The limits of heartbeats, in seconds. None means that there is none, or none calculated."""
 
     initial: float | None = None
     subsequent: float | None = None
@@ -37,6 +41,8 @@ class HeartbeatTimeouts:
 
 @dataclasses.dataclass(frozen=True)
 class SectionTimeouts:
+    """The calculated limits of each section and of the time outside of them, in seconds."""
+
     section: Mapping[str, float | None] = dataclasses.field(default_factory=dict)
     out_of_section: float | None = None
     calculated_sections: frozenset[str] = frozenset()
@@ -55,7 +61,9 @@ class SectionTimeouts:
 
 
 class RankMonitorClient:
-    """`safety_factor`: by default that of the agent's settings.
+    """Sends a rank's heartbeats and sections to its agent, and calculates limits for them.
+
+    A calculated limit is `safety_factor` times the longest interval. The default is the agent's.
 
     `maximum` is given this rank's longest intervals when timeouts are calculated, and returns the
     largest of all ranks. `maximum_timeout_s` has no effect: no other rank is waited for.
@@ -77,21 +85,25 @@ class RankMonitorClient:
         self.is_initialized = False
 
     def init_workload_monitoring(self, num_warmup_iters: int | None = None) -> None:
-        """`num_warmup_iters` has no effect: the first 3 intervals of each kind are not learned from."""
+        """Ask the agent to watch this rank.
+
+        `num_warmup_iters` has no effect: the first 3 intervals of each kind are not learned from.
+        """
         del num_warmup_iters
         if self.is_initialized:
             raise RankMonitorClientError("RankMonitorClient is already initialized")
         self.is_initialized = True
         if not attach():
-            say(
-                "this process has no rank monitor: heartbeats and sections are noted, and nobody looks at them"
+            warn_once(
+                "this process has no rank monitor: heartbeats and sections are noted, and nobody "
+                "looks at them"
             )
         self._beats.say_over(False)
         if self._timeouts:
-            tell(timeouts=self._timeouts)
+            tell_timeouts(self._timeouts)
 
     def shutdown_workload_monitoring(self) -> None:
-        """This rank wants to be watched no more; its open sections are closed."""
+        """Close all open sections, and ask the agent to watch this rank no more."""
         if self.is_initialized:
             self._beats.end_all()
             self._beats.say_over(True)
@@ -101,11 +113,11 @@ class RankMonitorClient:
         self._beats.heartbeat()
 
     def start_section(self, section: str) -> None:
-        """Raises ConfigError when it is open on this thread already."""
+        """Open a section. Raises ConfigError if it is open on this thread already."""
         self._beats.start(section)
 
     def end_section(self, section: str) -> None:
-        """Raises ConfigError when it is not open."""
+        """Close a section. Raises ConfigError if it is not open."""
         self._beats.end(section)
 
     def end_all_sections(self) -> None:
@@ -117,13 +129,17 @@ class RankMonitorClient:
 
     @property
     def section_timeouts(self) -> SectionTimeouts:
-        sections = {key: limit for key, limit in self._timeouts.items() if not key.startswith("<")}
+        sections = {key: limit for key, limit in self._timeouts.items() if is_section(key)}
         return SectionTimeouts(
             sections, self._timeouts.get(OUTSIDE), frozenset(sections), OUTSIDE in self._timeouts
         )
 
     def calculate_and_set_hb_timeouts(self, skip_if_not_ready: bool = False) -> bool:
-        """False: not one interval yet, and `skip_if_not_ready`."""
+        """Calculate the limit between heartbeats from the intervals so far, and tell the agent.
+
+        If there is no interval yet, this raises RankMonitorClientError. With `skip_if_not_ready`
+        it returns False instead.
+        """
         return self._calculate([HEARTBEAT], skip_if_not_ready)
 
     def calculate_and_set_section_timeouts(
@@ -132,10 +148,15 @@ class RankMonitorClient:
         calc_out_of_section: bool = True,
         skip_if_not_ready: bool = False,
     ) -> bool:
-        """As above; by default for every section that this rank has been in."""
-        every = [key for key in self._beats.observed() if not key.startswith("<")]
+        """Calculate the limits of sections, by default of all that this rank has been in.
+
+        `skip_if_not_ready` and the result are as in `calculate_and_set_hb_timeouts`.
+        """
+        every = [key for key in self._beats.observed() if is_section(key)]
         keys = sorted(every if selected_sections is None else selected_sections)
-        return self._calculate([*keys, OUTSIDE] if calc_out_of_section else keys, skip_if_not_ready)
+        if calc_out_of_section:
+            keys.append(OUTSIDE)
+        return self._calculate(keys, skip_if_not_ready)
 
     def _calculate(self, keys: list[str], skip_if_not_ready: bool) -> bool:
         observed = self._beats.observed()
@@ -152,44 +173,48 @@ class RankMonitorClient:
             )
         factor = self._factor or self._beats.safety_factor or LimitPolicy().safety_factor
         for key in keys:
-            limit, before = factor * longest[key], self._timeouts.get(key)
+            limit = factor * longest[key]
+            # A limit that was calculated before moves only half of the way.
+            before = self._timeouts.get(key)
             self._timeouts[key] = limit if before is None else (limit + before) / 2
-        tell(timeouts=self._timeouts)
+        tell_timeouts(self._timeouts)
         return True
 
     def state_dict(self) -> dict[str, Any]:
-        """Plain JSON: calculated timeouts, and what was seen so far."""
-        observed = {key: one for key, one in self._beats.observed().items() if one.count}
+        """Return the calculated timeouts and the intervals seen so far, as plain JSON values."""
+        observed = {key: seen for key, seen in self._beats.observed().items() if seen.count}
         return {
             "version": STATE_VERSION,
             "timeouts": dict(self._timeouts),
-            "observed": {key: dataclasses.asdict(one) for key, one in observed.items()},
+            "observed": {key: dataclasses.asdict(seen) for key, seen in observed.items()},
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """At any time. What it holds counts as if this process had seen it."""
+        """Load a state, at any time. Its intervals count as if this process had seen them."""
         version = state.get("version")
         if isinstance(version, int) and version > STATE_VERSION:
             raise RankMonitorClientError(
                 f"this state has format {version}, so a newer release of Everstep wrote it; "
                 f"{__version__} reads formats up to {STATE_VERSION}. Install that release"
             )
-        if version != STATE_VERSION:  # NVIDIA's client has saved it, say
-            say("these timeouts are of another client, and are calculated anew")
+        if version != STATE_VERSION:
+            # Another client has saved this state, such as NVIDIA's.
+            warn_once("these timeouts are of another client, and are calculated anew")
             return
         self._timeouts = dict(state.get("timeouts", {}))
         observed = state.get("observed", {})
         self._beats.seed(
-            {key: Observed(one["count"], one["longest_s"]) for key, one in observed.items()}
+            {key: Observed(seen["count"], seen["longest_s"]) for key, seen in observed.items()}
         )
         if self.is_initialized and self._timeouts:
-            tell(timeouts=self._timeouts)
+            tell_timeouts(self._timeouts)
 
     def send_workload_control_request(self, req: WorkloadControlRequest) -> bool:
-        """At once. False where no launcher of ours hears it; said once."""
-        is_heard = tell(action=req.action.name, reason=req.description[:REASON_CHARS_MAX])
+        """Send a request to the agent at once. Return False, and warn once, if none hears it."""
+        is_heard = tell_request(req)
         if not is_heard:
-            say(
-                f"nobody hears the request {req.action.name}: this process was not started by `everstep run`"
+            warn_once(
+                f"nobody hears the request {req.action.name}: this process was not started by "
+                "`everstep run`"
             )
         return is_heard

@@ -1,7 +1,8 @@
-"""Writes the exception that ended a script to the file that torch's `@record` uses, before the script cleans up.
+"""Writes the exception that ends a script to the file that torch's `@record` uses.
 
-The agent that started the process reads it (launcher/report.py). Without an agent nothing is written. It imports next
-to nothing, since every worker needs it.
+This happens before the script cleans up. The agent that started the process reads the file
+(launcher/report.py). Without an agent nothing is written. This module imports next to nothing at
+its top, since every worker needs it.
 """
 
 import contextlib
@@ -13,49 +14,69 @@ from everstep.settings.worker_environment import error_path
 
 
 def write_error(error: BaseException | None, trace: TracebackType | None) -> None:
-    """Write the exception that ends the script. Call it again with more of its traceback, or for a later exception.
+    """Write the exception that ends the script.
 
-    The file's time stays that of the first call for an exception: the first rank that failed is the root cause.
+    It may be called again, with more of the traceback or for a later exception. The file's time
+    stays that of the first call for an exception, because the rank that failed first is the root
+    cause.
     """
     path = error_path()
     if error is None or not path or isinstance(error, KeyboardInterrupt) or not is_failure(error):
         return
-    if os.getpid() != os.getpgrp():  # a child of the script: a worker leads its process group
+    # A worker leads its process group. Any other process is a child of the script.
+    if os.getpid() != os.getpgrp():
         return
-    import json
     import traceback
 
-    raised_at = vars(error).setdefault("_everstep_raised_at", time.time_ns())
+    raised_at_ns = vars(error).setdefault("_everstep_raised_at", time.time_ns())
     stack = "".join(traceback.format_exception(type(error), error, trace))
-    # what the script exits for says more
+    # An exit code says little, so look for the reason for which the script exits.
     if isinstance(error, SystemExit) and isinstance(error.code, int):
         exit_only = "".join(traceback.format_exception(type(error), error, trace, chain=False))
         if said := _said_by_argparse(trace):
             stack = exit_only.replace(f"SystemExit: {error.code}", said)
         elif error.__context__ is not None:
             error = error.__context__
-            stack = f"{exit_only}\nIt exits because of this:\n{''.join(traceback.format_exception(error))}"
+            reason = "".join(traceback.format_exception(error))
+            stack = f"{exit_only}\nIt exits because of this:\n{reason}"
         elif os.path.exists(path):
+            # The exception that was written before says more.
             return
-    extra = {"py_callstack": stack, "timestamp": str(raised_at // 10**9)}
+    _write_file(path, error, stack, raised_at_ns)
+
+
+def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) -> None:
+    """Replace the file in one step, in torch's format."""
+    import json
+
+    extra = {"py_callstack": stack, "timestamp": str(raised_at_ns // 10**9)}
     content = {"message": {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}}
-    with contextlib.suppress(OSError):  # a full disk; the traceback is on stderr, too
-        with open(f"{path}.new", "w", encoding="utf-8") as file:
+    new_path = f"{path}.new"
+    # The disk may be full. The traceback is on stderr, too.
+    with contextlib.suppress(OSError):
+        with open(new_path, "w", encoding="utf-8") as file:
             json.dump(content, file)
-        os.utime(f"{path}.new", ns=(raised_at, raised_at))
-        os.replace(f"{path}.new", path)
+        os.utime(new_path, ns=(raised_at_ns, raised_at_ns))
+        os.replace(new_path, path)
 
 
 class Hang(Exception):
-    """Why a process was ended whose main thread stood still. Nobody raises it: it is written as if that thread had."""
+    """Says why a process was ended whose main thread stood still.
+
+    Nobody raises it. It is written to the error file as if the main thread had raised it.
+    """
 
 
 def write_hang(why: str) -> None:
-    """Write where the main thread stands, as if the script ended there. Another thread, before it ends the process."""
+    """Write where the main thread stands, as if the script had ended there.
+
+    Another thread calls this, just before it ends the process.
+    """
     import sys
     import threading
 
-    frame, trace = sys._current_frames().get(threading.main_thread().ident or 0), None
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    trace = None
     while frame is not None:
         trace = TracebackType(trace, frame, max(0, frame.f_lasti), frame.f_lineno or 0)
         frame = frame.f_back
@@ -63,32 +84,39 @@ def write_hang(why: str) -> None:
 
 
 def forget_error() -> None:
-    """The script has caught the exception and goes on."""
+    """Remove the file, since the script has caught the exception and goes on."""
     with contextlib.suppress(OSError):
         os.unlink(error_path())
 
 
 def handled_error() -> BaseException | None:
-    """The exception that the main thread is handling in an `except` or `finally`. Any thread."""
+    """Return the exception that the main thread is handling in an `except` or a `finally`.
+
+    Any thread may call this.
+    """
     import sys
     import threading
 
     found = sys._current_exceptions().get(threading.main_thread().ident or 0)
-    return found[1] if isinstance(found, tuple) else found  # before Python 3.12: as sys.exc_info()
+    # Before Python 3.12 this is a tuple like that of sys.exc_info().
+    return found[1] if isinstance(found, tuple) else found
 
 
 def _said_by_argparse(trace: TracebackType | None) -> str:
-    """argparse prints an error and raises a bare SystemExit(2). This finds the printed text."""
-    while trace is not None and trace.tb_next is not None:
+    """Return the error that argparse has printed, if it has raised this SystemExit, or else "".
+
+    The exception has only the exit code. The text is a local variable of the innermost frame.
+    """
+    if trace is None:
+        return ""
+    while trace.tb_next is not None:
         trace = trace.tb_next
-    is_argparse = trace is not None and trace.tb_frame.f_globals.get("__name__") == "argparse"
-    return (
-        str(trace.tb_frame.f_locals.get("message") or "")
-        if trace is not None and is_argparse
-        else ""
-    )
+    frame = trace.tb_frame
+    if frame.f_globals.get("__name__") != "argparse":
+        return ""
+    return str(frame.f_locals.get("message") or "")
 
 
 def is_failure(error: BaseException) -> bool:
-    """Whether a process that ends with this exception has another exit code than 0."""
+    """Return whether a process that ends with this exception has another exit code than 0."""
     return not isinstance(error, SystemExit) or error.code not in (None, 0)

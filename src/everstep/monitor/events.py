@@ -1,4 +1,7 @@
-"""What scripts ask of their launcher, and what the monitor tells its agent beside core/hangs/hang.py's findings."""
+"""What scripts ask of their agent, and what the monitor tells the agent.
+
+The monitor also passes on the findings Suspected and Cleared of core/hangs/hang.py.
+"""
 
 import enum
 
@@ -11,65 +14,75 @@ REASON_CHARS_MAX = 1000
 
 
 class WorkloadAction(enum.Enum):
-    """Sorted by how much it changes. Names and values are those that users of NVIDIA's launcher know."""
+    """What a script may ask of its launcher, from the mildest request to the most drastic one.
 
-    Continue = 0  # go on as usual
-    ExcludeThisNode = 1  # this node leaves the job, and stays out until `everstep nodes admit`
-    ShutdownWorkload = 2  # the whole job ends, and nothing is restarted
+    The names and values are those that users of NVIDIA's launcher know.
+    """
+
+    # Everything goes on as usual.
+    Continue = 0
+    # This node leaves the job, and stays out until `everstep nodes admit`.
+    ExcludeThisNode = 1
+    # The whole job ends, and nothing is restarted.
+    ShutdownWorkload = 2
 
 
 class WorkloadControlRequest(msgspec.Struct, frozen=True):
+    """A script's request to its launcher, with the reason for people."""
+
     action: WorkloadAction
     description: str = ""
 
 
-class RankHung(Finding, frozen=True):
-    """Past its hard deadline; the termination signal is on its way to its process group.
+class ControlRequested(Finding, frozen=True):
+    """The rank's script has sent a request. `detail` is the reason that it gave."""
 
-    `culprit`: the rank that the others wait for, where it can be told; `waiting`: who waits, and where; `stacks`: of
-    this rank (and its children) and of others that were looked at.
-    """
+    action: WorkloadAction
+
+
+class RankHung(Finding, frozen=True):
+    """The rank has passed its hard deadline, and is being ended."""
 
     clock: Clock
+    # The others wait for this rank. It is None if that cannot be told.
     culprit: int | None
+    # These ranks wait. Each comes with where it does.
     waiting: tuple[tuple[int, str], ...]
+    # These are the stacks of this rank with its children, and of other ranks that were looked at.
     stacks: dict[int, str]
+    # This signal goes to the rank's process group.
     signal: int
+    # People know the ranks by these names.
     names: dict[int, str]
 
     @property
     def cause(self) -> str:
-        at = self._line_of(self.rank)
-        return f"hangs at {at}: {self.detail}" if at else f"hangs: {self.detail}"
-
-    def _line_of(self, rank: int) -> str:
-        """Where its main thread is: the script's own line, "train.py:48"; "" when it cannot be told."""
-        return own_line([(file, line) for file, line, _ in main_thread(self.stacks.get(rank, ""))])
+        """Say for people why the rank was ended."""
+        line = self._line_of(self.rank)
+        return f"hangs at {line}: {self.detail}" if line else f"hangs: {self.detail}"
 
     def report(self) -> str:
-        """For the rank's log."""
+        """Return the text for the rank's log: the cause, who waits for whom, and the stacks."""
         name = self.names[self.rank]
-        lines = [f"everstep: {name} {self.cause}"]
+        parts = [f"{name} {self.cause}"]
         if self.culprit == self.rank:
-            lines.append(f"everstep: the others wait for {name}")
+            parts.append(f"the others wait for {name}")
         elif self.culprit is not None:
-            at = self._line_of(self.culprit)
-            where = "which is where the trouble is" + (f": at {at}" if at else "")
-            lines.append(f"everstep: it waits for {self.names[self.culprit]}, {where}")
-        lines += [f"everstep: {self.names[rank]} waits in {where}" for rank, where in self.waiting]
+            blame = f"it waits for {self.names[self.culprit]}, which is where the trouble is"
+            line = self._line_of(self.culprit)
+            parts.append(f"{blame}: at {line}" if line else blame)
+        for rank, where in self.waiting:
+            parts.append(f"{self.names[rank]} waits in {where}")
         if not self.stacks.get(self.rank):
-            lines.append(
-                "everstep: no stacks: its process could not show them (it is not Python, or just begins)"
+            parts.append(
+                "no stacks: its process could not show them (it is not Python, or just begins)"
             )
-        lines += [
-            f"everstep: stacks of {self.names[rank]}:\n{text.rstrip()}"
-            for rank, text in self.stacks.items()
-            if text
-        ]
-        return "\n".join(lines) + "\n"
+        for rank, text in self.stacks.items():
+            if text:
+                parts.append(f"stacks of {self.names[rank]}:\n{text.rstrip()}")
+        return "".join(f"everstep: {part}\n" for part in parts)
 
-
-class ControlRequested(Finding, frozen=True):
-    """`detail` is the reason that the script gave."""
-
-    action: WorkloadAction
+    def _line_of(self, rank: int) -> str:
+        """Return the script's line at which a rank's main thread is, as "train.py:48", if known."""
+        frames = main_thread(self.stacks.get(rank, ""))
+        return own_line([(file, line) for file, line, _ in frames])

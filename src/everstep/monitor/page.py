@@ -1,11 +1,11 @@
-"""The page that a worker writes and its agent reads: what is where.
+"""The layout of the page of shared memory that a worker writes and its agent reads.
 
-Every fact is one aligned 64-bit word, stored and loaded in one piece, so no reader ever sees half of it, and no lock or
-sequence is needed. A section's word says both whether it is open and since when: `nanoseconds << 1 | is_open`. A row
-belongs to one name on one thread, and its name is written before the row is counted.
+    a header of 64 words | ROWS_MAX rows of 16 words | from STACKS_OFFSET on: the worker's stacks
 
-    words 0..63: header | ROWS_MAX rows of 16 words | from STACKS_OFFSET on: stacks
+Every fact is one aligned 64-bit word, which is stored and loaded in one piece. So no reader ever
+sees half of a fact, and no lock or sequence number is needed.
 
+A row belongs to one section's name on one thread. Its name is written before the row is counted.
 Times are nanoseconds of the monotonic clock, which all processes of a host share.
 """
 
@@ -18,46 +18,92 @@ import signal
 
 from everstep.settings.worker_environment import monitor_paths
 
-# Real-time, so that no script or scheduler means anything by it; glibc keeps the first two for itself.
+# The agent asks for stacks with this signal. It is a real-time signal, so that no script or
+# scheduler means anything by it. glibc keeps the first two of those for itself.
 STACKS_SIGNAL = signal.SIGRTMIN + 6
-STACKS_OFFSET = 65536  # of the page's file: a multiple of every page size of the kernel
+# The stacks begin at this byte of the page's file. It is a multiple of every kernel's page size.
+STACKS_OFFSET = 65536
 MAGIC = 0x3330455041475645  # "EVGAPE03"
-# Words of the header.
-W_MAGIC, W_PID, W_ROWS, W_FLAGS = 0, 1, 2, 3
-W_BEAT, W_BEAT_COUNT, W_BEAT_LONGEST = 4, 5, 6
-W_OUT_COUNT, W_OUT_LONGEST = 8, 9
-W_FACTOR = 13  # the agent's safety factor, in millionths
-# it runs a restartable function that ends within so long; the agent asks for that
-W_ENDS_MS, W_ASKED = 14, 15
-FACTOR_UNIT = 1_000_000
-FLAG_OVER = 1  # watch me no more
 
-ROWS = 64
+# ---- the words of the header
+
+W_MAGIC = 0
+# This process writes the page.
+W_PID = 1
+# This many rows are in use.
+W_ROWS = 2
+W_FLAGS = 3
+# The last heartbeat came at this instant.
+W_BEAT = 4
+# These are the count and the longest of the intervals between heartbeats (track.py).
+W_BEAT_COUNT = 5
+W_BEAT_LONGEST = 6
+# These are the same for the intervals outside of all sections.
+W_OUT_COUNT = 8
+W_OUT_LONGEST = 9
+# The agent writes its safety factor here, multiplied by FACTOR_UNIT.
+W_FACTOR = 13
+# While the worker runs a restartable function, it can end a call within this many milliseconds.
+W_ENDS_MS = 14
+# The agent sets this to ask for the end of that call. The worker clears it when it has obeyed.
+W_ASKED = 15
+HEADER_WORDS = 64
+
+FACTOR_UNIT = 1_000_000
+# This bit of W_FLAGS says that the script wants to be watched no more.
+FLAG_OVER = 1
+
+# ---- the words of a row
+
+# This is `nanoseconds << 1 | is_open`: whether the section is open, and since when it is or is not.
+# It is 0 for a section that has not been used.
+R_SECTION = 0
+R_THREAD = 1
+R_FLAGS = 2
+# These are the count and the longest of the section's intervals.
+R_COUNT = 3
+R_LONGEST = 4
+# This is the length of the name, which fills the rest of the row.
+R_NAME_BYTES = 5
+R_NAME = 6
 ROW_WORDS = 16
-ROWS_MAX = 508
-# So many rows have a section's name. Each of the next ones stands for all further sections of one
-# thread. The very last row is never counted, and takes what nobody is to read.
-NAMES_MAX = 500
-# Words of a row.
-R_SECTION, R_THREAD, R_FLAGS, R_COUNT, R_LONGEST, R_NAME_BYTES, R_NAME = 0, 1, 2, 3, 4, 5, 6
-# warm: this process has had the first ones
-FLAG_WAITS, FLAG_MIXED, FLAG_WARM, FLAG_JUDGED = 1, 2, 4, 8
 NAME_BYTES_MAX = 8 * (ROW_WORDS - R_NAME)
 
-WORDS = ROWS + ROWS_MAX * ROW_WORDS
+# These are the bits of R_FLAGS. `Beats.describe` explains three of them. FLAG_WARM says that this
+# process has had its first few sections of this name, which may take much longer than the rest.
+FLAG_WAITS = 1
+FLAG_MIXED = 2
+FLAG_WARM = 4
+FLAG_JUDGED = 8
+
+# The first NAMES_MAX rows have a section's name. Each of the next ones stands for all further
+# sections of one thread. The very last row is never counted, and takes what nobody is to read.
+NAMES_MAX = 500
+ROWS_MAX = 508
+
+WORDS = HEADER_WORDS + ROWS_MAX * ROW_WORDS
+UNCOUNTED_ROW_START = WORDS - ROW_WORDS
 PAGE_BYTES = 8 * WORDS
 assert PAGE_BYTES <= STACKS_OFFSET
 
 Words = memoryview
 
 
+def row_start(row: int) -> int:
+    """Return the index of a row's first word."""
+    return HEADER_WORDS + row * ROW_WORDS
+
+
 def blank() -> Words:
-    """One that nobody reads: so that a worker without an agent does what every worker does."""
+    """Return a page that nobody reads, so that a worker without an agent runs the same code."""
     return memoryview(bytearray(PAGE_BYTES)).cast("Q")
 
 
 def new_page(safety_factor: float = 0.0) -> tuple[int, Words]:
-    """The agent's side: a file without a name that lives as long as somebody has it open, and a mapping of it."""
+    """Make a page in the agent, and return its file and its mapping.
+
+    The file has no name, and lives as long as somebody has it open.
+    """
     fd = os.memfd_create("everstep-monitor", os.MFD_CLOEXEC)
     os.ftruncate(fd, STACKS_OFFSET)
     words = _map(fd)
@@ -67,7 +113,7 @@ def new_page(safety_factor: float = 0.0) -> tuple[int, Words]:
 
 
 def open_page(path: str) -> Words:
-    """The worker's side. Raises OSError, and ValueError for a file that is too short."""
+    """Map the agent's page in a worker. Raises OSError, or ValueError if the file is too short."""
     with open(path, "r+b") as file:
         words = _map(file.fileno())
     if words[W_MAGIC] != MAGIC:
@@ -80,30 +126,32 @@ def _map(fd: int) -> Words:
 
 
 def write_name(words: Words, row: int, name: str) -> None:
-    at = ROWS + row * ROW_WORDS
+    start = row_start(row)
     data = name.encode()[:NAME_BYTES_MAX]
     padded = data.ljust(NAME_BYTES_MAX, b"\0")
-    words[at + R_NAME : at + ROW_WORDS] = memoryview(padded).cast("Q")
-    words[at + R_NAME_BYTES] = len(data)
+    words[start + R_NAME : start + ROW_WORDS] = memoryview(padded).cast("Q")
+    words[start + R_NAME_BYTES] = len(data)
 
 
 def read_name(words: Words, row: int) -> str:
-    at = ROWS + row * ROW_WORDS
-    length = min(words[at + R_NAME_BYTES], NAME_BYTES_MAX)
-    return words[at + R_NAME : at + ROW_WORDS].tobytes()[:length].decode(errors="replace")
+    start = row_start(row)
+    length = min(words[start + R_NAME_BYTES], NAME_BYTES_MAX)
+    padded = words[start + R_NAME : start + ROW_WORDS].tobytes()
+    return padded[:length].decode(errors="replace")
 
 
-@functools.cache  # once
+@functools.cache  # It runs only once.
 def show_stacks_on_request() -> None:
-    """All threads' stacks, whenever STACKS_SIGNAL comes. Where there is no monitor, or it is gone, nothing.
+    """Have all threads' stacks written behind the page whenever STACKS_SIGNAL comes.
 
-    The agent's own starter calls this before the script's first line, for a hang in an import; else beats.py does.
+    The agent's starter calls this before the script's first line, so that a hang in an import shows
+    its stacks, too. In other processes beats.py calls it. Without a monitor it does nothing.
     """
     paths = monitor_paths()
     if paths is None:
         return
-    # Without it a hang shows no stacks, and is ended all the same.
+    page_path, _ = paths
+    # If this fails, a hang shows no stacks, but is ended all the same.
     with contextlib.suppress(OSError, ValueError, RuntimeError):
-        # what comes before is the page
-        fd = os.open(paths[0], os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
+        fd = os.open(page_path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
         faulthandler.register(STACKS_SIGNAL, file=fd, all_threads=True, chain=False)

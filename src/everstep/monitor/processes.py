@@ -1,8 +1,10 @@
-"""What /proc says of a rank's process and of those that it started; and their Python stacks.
+"""Reads what /proc says of a rank's process and its children, and takes their Python stacks.
 
-faulthandler writes these, in a signal handler: C code, which needs no GIL. The rank's process and its forked children
-(DataLoader workers) write into the file behind the page. When a dump has ended the kernel says: something was written,
-the signal waits no more, and no thread blocks it that did not before.
+On a signal, faulthandler writes the stacks. Its handler is C code, which needs no GIL. The rank's
+process and its forked children, such as DataLoader workers, all append to the file of the page.
+
+Nothing announces that a dump is complete, so /proc has to show it: something was written, the
+signal is not pending any more, and no thread blocks the signal that did not do so before.
 """
 
 import contextlib
@@ -13,26 +15,41 @@ from collections.abc import Sequence
 
 import msgspec
 
+from everstep.core.hangs.stacks import child_heading
 from everstep.monitor.page import STACKS_OFFSET, STACKS_SIGNAL
 
+# A dump that is under way is looked at this often.
 LOOK_S = 0.001
-# longer, for a process that would show its stacks, if only it were given a processor
+# A process that would show its stacks if only it got a processor has this much more time.
 STARVED_S = 0.8
 CHILDREN_MAX = 16
 TEXT_BYTES_MAX = 1 << 20
+# A process in one of these states has ended.
 GONE = ("", "Z", "X")
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
+# These are positions in what `stat` returns.
+_STATE = 0
+_GROUP = 2
+_USER_TICKS = 11
+_KERNEL_TICKS = 12
+
 
 class Process(msgspec.Struct, frozen=True):
+    """What /proc says of one process."""
+
     pid: int
-    state: str  # "" when it is gone
+    # This is a letter such as R, S, D or T. It is "" if the process is gone.
+    state: str
     group: int
     cpu_s: float
 
 
 def stat(path: str) -> list[str]:
-    """Of /proc/PID/stat, or a thread's, what comes after the name: state, parent, group, session. [] if it is gone."""
+    """Return the fields after the name in the `stat` file of a process or thread.
+
+    They begin with state, parent, group and session. The list is empty if the process is gone.
+    """
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             return file.read().rpartition(")")[2].split()
@@ -44,35 +61,40 @@ def process(pid: int) -> Process:
     fields = stat(f"/proc/{pid}/stat")
     if not fields:
         return Process(pid, "", 0, 0.0)
-    return Process(
-        pid, fields[0], int(fields[2]), (int(fields[11]) + int(fields[12])) / _TICKS_PER_S
-    )
+    ticks = int(fields[_USER_TICKS]) + int(fields[_KERNEL_TICKS])
+    return Process(pid, fields[_STATE], int(fields[_GROUP]), ticks / _TICKS_PER_S)
 
 
 def in_group(group: int) -> list[int]:
-    """Every process of a group, the oldest first."""
+    """Return the pids of a process group, the lowest first. That is usually the oldest."""
     pids = sorted(int(name) for name in os.listdir("/proc") if name.isdecimal())
     return [pid for pid in pids if process(pid).group == group]
 
 
 def blocking(pid: int, signal_number: int) -> frozenset[int]:
-    """Threads that block the signal now."""
+    """Return the threads of a process that block the signal now."""
     try:
         threads = [int(name) for name in os.listdir(f"/proc/{pid}/task")]
     except OSError:
         return frozenset()
     return frozenset(
-        t for t in threads if has_signal(f"/proc/{pid}/task/{t}/status", "SigBlk", signal_number)
+        thread
+        for thread in threads
+        if has_signal(f"/proc/{pid}/task/{thread}/status", "SigBlk", signal_number)
     )
 
 
 def has_signal(path: str, name: str, signal_number: int) -> bool:
-    """Whether it is in that mask of a status file; not if that is gone."""
+    """Return whether the signal is in the mask `name` of a `status` file, or False if it is gone.
+
+    The mask's line looks like "SigBlk: 0000000000010000". Its lowest bit is signal 1.
+    """
     try:
         with open(path, "rb") as file:
             text = file.read()
-        at = text.index(name.encode())
-        return int(text[at:].split(None, 2)[1], 16) >> (signal_number - 1) & 1 == 1
+        from_name = text[text.index(name.encode()) :]
+        mask = int(from_name.split(maxsplit=2)[1], 16)
+        return bool(mask & (1 << (signal_number - 1)))
     except (OSError, ValueError, IndexError):
         return False
 
@@ -81,44 +103,54 @@ def has_signal(path: str, name: str, signal_number: int) -> bool:
 
 
 class StackSource(msgspec.Struct, frozen=True):
-    """A rank's process, and the file that it writes to."""
+    """A rank's process, and the file that it writes its stacks to."""
 
     pid: int
     fd: int
 
 
-def dump(source: StackSource, deadline: float) -> str:
-    """Of the rank and then of its children, until `deadline` on the monotonic clock. Empty when it cannot say.
+class _Asked(StackSource, frozen=True):
+    """A process that was sent the signal."""
 
-    STARVED_S later at most on a machine so busy that the rank has not run since.
+    # Its stacks begin at this byte of the file.
+    from_byte: int
+    # These threads had blocked the signal before it was sent.
+    blocked_before: frozenset[int]
+
+
+def dump(source: StackSource, deadline: float) -> str:
+    """Return the stacks of a rank and then those of its children, or "" if it shows none.
+
+    This returns by `deadline`, on the monotonic clock. If the machine is so busy that the rank has
+    not run by then, it returns up to STARVED_S later.
     """
     text = _await(_ask(source.pid, source.fd), deadline, STARVED_S)
-    children = [pid for pid in in_group(process(source.pid).group) if pid != source.pid][
-        :CHILDREN_MAX
-    ]
-    for pid in children:
-        if time.monotonic() < deadline and (more := _await(_ask(pid, source.fd), deadline)):
-            text += f"Process {pid}, a child of it:\n{more}"
+    group = in_group(process(source.pid).group)
+    children = [pid for pid in group if pid != source.pid]
+    for pid in children[:CHILDREN_MAX]:
+        if time.monotonic() >= deadline:
+            break
+        if stacks := _await(_ask(pid, source.fd), deadline):
+            text += child_heading(pid) + stacks
     return text
 
 
 def dump_all(sources: Sequence[StackSource], deadline: float) -> list[str]:
-    """Of several ranks at once, without their children."""
-    asked = [_ask(source.pid, source.fd) for source in sources]
-    return [_await(one, deadline) for one in asked]
-
-
-class _Asked(StackSource, frozen=True):
-    from_byte: int
-    blocked_before: frozenset[int]
+    """Ask several ranks at once for their stacks, and return them. Children are left out."""
+    all_asked = [_ask(source.pid, source.fd) for source in sources]
+    return [_await(asked, deadline) for asked in all_asked]
 
 
 def _ask(pid: int, fd: int) -> _Asked | None:
+    """Send the signal. Return None if the process is gone, or cannot show its stacks."""
     if not has_signal(f"/proc/{pid}/status", "SigCgt", STACKS_SIGNAL):
-        return None  # it would end the process: no client runs in it (yet)
-    asked = _Asked(pid, fd, max(os.fstat(fd).st_size, STACKS_OFFSET), blocking(pid, STACKS_SIGNAL))
+        # The process has no handler, or none yet, so the signal would end it.
+        return None
+    from_byte = max(os.fstat(fd).st_size, STACKS_OFFSET)
+    asked = _Asked(pid, fd, from_byte, blocking(pid, STACKS_SIGNAL))
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, STACKS_SIGNAL)
+        # A stopped process handles no signal until it is continued.
         if process(pid).state == "T":
             os.kill(pid, signal.SIGCONT)
         return asked
@@ -126,28 +158,32 @@ def _ask(pid: int, fd: int) -> _Asked | None:
 
 
 def _await(asked: _Asked | None, deadline: float, starved_s: float = 0.0) -> str:
+    """Wait for the stacks, and return as much of them as was written in time.
+
+    A process that is runnable at the deadline only lacks a processor. It gets `starved_s` more.
+    """
     if asked is None:
         return ""
     while _is_unfinished(asked):
         now = time.monotonic()
         if now >= deadline + starved_s or (now >= deadline and process(asked.pid).state != "R"):
             break
-        time.sleep(LOOK_S)  # nothing sends an event
-    return os.pread(asked.fd, min(_written(asked), TEXT_BYTES_MAX), asked.from_byte).decode(
-        errors="replace"
-    )
+        time.sleep(LOOK_S)
+    length = min(_bytes_written(asked), TEXT_BYTES_MAX)
+    return os.pread(asked.fd, length, asked.from_byte).decode(errors="replace")
 
 
 def _is_unfinished(asked: _Asked) -> bool:
-    """While the signal waits, or a thread is in its handler, which blocks it. And until something is written: the
-    kernel takes a signal off its list just before its handler blocks it.
-    """
-    if has_signal(f"/proc/{asked.pid}/status", "ShdPnd", STACKS_SIGNAL):
+    is_pending = has_signal(f"/proc/{asked.pid}/status", "ShdPnd", STACKS_SIGNAL)
+    if is_pending:
         return True
-    if not blocking(asked.pid, STACKS_SIGNAL) <= asked.blocked_before:
+    # A thread blocks the signal while it runs the handler.
+    if blocking(asked.pid, STACKS_SIGNAL) - asked.blocked_before:
         return True
-    return not _written(asked) and process(asked.pid).state not in GONE
+    # The kernel takes a signal off the pending ones just before the thread blocks it. In that
+    # moment neither mask shows it, but nothing is written yet.
+    return not _bytes_written(asked) and process(asked.pid).state not in GONE
 
 
-def _written(asked: _Asked) -> int:
+def _bytes_written(asked: _Asked) -> int:
     return max(os.fstat(asked.fd).st_size - asked.from_byte, 0)

@@ -1,0 +1,63 @@
+"""Tells the agent what does not fit into the page: calculated limits, and a script's requests.
+
+All workers of a node write into one pipe, and reader.py reads it. Each line is one JSON object:
+
+    {"pid": 12, "timeouts": {"step": 30.0}}                  These limits replace the earlier ones.
+    {"pid": 12, "timeouts": {"save": 90.0}, "adds": true}    These limits join the earlier ones.
+    {"pid": 12, "action": "ExcludeThisNode", "reason": "..."}
+
+No line may be longer than PIPE_BUF, since only so much goes into a pipe whole or not at all.
+"""
+
+import json
+import os
+import select
+from collections.abc import Mapping
+
+from everstep.monitor.beats import attach, warn_once
+from everstep.monitor.events import REASON_CHARS_MAX, WorkloadControlRequest
+
+# This many limits fit into one line, whatever their names are.
+LIMITS_A_LINE = 7
+
+
+def tell_timeouts(timeouts: Mapping[str, float | None]) -> bool:
+    """Send all limits that the script has calculated. Return whether the agent got them."""
+    whole = _line(timeouts=dict(timeouts))
+    if len(whole) <= select.PIPE_BUF:
+        return _write([whole])
+    limits = list(timeouts.items())
+    lines = [
+        _line(timeouts=dict(limits[first : first + LIMITS_A_LINE]), adds=first > 0)
+        for first in range(0, len(limits), LIMITS_A_LINE)
+    ]
+    return _write(lines)
+
+
+def tell_request(request: WorkloadControlRequest) -> bool:
+    """Send a request of the script. Return whether the agent got it."""
+    reason = request.description[:REASON_CHARS_MAX]
+    return _write([_line(action=request.action.name, reason=reason)])
+
+
+def _line(**fields: object) -> bytes:
+    text = json.dumps({"pid": os.getpid(), **fields}, ensure_ascii=False)
+    return f"{text}\n".encode(errors="replace")
+
+
+def _write(lines: list[bytes]) -> bool:
+    """Write the lines without ever blocking. Return whether all of them were written."""
+    pipe_path = attach()
+    if not pipe_path:
+        return False
+    try:
+        fd = os.open(pipe_path, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        with open(fd, "wb", buffering=0) as pipe:
+            for line in lines:
+                if len(line) > select.PIPE_BUF or pipe.write(line) != len(line):
+                    return False
+    except OSError as error:
+        text = f"the agent does not answer ({error}); nothing watches this process"
+        warn_once(text, topic="no pipe")
+        return False
+    return True

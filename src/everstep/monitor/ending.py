@@ -1,0 +1,150 @@
+"""Ends a rank that hangs: takes the stacks, works out who is to blame, and sends the signals.
+
+A rank that runs a restartable function (inprocess/) is first asked to end that call. It is killed
+only if it does not.
+"""
+
+import contextlib
+import os
+import signal
+import time
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from everstep.core.hangs.hang import Hung
+from everstep.core.hangs.stacks import waits_for_others
+from everstep.monitor.events import RankHung
+from everstep.monitor.processes import dump, dump_all
+from everstep.monitor.watched_rank import WatchedRank
+
+# The rank that hangs has this long to show its stacks, which usually takes a few milliseconds. It
+# has longer if it gets no processor (STARVED_S in processes.py).
+DUMP_S = 0.2
+# At most OTHERS_MAX other ranks show their stacks, too. Together they have this long.
+DUMP_OTHERS_S = 0.02
+OTHERS_MAX = 16
+# A restartable function may take this long to hear that it is to end.
+ASKED_S = 2.0
+
+
+class _Kill(NamedTuple):
+    """A rank that gets SIGKILL at this instant, unless it has ended or obeyed by then."""
+
+    at: float
+    watched: WatchedRank
+
+
+class Ending:
+    """The ranks that are being ended. Hold the monitor's lock, except for `write_reports`."""
+
+    def __init__(self, termination_signal: int, kill_after_s: float) -> None:
+        self._signal = termination_signal
+        self._kill_after_s = kill_after_s
+        self._kills: dict[int, _Kill] = {}
+        # Each report waits here with a descriptor of its own for the log that it goes to.
+        self._unwritten: list[tuple[int, str]] = []
+
+    def end(self, hung: Hung, ranks: Mapping[int, WatchedRank]) -> RankHung:
+        """Begin to end the rank that hangs, and return what was found out about it."""
+        watched = ranks[hung.rank]
+        stacks = _take_stacks(hung.rank, ranks)
+        culprit, waiting = _blame(hung, stacks)
+        event = RankHung(
+            hung.rank,
+            hung.detail,
+            clock=hung.clock,
+            culprit=culprit,
+            waiting=waiting,
+            stacks=stacks,
+            signal=self._signal,
+            names={number: rank.name for number, rank in ranks.items()},
+        )
+        watched.process.why_ended = event.cause
+        if watched.log_fd is not None:
+            with contextlib.suppress(OSError):
+                self._unwritten.append((os.dup(watched.log_fd), event.report()))
+        call_ends_in_s = watched.reader.ask_to_end()
+        if call_ends_in_s is None:
+            _signal(watched, self._signal)
+            wait_s = self._kill_after_s
+        else:
+            wait_s = call_ends_in_s + ASKED_S
+        _signal(watched, signal.SIGCONT)
+        self._kills[hung.rank] = _Kill(time.monotonic() + wait_s, watched)
+        return event
+
+    def next_deadline(self) -> float | None:
+        return min((kill.at for kill in self._kills.values()), default=None)
+
+    def tick(self, now: float) -> list[int]:
+        """Kill the ranks whose time is up. Return those that live on, having ended their call."""
+        obeyed = []
+        for rank, kill in list(self._kills.items()):
+            if now < kill.at:
+                continue
+            del self._kills[rank]
+            if kill.watched.reader.has_ended_function:
+                kill.watched.process.why_ended = ""
+                obeyed.append(rank)
+            else:
+                _signal(kill.watched, signal.SIGKILL)
+        return obeyed
+
+    def forget(self, rank: int) -> None:
+        """Forget a rank whose process has ended."""
+        kill = self._kills.pop(rank, None)
+        if kill is not None and kill.watched.reader.has_ended_function:
+            # The rank had obeyed, so it has died of something that came later.
+            kill.watched.process.why_ended = ""
+
+    def write_reports(self) -> None:
+        """Write the reports into the ranks' logs.
+
+        This comes after the signals and without the lock, so that a log on a file system that
+        hangs holds up nobody else.
+        """
+        while self._unwritten:
+            fd, text = self._unwritten.pop(0)
+            try:
+                # The disk may be full, or the log's reader may have gone.
+                with contextlib.suppress(OSError):
+                    os.write(fd, text.encode())
+            finally:
+                os.close(fd)
+
+
+def _take_stacks(hung_rank: int, ranks: Mapping[int, WatchedRank]) -> dict[int, str]:
+    stacks = {hung_rank: dump(ranks[hung_rank].source, time.monotonic() + DUMP_S)}
+    others = [rank for rank in ranks if rank != hung_rank][:OTHERS_MAX]
+    sources = [ranks[rank].source for rank in others]
+    texts = dump_all(sources, time.monotonic() + DUMP_OTHERS_S)
+    stacks.update(zip(others, texts, strict=True))
+    return stacks
+
+
+def _blame(hung: Hung, stacks: Mapping[int, str]) -> tuple[int | None, tuple[tuple[int, str], ...]]:
+    """Return the rank that the others wait for, and the ranks that wait, each with where it does.
+
+    The pages decide. If they show no wait, the stacks do. If neither tells, the rank is None.
+    """
+    if hung.waiting or hung.blamed_by is not None:
+        return hung.rank, hung.waiting
+    # A rank's verdict is None if its stacks do not tell whether it waits.
+    verdicts = {rank: waits_for_others(text) for rank, text in stacks.items()}
+    waiters = [rank for rank, waits in verdicts.items() if waits and rank != hung.rank]
+    working = [rank for rank, waits in verdicts.items() if waits is False]
+    waiting = tuple((rank, "a collective") for rank in waiters)
+    if not waiters and not verdicts[hung.rank]:
+        # Nobody waits. The rank is to blame itself if there are others, and all are seen to work.
+        are_all_known = len(stacks) > 1 and None not in verdicts.values()
+        return (hung.rank if are_all_known else None), ()
+    # If the rank shows no stacks and no other is seen to work, only it can be the one awaited.
+    is_only_candidate = verdicts[hung.rank] is None and not working
+    if hung.rank in working or is_only_candidate:
+        return hung.rank, waiting
+    return (working[0] if len(working) == 1 else None), waiting
+
+
+def _signal(watched: WatchedRank, number: int) -> None:
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        watched.process.signal_group(number)

@@ -1,0 +1,122 @@
+"""Reads one rank's page (page.py) in the agent, and makes a View of it for core/hangs/hang.py."""
+
+from everstep.core.hangs.hang import Section, View
+from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, Observed, merge
+from everstep.monitor import page
+from everstep.monitor.page import ROW_WORDS, ROWS_MAX, Words, row_start
+
+
+class PageReader:
+    """The agent's side of one page."""
+
+    def __init__(self, words: Words) -> None:
+        self._words = words
+        # A row's name never changes, so it is read only once.
+        self._names: list[str] = []
+        self._has_asked_to_end = False
+
+    @property
+    def restarts_itself(self) -> bool:
+        """Whether the rank runs a restartable function.
+
+        Such a process ends by itself when the function cannot be called again.
+        """
+        return self._words[page.W_ENDS_MS] > 0
+
+    def ask_to_end(self) -> float | None:
+        """Ask the rank to end the call of its restartable function.
+
+        Return how many seconds that may take, or None if the rank runs no such function.
+        """
+        ends_ms = self._words[page.W_ENDS_MS]
+        self._has_asked_to_end = ends_ms > 0
+        self._words[page.W_ASKED] = self._has_asked_to_end
+        return ends_ms / 1e3 if ends_ms else None
+
+    @property
+    def has_ended_function(self) -> bool:
+        """Whether the rank has ended the call as it was asked to."""
+        return self._has_asked_to_end and self._words[page.W_ASKED] == 0
+
+    def read(self, state: str = "", cpu_s: float = 0.0) -> View:
+        """Return what the page says, together with the `state` and `cpu_s` from /proc.
+
+        Read the clock before this. What the view says was true then, or has become true since.
+        """
+        words = self._words
+        rows = self._read_rows()
+        beat_ns = words[page.W_BEAT]
+        intervals = [
+            (HEARTBEAT, words[page.W_BEAT_COUNT], words[page.W_BEAT_LONGEST]),
+            (OUTSIDE, words[page.W_OUT_COUNT], words[page.W_OUT_LONGEST]),
+        ]
+        sections: list[Section] = []
+        # Each thread that has used a section closed its last one at this instant, or at 0 if never.
+        closed_ns: dict[int, int] = {}
+        passed_ns = 0
+        for name, row in zip(self._names, rows, strict=True):
+            intervals.append((name, row[page.R_COUNT], row[page.R_LONGEST]))
+            if not row[page.R_SECTION]:
+                continue
+            instant_ns, is_open = divmod(row[page.R_SECTION], 2)
+            thread = row[page.R_THREAD]
+            flags = row[page.R_FLAGS]
+            closed_ns.setdefault(thread, 0)
+            if is_open:
+                sections.append(_open_section(name, instant_ns, thread, flags))
+                continue
+            closed_ns[thread] = max(closed_ns[thread], instant_ns)
+            if flags & page.FLAG_WAITS:
+                passed_ns = max(passed_ns, instant_ns)
+        return View(
+            heartbeat_at=beat_ns / 1e9 if beat_ns else None,
+            sections=tuple(sections),
+            outside_since=_outside_since(sections, closed_ns),
+            passed_at=passed_ns / 1e9 if passed_ns else None,
+            observed=_observed(intervals),
+            state=state,
+            cpu_s=cpu_s,
+            is_over=bool(words[page.W_FLAGS] & page.FLAG_OVER),
+        )
+
+    def _read_rows(self) -> list[list[int]]:
+        """Return the words of each row that is in use, and learn the names of new rows."""
+        count = min(self._words[page.W_ROWS], ROWS_MAX)
+        while len(self._names) < count:
+            self._names.append(page.read_name(self._words, len(self._names)))
+        # One copy takes all rows, so that they show nearly the same instant.
+        words = self._words[row_start(0) : row_start(count)].tolist()
+        return [words[start : start + ROW_WORDS] for start in range(0, len(words), ROW_WORDS)]
+
+
+def _open_section(name: str, since_ns: int, thread: int, flags: int) -> Section:
+    return Section(
+        name,
+        since_ns / 1e9,
+        thread,
+        waits=bool(flags & page.FLAG_WAITS),
+        is_mixed=bool(flags & page.FLAG_MIXED),
+        is_cold=not flags & page.FLAG_WARM,
+        is_judged=bool(flags & page.FLAG_JUDGED),
+    )
+
+
+def _observed(intervals: list[tuple[str, int, int]]) -> dict[str, Observed]:
+    """Combine the counts and longest intervals by key. Several threads may use the same name."""
+    observed: dict[str, Observed] = {}
+    counted = [(key, Observed(count, ns / 1e9)) for key, count, ns in intervals if count]
+    merge(observed, counted)
+    return observed
+
+
+def _outside_since(open_sections: list[Section], closed_ns: dict[int, int]) -> float | None:
+    """Return since when the training thread is in no section, or None if it is in one.
+
+    The training thread is the main thread. If that uses no sections, it is the first that did.
+    """
+    if not closed_ns:
+        return None
+    training_thread = min(closed_ns)
+    if any(section.thread == training_thread for section in open_sections):
+        return None
+    return closed_ns[training_thread] / 1e9

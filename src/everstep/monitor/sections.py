@@ -1,0 +1,139 @@
+"""What `with es.section(name):` does: it writes one word into the page at each end of the block.
+
+`__enter__` and `__exit__` run in every step, so they are kept short, and take no lock. beats.py
+makes these objects, and says why signal handlers cannot disturb them.
+"""
+
+from time import monotonic_ns as clock
+from typing import TYPE_CHECKING
+
+from everstep.errors import ConfigError
+from everstep.monitor import page
+from everstep.monitor.track import NO_CEILING, Track
+
+if TYPE_CHECKING:
+    from everstep.monitor.beats import Beats
+
+
+class SectionHandle:
+    """The context manager of one section's name on one thread. It is reused each time.
+
+    Its word in the page is `nanoseconds << 1 | is_open`.
+    """
+
+    __slots__ = (
+        "_beats",
+        "_ceiling",
+        "_due",
+        "_row_start",
+        "_times_closed",
+        "is_open",
+        "name",
+        "opened_at",
+        "thread",
+        "track",
+    )
+
+    def __init__(self, beats: "Beats", name: str, row_start: int, thread: "ThreadState") -> None:
+        """`row_start` is the index of the first word of the section's row."""
+        self._beats = beats
+        self._row_start = row_start
+        self.name = name
+        self.thread = thread
+        self.is_open = False
+        self.opened_at = 0
+        self.track = Track(beats.publisher(row_start + page.R_COUNT, row_start + page.R_FLAGS))
+        self._times_closed = 0
+        # The track hears of a section that is longer than the ceiling, or ends after this instant.
+        self._ceiling = NO_CEILING
+        self._due = 0
+
+    def __enter__(self) -> None:
+        if self.is_open:
+            raise ConfigError(
+                f"section {self.name!r} is open already: close it first, or give this one another "
+                "name"
+            )
+        now = clock()
+        thread = self.thread
+        if not thread.depth and (now - thread.closed_at > thread.ceiling or now > thread.due):
+            thread.note_time_outside(now)
+        thread.depth += 1
+        self.opened_at = now
+        self.is_open = True
+        self._beats.words[self._row_start] = now << 1 | 1
+
+    def __exit__(self, *_: object) -> None:
+        now = clock()
+        if not self.is_open:
+            # `Beats.end_all` has closed the section.
+            return
+        self._beats.words[self._row_start] = now << 1
+        self.is_open = False
+        self._times_closed += 1
+        thread = self.thread
+        thread.depth -= 1
+        thread.closed_at = now
+        lasted = now - self.opened_at
+        if lasted > self._ceiling or now > self._due:
+            # A signal handler may raise in this call. It comes last, so the section is closed.
+            self._ceiling, self._due = self.track.note(self._times_closed, lasted, now)
+
+
+class UnwatchedSection(SectionHandle):
+    """A section for whose name the page has no room.
+
+    It has no limit. But the agent must not take the time in it for time outside of all sections,
+    which has one. So one row of the thread is open for as long as any such section is. A script
+    may make up a name for every step, so the thread knows this object only while it is open.
+    """
+
+    __slots__ = ("_shared_row_start",)
+
+    def __init__(
+        self, beats: "Beats", name: str, shared_row_start: int, thread: "ThreadState"
+    ) -> None:
+        super().__init__(beats, name, page.UNCOUNTED_ROW_START, thread)
+        self._shared_row_start = shared_row_start
+
+    def __enter__(self) -> None:
+        super().__enter__()
+        self.thread.sections[self.name] = self
+        self.thread.unwatched.add(self)
+        self._beats.words[self._shared_row_start] = self.opened_at << 1 | 1
+
+    def __exit__(self, *_: object) -> None:
+        super().__exit__()
+        self.thread.sections.pop(self.name, None)
+        self.thread.unwatched.discard(self)
+        if not self.thread.unwatched:
+            self._beats.words[self._shared_row_start] = self.thread.closed_at << 1
+
+
+class ThreadState:
+    """What the sections of one thread share: whether one is open, and since when none is."""
+
+    def __init__(self, number: int, outside: Track) -> None:
+        """The main thread has the number 0. `outside` measures the time outside of sections."""
+        self.number = number
+        self.has_ended = False
+        self.sections: dict[str, SectionHandle] = {}
+        # These open sections have no row of their own. They share the row that starts here.
+        self.unwatched: set[SectionHandle] = set()
+        self.unwatched_row_start: int | None = None
+        # This many sections are open, and the last one was closed at this instant.
+        self.depth = 0
+        self.closed_at = 0
+        # The track hears of a time outside that is longer than the ceiling, or ends after `due`.
+        self.ceiling = NO_CEILING
+        self.due = 0
+        self._outside = outside
+        # The time before the first section is no interval, so the count begins below 0.
+        self._times_noted = -1
+
+    def note_time_outside(self, now: int) -> None:
+        """Tell the track that the thread was in no section until now."""
+        self._times_noted += 1
+        if self.closed_at:
+            lasted = now - self.closed_at
+            self.ceiling, self.due = self._outside.note(self._times_noted, lasted, now)

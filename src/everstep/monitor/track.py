@@ -1,0 +1,71 @@
+"""Measures one kind of interval in a worker: how many there were, and the longest one of late.
+
+The agent learns its limits from these two numbers (core/hangs/limits.py). Times are nanoseconds of
+the monotonic clock.
+"""
+
+from collections.abc import Callable
+
+from everstep.core.hangs.limits import ENOUGH, WARM_UP, Observed, faded
+
+# A Track wants to hear of an interval at least this often, since the longest one fades.
+WINDOW_NS = 60_000_000_000
+# Every interval is longer than this ceiling, so the Track hears of the very next one.
+NO_CEILING = -1
+
+# This writes into the page: the count, the longest interval, and whether this process has had its
+# own warm-up. Before that, the numbers can only be those of an earlier process.
+Publish = Callable[[int, int, bool], None]
+
+
+class Track:
+    """One kind of interval, such as the time between heartbeats.
+
+    A call of `note` for every interval would be too slow. So `note` returns a ceiling and an
+    instant, and its caller calls it again only for an interval that passes one of the two.
+    """
+
+    def __init__(self, publish: Publish) -> None:
+        self._publish = publish
+        # Earlier processes have seen this many intervals.
+        self._seeded_count = 0
+        self._count = 0
+        # The longest interval had this length when it was new, and has faded since this instant.
+        # With an instant of 0, it begins to fade at the next interval.
+        self._peak_ns = 0
+        self._peak_at = 0
+        # This is what remains of that interval.
+        self._longest_ns = 0
+        # The longest interval of the warm-up counts only while there are no others.
+        self._warm_up_ns = 0
+
+    def note(self, number: int, duration_ns: int, now: int) -> tuple[int, int]:
+        """Take the `number`th interval, from 1. Return the next ceiling and the next instant."""
+        if number <= WARM_UP:
+            self._warm_up_ns = max(self._warm_up_ns, duration_ns)
+            return NO_CEILING, 0
+        self._count = self._seeded_count + number - WARM_UP
+        self._peak_at = self._peak_at or now
+        self._longest_ns = int(faded(self._peak_ns / 1e9, (now - self._peak_at) / 1e9) * 1e9)
+        if duration_ns >= self._longest_ns:
+            self._peak_ns = duration_ns
+            self._peak_at = now
+            self._longest_ns = duration_ns
+        self._publish(self._count, self._longest_ns, True)
+        # Until there are enough intervals, the agent needs the exact count.
+        ceiling = self._longest_ns if self._count >= ENOUGH else NO_CEILING
+        return ceiling, now + WINDOW_NS
+
+    def seed(self, observed: Observed) -> None:
+        """Count what an earlier process saw as if this one had seen it."""
+        self._seeded_count = max(self._seeded_count, observed.count)
+        self._count = max(self._count, self._seeded_count)
+        self._longest_ns = max(self._longest_ns, round(observed.longest_s * 1e9))
+        self._peak_ns = self._longest_ns
+        self._peak_at = 0
+        self._publish(self._count, self._longest_ns, False)
+
+    @property
+    def observed(self) -> Observed:
+        """What was seen so far. With a count of 0 it has the longest interval of the warm-up."""
+        return Observed(self._count, (self._longest_ns or self._warm_up_ns) / 1e9)

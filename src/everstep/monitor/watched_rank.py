@@ -1,0 +1,51 @@
+"""What the monitor holds of one rank that it watches: its process, its page and its log."""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Protocol
+
+from everstep.core.hangs.hang import Finding, View
+from everstep.monitor.page_reader import PageReader
+from everstep.monitor.processes import StackSource, process
+
+
+class Watched(Protocol):
+    """A rank's process, as launcher/death_watch.py has it."""
+
+    # The monitor writes here why it ends the process.
+    why_ended: str
+
+    @property
+    def pid(self) -> int: ...
+
+    @property
+    def started_at(self) -> float: ...
+
+    def signal_group(self, number: int) -> None: ...
+
+
+@dataclasses.dataclass
+class WatchedRank:
+    """One rank, from `Monitor.add_rank` to `Monitor.remove_rank`."""
+
+    process: Watched
+    # This file holds the rank's page, and the rank appends its stacks to it.
+    page_fd: int
+    reader: PageReader
+    # If the rank hangs, the report with its stacks is written here.
+    log_fd: int | None
+    # Reports call the rank by this name.
+    name: str
+    # This hands a finding about the rank to the agent.
+    tell: Callable[[Finding], None]
+    # The script has calculated these limits. If they are many, they come in several lines.
+    timeouts: dict[str, float | None] = dataclasses.field(default_factory=dict)
+
+    @property
+    def source(self) -> StackSource:
+        return StackSource(self.process.pid, self.page_fd)
+
+    def view(self) -> View:
+        """Look at the rank in /proc and in its page."""
+        seen = process(self.process.pid)
+        return self.reader.read(seen.state, seen.cpu_s)
