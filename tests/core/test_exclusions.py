@@ -3,6 +3,7 @@
 import itertools
 
 from everstep.core.messages import SendToNodes
+from everstep.core.rendezvous.exclusions import EXCLUDED_MAX, Exclusions
 from everstep.core.rendezvous.node import NodeMachine
 from everstep.core.rendezvous.node_messages import (
     ExcludedNode,
@@ -19,7 +20,7 @@ from everstep.core.rendezvous.rendezvous import (
     RendezvousConfig,
     RendezvousMachine,
 )
-from everstep.core.rendezvous.rendezvous_nodes import EXCLUDED_MAX, REASON_CHARS_MAX, Exclusions
+from everstep.core.rendezvous.rendezvous_nodes import REASON_CHARS_MAX
 
 SPEC = NodeSpec(node_id="n_77", nonce="n", machine="n")
 

@@ -9,11 +9,8 @@ from everstep.core.rendezvous.node_messages import (
     RankReport,
     WorkersFailed,
 )
-from everstep.core.rendezvous.rendezvous_nodes import (
-    STACKS_CHARS_MAX,
-    WAITING_MAX,
-    event_of,
-)
+from everstep.core.rendezvous.rank_reports import event_of
+from everstep.core.rendezvous.rendezvous_nodes import STACKS_CHARS_MAX, WAITING_MAX
 
 SPEC = NodeSpec(node_id="n", nonce="n")
 HUNG = RankReport(news=RankNews.HUNG, rank="rank 3", detail="it hangs")

@@ -21,7 +21,7 @@ from everstep.core.rendezvous.rendezvous import (
     RendezvousConfig,
     RendezvousMachine,
 )
-from everstep.core.rendezvous.rendezvous_nodes import Vacancies
+from everstep.core.rendezvous.vacancies import Vacancies
 
 LAST_CALL_S = 5.0
 ENOUGH_S = 6.0

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from everstep.core.lighthouse.lighthouse import LinkMessage
 from everstep.core.messages import LinkClosed, Refused
+from everstep.core.rendezvous.exclusions import Exclusions
 from everstep.core.rendezvous.node_messages import (
     FromAgent,
     FromNode,
@@ -23,7 +24,7 @@ from everstep.core.rendezvous.rendezvous import (
     RendezvousConfig,
     RendezvousMachine,
 )
-from everstep.core.rendezvous.rendezvous_nodes import Exclusions, Vacancies
+from everstep.core.rendezvous.vacancies import Vacancies
 from everstep.core.types import REPLICA_ID_CHARS_MAX
 from everstep.lighthouse.job import Job
 from everstep.link.server import LinkServer

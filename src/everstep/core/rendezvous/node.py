@@ -1,7 +1,7 @@
-"""A node's side of a rendezvous: its state, what it asked for, and the messages it sends. It does not use the time.
+"""A node's side of a rendezvous: its state, what it has asked for, and the messages it sends.
 
-The caller sends the returned messages on the current link. If that is down, they are dropped: `link_up` says everything
-again on the next one.
+The machine needs no clock. link/node.py sends the messages that it returns on the current link.
+While there is no link they are dropped, and `link_up` says everything again on the next one.
 """
 
 import collections
@@ -41,52 +41,69 @@ from everstep.core.types import RendezvousRound
 
 Report = RankReport | ExcludeNode | WorkersFailed
 
-ENDED_KEPT_MAX = 64  # workers whose end is said again on a new link
-REPORTS_KEPT_MAX = 64  # of ranks and failures, for a lighthouse that is away
+# A new link repeats the ends of at most this many workers.
+ENDED_KEPT_MAX = 64
+# At most this many reports wait for a lighthouse that is away.
+REPORTS_KEPT_MAX = 64
 
 
 class NodeStage(enum.Enum):
     """What this node is doing."""
 
-    IDLE = "idle"  # in no round, and not asking for one
+    # The node is in no rendezvous round, and asks for none.
+    IDLE = "idle"
+    # The node has asked for the next rendezvous round.
     JOINING = "joining"
-    MEMBER = "member"  # of `last`, which stands as far as this node knows
+    # The node is in the rendezvous round `last`, which still stands as far as the node knows.
+    MEMBER = "member"
 
 
 class NodeMachine:
-    """One node of one (job, group). `spec.nonce` names the process."""
+    """One node in the rendezvous of one group of a job. `spec.nonce` names the node's process."""
 
     def __init__(self, group: str, spec: NodeSpec) -> None:
         self._group = group
-        self.lighthouse = ""  # as it named itself last
-        self.is_registered = False  # the lighthouse has welcomed it on the link that is open
         self.spec = spec
+        # The lighthouse gave itself this name in its last welcome.
+        self.lighthouse = ""
+        # The lighthouse has welcomed this node on the link that is open.
+        self.is_registered = False
+
         self.stage = NodeStage.IDLE
-        self.last: RoundInfo | None = None  # the last completed round it was in
-        self.host: RendezvousRound | None = None  # it is asked to open the store of this round
-        self.restarts = 0  # of the group's workers
+        # This is the last completed round that the node was in.
+        self.last: RoundInfo | None = None
+        # The lighthouse has asked this node to open the store of this round.
+        self.host: RendezvousRound | None = None
+        # The group's workers were restarted this often after failures.
+        self.restarts = 0
         self.health = NodeHealth.HEALTHY
-        self.waiting = 0  # nodes for which there is room in the next round
+        # This many nodes wait for which the next round has room.
+        self.waiting = 0
+        # This ended the last round. It is forgotten when the node joins again, or leaves.
+        self.dissolved: RoundDissolved | None = None
         self.closed: RendezvousClosed | None = None
-        self.refusal: NodeRefused | None = None  # to be told at the next call
-        self.why_dissolved = ""
-        # Set before the first link, by a node that wants to be a replica group of its own.
+        # A refusal is kept here until `take_refusal` hands it out.
+        self.refusal: NodeRefused | None = None
+        # A node that wants to be a replica group of its own sets this before its first link.
         self.wish: SeatWish | None = None
+
+        # A new link repeats these: the workers that run, those that ended, and the excluded nodes.
         self._workers: dict[str, None] = {}
         self._ended: collections.deque[WorkerEnded] = collections.deque(maxlen=ENDED_KEPT_MAX)
-        self._excluded: tuple[ExcludedNode, ...] = ()  # nodes, as the lighthouse said it last
-        # not sent yet
-        self._reports: collections.deque[FromNode] = collections.deque(maxlen=REPORTS_KEPT_MAX)
+        self._excluded: tuple[ExcludedNode, ...] = ()
+        self._unsent: collections.deque[FromNode] = collections.deque(maxlen=REPORTS_KEPT_MAX)
 
     # ---- the link
 
     def link_up(self) -> list[FromNode]:
+        """Return everything that a lighthouse must hear first on a new link."""
         self.is_registered = False
-        running: list[FromNode] = [WorkersRunning(tuple(self._workers))] if self._workers else []
-        stands: list[FromNode] = (
-            self.stand(self.health) if self.health is not NodeHealth.HEALTHY else []
-        )
-        return [self._hello(), *self._ended, *running, *stands]
+        out: list[FromNode] = [self._hello(), *self._ended]
+        if self._workers:
+            out.append(WorkersRunning(tuple(self._workers)))
+        if self.health is not NodeHealth.HEALTHY:
+            out += self.stand(self.health)
+        return out
 
     def link_down(self) -> None:
         self.is_registered = False
@@ -95,48 +112,61 @@ class NodeMachine:
     def receive(self, message: ToNode) -> list[FromNode]:
         match message:
             case NodeWelcome(lighthouse):
-                self.lighthouse, self.is_registered = lighthouse, True
-                kept = [*self._reports]
-                self._reports.clear()
-                return kept
+                self.lighthouse = lighthouse
+                self.is_registered = True
+                unsent = list(self._unsent)
+                self._unsent.clear()
+                return unsent
             case NodesExcluded(nodes):
                 self._excluded = nodes
             case HostStore(round_):
                 if self.stage is NodeStage.JOINING:
                     self.host = round_
             case RoundComplete(info):
-                if self.stage is NodeStage.JOINING and (
-                    self.last is None or self.last.round != info.round
-                ):
-                    self.stage, self.last, self.host = NodeStage.MEMBER, info, None
-                    self.waiting, self.why_dissolved = 0, ""
-                    self.restarts, self.health = (
-                        max(self.restarts, info.restarts),
-                        NodeHealth.HEALTHY,
-                    )
-            case RoundDissolved(round_, reason):
-                if (
-                    self.stage is NodeStage.MEMBER
-                    and self.last is not None
-                    and self.last.round == round_
-                ):
-                    self.stage, self.why_dissolved, self.waiting = NodeStage.IDLE, reason, 0
+                if self.stage is NodeStage.JOINING and info.round != self._last_round:
+                    self._enter(info)
+            case RoundDissolved(round_):
+                if self.stage is NodeStage.MEMBER and round_ == self._last_round:
+                    self.stage = NodeStage.IDLE
+                    self.dissolved = message
+                    self.waiting = 0
             case NodesWaiting(count):
                 self.waiting = count
             case Seated(seat) if self.wish is not None:
                 self.wish = SeatWish(self.wish.preferred, seat)
             case RendezvousClosed(is_regrouped=True) if self.wish is not None:
-                pass  # that is what it has asked for
+                # This node has asked for that itself, by its wish for a seat.
+                pass
             case RendezvousClosed():
                 self.closed = message
                 if self.stage is NodeStage.JOINING:
-                    self.stage, self.host = NodeStage.IDLE, None
+                    self.stage = NodeStage.IDLE
+                    self.host = None
             case NodeRefused(code):
+                # A node that has only waited in vain is still known to the lighthouse.
                 if code is not NodeRefusal.TIMEOUT:
                     self.is_registered = False
-                self.stage, self.host, self.waiting = NodeStage.IDLE, None, 0
+                self._become_idle()
                 self.refusal = message
         return []
+
+    def _enter(self, info: RoundInfo) -> None:
+        self.stage = NodeStage.MEMBER
+        self.last = info
+        self.host = None
+        self.waiting = 0
+        self.dissolved = None
+        self.restarts = max(self.restarts, info.restarts)
+        self.health = NodeHealth.HEALTHY
+
+    def _become_idle(self) -> None:
+        self.stage = NodeStage.IDLE
+        self.host = None
+        self.waiting = 0
+
+    @property
+    def _last_round(self) -> RendezvousRound | None:
+        return self.last.round if self.last is not None else None
 
     def _hello(self) -> NodeHello:
         return NodeHello(
@@ -152,7 +182,7 @@ class NodeMachine:
             wish=self.wish,
         )
 
-    # ---- its workers (core/lighthouse/agents.py is the other side)
+    # ---- the node's workers; core/lighthouse/agents.py is the other side
 
     def worker_started(self, worker: str) -> list[FromNode]:
         self._workers[worker] = None
@@ -166,56 +196,66 @@ class NodeMachine:
         return [report]
 
     def report(self, report: Report) -> list[FromNode]:
-        """Send it now, or when the lighthouse is back; only the newest are kept."""
+        """Send the report now, or keep it until the lighthouse is back. The oldest are dropped."""
         if self.is_registered:
             return [report]
-        self._reports.append(report)
+        self._unsent.append(report)
         return []
 
-    # ---- calls
+    # ---- what the agent asks and does
+
+    @property
+    def why_dissolved(self) -> str:
+        """Why the last round has ended, or "" if it stands or this node has moved on."""
+        return self.dissolved.reason if self.dissolved is not None else ""
 
     @property
     def needs_new_round(self) -> bool:
-        """The round is over although this node did not ask for it, or other nodes wait to join."""
+        """Whether the round is over although this node did not ask, or other nodes wait to join."""
         return self.waiting > 0 or (self.stage is NodeStage.IDLE and bool(self.why_dissolved))
 
     def take_refusal(self) -> NodeRefused | None:
-        """Why this node was refused. Returned once."""
-        refusal, self.refusal = self.refusal, None
+        """Return why this node was refused, and forget it."""
+        refusal = self.refusal
+        self.refusal = None
         return refusal
 
     def join(self, restarts: int = 0) -> list[FromNode]:
-        """Ask for the next round, and leave the current one, if any. `restarts`: as in JoinRound."""
+        """Leave the current round, if any, and ask for the next. `restarts` is as in JoinRound."""
         self.restarts = max(self.restarts, restarts)
         if self.stage is NodeStage.JOINING:
             return []
-        self.stage, self.refusal, self.waiting, self.why_dissolved = NodeStage.JOINING, None, 0, ""
+        self.stage = NodeStage.JOINING
+        self.refusal = None
+        self.waiting = 0
+        self.dissolved = None
         if not self.is_registered:
             return [self._hello()]
-        return [JoinRound(self.last.round if self.last is not None else None, self.restarts)]
+        return [JoinRound(self._last_round, self.restarts)]
 
     def stand(self, health: NodeHealth) -> list[FromNode]:
-        """Report this node's health in its round. Does nothing once the round is over."""
+        """Report this node's health in its round. This does nothing once the round is over."""
         if self.stage is not NodeStage.MEMBER or self.last is None:
             return []
         self.health = health
         return [NodeStands(self.last.round, health)]
 
     def hosted(self, round_: RendezvousRound, address: str) -> list[FromNode]:
-        """The store is open that the lighthouse asked for."""
+        """Report that the store which the lighthouse has asked for is open."""
         if self.host != round_:
             return []
         self.host = None
         return [StoreHosted(round_, address)]
 
     def leave(self, reason: str) -> list[FromNode]:
-        self.stage, self.host, self.waiting = NodeStage.IDLE, None, 0
-        self.why_dissolved = ""
+        self._become_idle()
+        self.dissolved = None
         self.is_registered = False
         return [LeaveRendezvous(reason)]
 
-    def close(self, reason: str) -> list[FromNode]:
-        return [CloseRendezvous(reason)]
+    def close(self, reason: str, exit_code: int | None = None) -> list[FromNode]:
+        """Close the rendezvous for all nodes. With an exit code, their agents end with it."""
+        return [CloseRendezvous(reason, exit_code=exit_code)]
 
     def regroup(self) -> list[FromNode]:
         """Close the world, so that all its nodes go on as replica groups."""

@@ -1,7 +1,9 @@
 """All messages between nodes and the lighthouse.
 
-When a round is complete, each node is told its own rank, the number of nodes and the store's address. No message has a
-list of all nodes. Releases stay compatible by the rules of messages.py.
+Releases stay compatible by the rules of core/messages.py.
+
+A "round" is a rendezvous round. When one is complete, each node is told its own rank, the number
+of nodes and the store's address. No message has a list of all nodes.
 """
 
 import enum
@@ -15,28 +17,38 @@ from everstep.core.types import Interval, RendezvousRound, Seconds
 class NodeRefusal(str, enum.Enum):
     """Why a node is refused."""
 
-    TIMEOUT = "timeout"  # min_nodes were not reached in time; not retryable
-    NODE_ID_TAKEN = "node-id-taken"  # by another live process
-    EXCLUDED = "excluded"  # its machine is to be left out until the operator admits it
-    # it waits in vain here; `detail` is the group that lacks a node
+    # Fewer than `min_nodes` came in time. Trying again would not help.
+    TIMEOUT = "timeout"
+    # Another live process has this `node_id`.
+    NODE_ID_TAKEN = "node-id-taken"
+    # The node's machine is left out until an operator admits it.
+    EXCLUDED = "excluded"
+    # The node waits in vain here. `detail` is the name of a group that lacks a node.
     NEEDED_ELSEWHERE = "needed-elsewhere"
-    BAD_CONFIG = "bad-config"  # it contradicts itself, or the nodes that are here
+    # The node's settings contradict each other, or those of the nodes that are here.
+    BAD_CONFIG = "bad-config"
 
 
 class NodeHealth(str, enum.Enum):
     """The state of a node in its complete round."""
 
-    HEALTHY = "healthy"  # all of its workers run
-    UNHEALTHY = "unhealthy"  # one failed, and nobody is to start again for that (`min_healthy`)
-    FINISHED = "finished"  # all of its workers have ended cleanly
+    # All of its workers run.
+    HEALTHY = "healthy"
+    # One of its workers has failed, and under `min_healthy` nobody starts again for that.
+    UNHEALTHY = "unhealthy"
+    # All of its workers have ended cleanly.
+    FINISHED = "finished"
 
 
 class RankNews(str, enum.Enum):
     """What the rank monitor of a node's agent reports about a rank."""
 
-    SUSPECTED = "suspected"  # past its soft deadline
-    CLEARED = "cleared"  # it was suspected, and moves on
-    HUNG = "hung"  # past its hard deadline; it is being ended
+    # The rank has passed its soft deadline.
+    SUSPECTED = "suspected"
+    # The rank was suspected, and makes progress again.
+    CLEARED = "cleared"
+    # The rank has passed its hard deadline, and is being ended.
+    HUNG = "hung"
 
 
 class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,24 +58,36 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     nonce: str
     min_nodes: int = 1
     max_nodes: int = 1
-    join_timeout_s: float = 600.0  # for min_nodes to come together
-    last_call_s: float = 5.0  # to wait for more once there are min_nodes
+    # The nodes wait this long for `min_nodes` to come together.
+    join_timeout_s: float = 600.0
+    # Once `min_nodes` are here, they wait this long for more.
+    last_call_s: float = 5.0
     ranks: RankPolicy = RankPolicy.PREVIOUS
-    infrastructure_rank: int | None = None  # SLURM_PROCID, else GROUP_RANK
-    domain: str = ""  # for RankPolicy.TOPOLOGY: nodes that share a switch, say
-    domain_size: int = 0  # nodes that make a domain whole; 0: as many as the largest has
-    # a round stands while so many of its nodes are healthy; 0: while all of them live
+    # This is the value of SLURM_PROCID, or else of GROUP_RANK.
+    infrastructure_rank: int | None = None
+    # RankPolicy.TOPOLOGY keeps the nodes of one domain together, such as those of one switch.
+    domain: str = ""
+    # This many nodes make a domain whole. With 0, it takes as many as the largest domain has.
+    domain_size: int = 0
+    # A round stands while this many of its nodes are healthy. With 0, it stands while all live.
     min_healthy: int = 0
-    max_restarts: int = 0  # of its workers after failures, as its agent was told; for people
-    role: str = ""  # of its workers
-    local_world_size: int = 1  # how many they are
-    # that it runs on, which is what is excluded: a node_id may name one process; "": the node_id
+    # The agent may restart its workers this often after failures. This is only shown to people.
+    max_restarts: int = 0
+    # The node's workers have this role.
+    role: str = ""
+    # The node has this many workers.
+    local_world_size: int = 1
+    # The node runs on this machine. Machines are what is excluded, since a `node_id` may name just
+    # one process. If this is "", the `node_id` stands for the machine.
     machine: str = ""
-    any_group: bool = False  # it may be sent to another group of the job
-    failures_max: int = 0  # so many within an hour exclude its machine; 0: any number
+    # The node may be sent to another group of the job.
+    any_group: bool = False
+    # This many failures within an hour exclude the node's machine. 0 sets no limit.
+    failures_max: int = 0
 
     @property
     def excluded_as(self) -> str:
+        """The name under which this node's machine is excluded and admitted."""
         return self.machine or self.node_id
 
 
@@ -74,8 +98,10 @@ class RoundInfo(msgspec.Struct, frozen=True, array_like=True):
     rank: int
     size: int
     store: str
-    restarts: int = 0  # after failures of workers: the most that any of its nodes knew of
-    workers: WorkerRanks | None = None  # this node's share of the ranks
+    # This is the highest count of restarts after failures that any of its nodes knew of.
+    restarts: int = 0
+    # This node's workers have these ranks.
+    workers: WorkerRanks | None = None
 
 
 class ExcludedNode(msgspec.Struct, frozen=True, array_like=True):
@@ -95,9 +121,9 @@ class Seat(msgspec.Struct, frozen=True, array_like=True):
 class SeatWish(msgspec.Struct, frozen=True, array_like=True):
     """A node wants to be a replica group of its own, and takes part in no round of the world."""
 
-    # The number that it gets if that is free, such as its --node-rank.
+    # The node gets this number if it is free. It may be the node's --node-rank.
     preferred: int | None = None
-    # The seat that it holds, as far as it knows.
+    # The node holds this seat, as far as it knows.
     seat: Seat | None = None
 
 
@@ -105,37 +131,44 @@ class SeatWish(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NodeHello(msgspec.Struct, frozen=True, kw_only=True, tag="node_hello"):
-    """First message on every new link of a node: everything that a restarted lighthouse must know."""
+    """A node says this first on every new link. It has all that a restarted lighthouse needs."""
 
     group: str
     node: NodeSpec
-    lighthouse: str = ""  # as NodeWelcome named it last
-    last: RoundInfo | None = None  # the last completed round it was in
-    is_member: bool = False  # and it has not heard that this round is over
+    # The last NodeWelcome gave this name for the lighthouse.
+    lighthouse: str = ""
+    # This is the last completed round that the node was in.
+    last: RoundInfo | None = None
+    # The node has not heard that the round `last` is over.
+    is_member: bool = False
+    # The node asks for the next round.
     is_joining: bool = False
-    is_closed: bool = False  # it knows that this rendezvous is closed for good
+    # The node knows that this rendezvous is closed for good.
+    is_closed: bool = False
     restarts: int = 0
-    # as NodesExcluded had them last; counts for another life of the lighthouse
+    # The last NodesExcluded named these. Only a lighthouse that has restarted since takes them.
     excluded: tuple[ExcludedNode, ...] = ()
     wish: SeatWish | None = None
 
 
 class JoinRound(msgspec.Struct, frozen=True, tag="join_round"):
-    """The node wants to join the next round. `known` is the last completed one it was in, which is over for it."""
+    """The node wants to join the next round."""
 
+    # This is the last completed round that the node was in. That round is over for the node.
     known: RendezvousRound | None = None
-    restarts: int = 0  # of its group's workers after failures, as far as this node knows
+    # The group's workers were restarted this often after failures, as far as this node knows.
+    restarts: int = 0
 
 
 class NodeStands(msgspec.Struct, frozen=True, tag="node_stands"):
-    """The node's health in this round. When all healthy nodes have finished, the rendezvous is closed."""
+    """The node reports its health. The rendezvous closes when all healthy nodes have finished."""
 
     round: RendezvousRound
     health: NodeHealth
 
 
 class StoreHosted(msgspec.Struct, frozen=True, tag="store_hosted"):
-    """Answer to HostStore: the store is open."""
+    """The node answers HostStore: the store is open."""
 
     round: RendezvousRound
     address: str  # host:port
@@ -148,11 +181,13 @@ class LeaveRendezvous(msgspec.Struct, frozen=True, tag="leave_rendezvous"):
 
 
 class CloseRendezvous(msgspec.Struct, frozen=True, tag="close_rendezvous"):
-    """Close it for all nodes, for good."""
+    """The node closes the rendezvous for all nodes, for good."""
 
     reason: str = ""
     # The nodes go on, each as a replica group of its own.
     regroups: bool = False
+    # All agents are to stop their workers and end with this code. With None the workers run on.
+    exit_code: int | None = None
 
 
 class NodeHeartbeat(msgspec.Struct, frozen=True, tag="node_heartbeat"):
@@ -160,45 +195,59 @@ class NodeHeartbeat(msgspec.Struct, frozen=True, tag="node_heartbeat"):
 
 
 class WorkersRunning(msgspec.Struct, frozen=True, tag="workers_running"):
-    """All workers that this node's agent runs now, by the names that members send in Hello."""
+    """The node's agent runs these workers now. They have the names that members send in Hello."""
 
     workers: tuple[str, ...]
 
 
 class WorkerEnded(msgspec.Struct, frozen=True, tag="worker_ended"):
-    """The worker's process has ended, for certain. Repeated on each new link, since it may have been lost."""
+    """The worker's process has ended, for certain.
+
+    The node repeats this on each new link, since it may have been lost with the old one.
+    """
 
     worker: str
-    detail: str = ""  # "SIGKILL", "exit code 1", "out of memory"
-    is_clean: bool = False  # it exited with 0
+    # This says how it ended, such as "SIGKILL", "exit code 1" or "out of memory".
+    detail: str = ""
+    # The process has exited with 0.
+    is_clean: bool = False
 
 
 class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_failed"):
-    """Workers of this node failed. What happened and what the agent does about it, for the log of every node."""
+    """Workers of this node have failed. Every node logs what happened and what follows."""
 
     group: str
-    what: str  # "group 1 died (ValueError: bad record, train.py:48, gpu02)"
-    then: str  # "restart 2 of 10"
-    # exit code: it would fail again, so the job ends, unless it has committed a step
+    # This says what happened: "group 1 died (ValueError: bad record, train.py:48, gpu02)".
+    what: str
+    # This says what the agent does about it: "restart 2 of 10".
+    then: str
+    # If the failure would come again, the job ends with this exit code, unless the job has
+    # committed a step.
     ends_with: int = 0
-    cause: str = ""  # "ValueError: bad record, train.py:48, gpu02"
+    # This is the cause alone: "ValueError: bad record, train.py:48, gpu02".
+    cause: str = ""
     host: str = ""
-    is_restarted: bool = False  # by its agent, soon
-    restarts: int = 0  # that count against `restarts_max`
+    # The agent will start the workers again soon.
+    is_restarted: bool = False
+    # This many restarts count against `restarts_max`.
+    restarts: int = 0
     restarts_max: int = 0
-    log: str = ""  # file on `host` of what the worker wrote to stderr
-    last_words: str = ""  # the exception's traceback, else the end of that file; cut
+    # This file on `host` has what the worker wrote to stderr.
+    log: str = ""
+    # This is the exception's traceback, or else the end of that file. It is cut short.
+    last_words: str = ""
 
 
 class Vouched(msgspec.Struct, frozen=True, tag="vouched"):
-    """Answer to VouchFor: the state of the worker's process."""
+    """The node answers VouchFor with the state of the worker's process."""
 
     worker: str
-    state: str  # as in /proc: R, S and D live, T is stopped; "" when it is gone
+    # The letters are those of /proc: R, S and D live, and T is stopped. "" means that it is gone.
+    state: str
 
 
 class LogsShown(msgspec.Struct, frozen=True, tag="logs_shown"):
-    """Answer to ShowLogs."""
+    """The node answers ShowLogs."""
 
     number: int
     text: str
@@ -211,30 +260,36 @@ class ExcludeNode(msgspec.Struct, frozen=True, tag="exclude_node"):
 
 
 class RankReport(msgspec.Struct, frozen=True, kw_only=True, tag="rank_report"):
-    """A rank of this node hangs, or may hang. Sent once."""
+    """A rank of this node hangs, or may hang. The node sends each report once."""
 
     news: RankNews
-    rank: str  # as people call it: "rank 3"
+    # This is the rank's name for people, such as "rank 3".
+    rank: str
     detail: str
-    section: str = ""  # that is open for too long; "" where it is something else
+    # This section is open for too long. It is "" if another limit has run out.
+    section: str = ""
     age_s: Seconds = 0.0
-    culprit: str = ""  # the rank that the others wait for, where it can be told
-    waiting: tuple[str, ...] = ()  # who waits for it
-    stacks: str = ""  # of the rank, cut
+    # The others wait for this rank. It is "" if that cannot be told.
+    culprit: str = ""
+    # These ranks wait for the culprit.
+    waiting: tuple[str, ...] = ()
+    # These are the rank's stacks, cut short.
+    stacks: str = ""
 
 
 # ---- lighthouse to node
 
 
 class NodeWelcome(msgspec.Struct, frozen=True, tag="node_welcome"):
-    """Answer to NodeHello."""
+    """The lighthouse answers NodeHello."""
 
-    lighthouse: str  # names this life of the rendezvous
+    # This names the present life of the rendezvous. It changes when the lighthouse restarts.
+    lighthouse: str
     heartbeat_interval_s: Interval
 
 
 class HostStore(msgspec.Struct, frozen=True, tag="host_store"):
-    """To rank 0 of a round whose nodes are chosen: open its store and answer with StoreHosted."""
+    """The round's nodes are chosen. Rank 0 is to open the store, and to answer with StoreHosted."""
 
     round: RendezvousRound
 
@@ -250,10 +305,15 @@ class RoundDissolved(msgspec.Struct, frozen=True, tag="round_dissolved"):
 
     round: RendezvousRound
     reason: str
+    # The round is over because one of its nodes asks for the next.
+    is_asked_for: bool = False
 
 
 class NodesWaiting(msgspec.Struct, frozen=True, tag="nodes_waiting"):
-    """So many nodes wait that the next round has room for. Sent when the first comes, and when none is left."""
+    """This many nodes wait for which the next round has room.
+
+    It is sent when the first of them comes, and when none is left.
+    """
 
     count: int
 
@@ -262,15 +322,21 @@ class RendezvousClosed(msgspec.Struct, frozen=True, tag="rendezvous_closed"):
     """The rendezvous is closed for all nodes."""
 
     reason: str
-    was_spare: bool = False  # this node waited beside a full round
+    # This node waited beside a full round.
+    was_spare: bool = False
     # The nodes go on, each as a replica group of its own.
     is_regrouped: bool = False
+    # This is the code that CloseRendezvous gave.
+    exit_code: int | None = None
 
 
 class Seated(msgspec.Struct, frozen=True, tag="seated"):
-    """Answer to a SeatWish, as soon as a seat is free. A node that was given up may get another."""
+    """The lighthouse answers a SeatWish, as soon as a seat is free.
 
-    # None: another node has the seat that this one has named. It waits for a free one.
+    A node that was given up for dead may get another seat than it had.
+    """
+
+    # This is None if another node has the seat that this node named. It then waits for a free one.
     seat: Seat | None
 
 
@@ -282,7 +348,7 @@ class NodeRefused(msgspec.Struct, frozen=True, tag="node_refused"):
 
 
 class NodesExcluded(msgspec.Struct, frozen=True, tag="nodes_excluded"):
-    """All excluded nodes. Nodes remember them for a lighthouse that restarts."""
+    """These are all excluded nodes. Nodes remember them for a lighthouse that restarts."""
 
     nodes: tuple[ExcludedNode, ...]
 
@@ -300,17 +366,19 @@ class Fence(msgspec.Struct, frozen=True, tag="fence"):
 
 
 class ShowLogs(msgspec.Struct, frozen=True, tag="show_logs"):
-    """The operator wants to read the end of what this node's workers have written; which files that are they know."""
+    """The operator wants to read the ends of the workers' logs. The node chooses the files."""
 
     number: int
 
 
 class Incident(msgspec.Struct, frozen=True, tag="incident"):
-    """One line for the log of every node."""
+    """Every node is to write this line into its log."""
 
     text: str
-    ends_with: int = 0  # the exit code of every node: the job ends
-    number: int = 0  # of this lighthouse's: an agent gets it on the links of all its groups
+    # Unless this is 0, the job ends, and every node exits with this code.
+    ends_with: int = 0
+    # The lighthouse numbers its incidents, since an agent gets each on the links of all its groups.
+    number: int = 0
     # Other groups hold trained state, so the job goes on whatever becomes of the failed one.
     others_train: bool = False
 

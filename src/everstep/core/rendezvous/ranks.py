@@ -1,7 +1,8 @@
-"""Chooses the nodes that take part in a round, and their ranks, by one of three policies; also the ranks of workers."""
+"""Chooses the nodes of a rendezvous round, their ranks, and the ranks of their workers."""
 
 import enum
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -13,62 +14,84 @@ if TYPE_CHECKING:
 
 
 class RankPolicy(str, enum.Enum):
-    """Where a node's rank comes from."""
+    """The policies by which nodes get their ranks."""
 
-    # survivors keep theirs, newcomers fill the gaps, in natural order of their ids
+    # Survivors keep their ranks. Newcomers fill the gaps, in the natural order of their ids.
     PREVIOUS = "previous"
-    # the scheduler's number of the node, in every round; no spares
+    # The scheduler's numbers order the nodes, in every round. There can be no spares.
     INFRASTRUCTURE = "infrastructure"
-    TOPOLOGY = "topology"  # nodes of one domain next to each other, whole domains first
+    # The nodes of one domain stand next to each other, and whole domains come first.
+    TOPOLOGY = "topology"
 
 
 def assign(nodes: "Sequence[NodeSpec]", previous: Mapping[str, int]) -> tuple[str, ...]:
-    """The ids of at most `max_nodes` of these nodes, in rank order. Nodes that are not named are spares.
+    """Return the ids of at most `max_nodes` nodes, in rank order. The other nodes are spares.
 
-    `nodes` are in the order of their arrival; the settings are those of the first. `previous` has the ranks of the
-    round before.
+    `nodes` are in the order of their arrival, and the settings of the first one count. `previous`
+    has the ranks of the round before.
     """
     first = nodes[0]
     if first.ranks is RankPolicy.INFRASTRUCTURE:
-        numbers = {node.node_id: node.infrastructure_rank for node in nodes}
-        ids = sorted(
-            numbers, key=lambda i: (numbers[i] is None, numbers[i] or 0, natural_key(i), i)
-        )
-        return tuple(ids[: first.max_nodes])
+        return tuple(_by_infrastructure(nodes)[: first.max_nodes])
     if first.ranks is RankPolicy.TOPOLOGY:
         return tuple(_by_domain(nodes, first.domain_size)[: first.max_nodes])
     return _keeping_ranks([node.node_id for node in nodes], previous, first.max_nodes)
 
 
+def _in_natural_order(names: Iterable[str]) -> list[str]:
+    """Sort names as people do: "node2" comes before "node10"."""
+    return sorted(names, key=lambda name: (natural_key(name), name))
+
+
+def _by_infrastructure(nodes: "Sequence[NodeSpec]") -> list[str]:
+    """Order the nodes by the scheduler's numbers. Nodes without a number come last."""
+    numbers = {node.node_id: node.infrastructure_rank for node in nodes}
+
+    def place(node_id: str) -> float:
+        number = numbers[node_id]
+        return math.inf if number is None else number
+
+    return sorted(_in_natural_order(numbers), key=place)
+
+
 def _keeping_ranks(ids: list[str], previous: Mapping[str, int], nodes_max: int) -> tuple[str, ...]:
-    survivors = sorted((i for i in ids if i in previous), key=previous.__getitem__)
-    chosen = [*survivors, *(i for i in ids if i not in previous)][:nodes_max]
-    ranks: dict[int, str] = {}
+    """Order the nodes so that as many as possible keep the ranks that they had."""
+    # Survivors of the round before are chosen first, and then newcomers as they have arrived.
+    survivors = [node_id for node_id in ids if node_id in previous]
+    survivors = sorted(survivors, key=previous.__getitem__)[:nodes_max]
+    newcomers = [node_id for node_id in ids if node_id not in previous]
+    newcomers = newcomers[: nodes_max - len(survivors)]
+    size = len(survivors) + len(newcomers)
+
+    kept: dict[int, str] = {}
+    displaced: list[str] = []
     for survivor in survivors:
-        if survivor in chosen and previous[survivor] < len(chosen):
-            ranks.setdefault(previous[survivor], survivor)
-    placed = set(ranks.values())
-    # First those for whose ranks the world has become too small.
-    rest = [i for i in survivors if i in chosen and i not in placed]
-    rest += sorted((i for i in chosen if i not in previous), key=lambda i: (natural_key(i), i))
-    return tuple(ranks[rank] if rank in ranks else rest.pop(0) for rank in range(len(chosen)))
+        rank = previous[survivor]
+        if rank < size and rank not in kept:
+            kept[rank] = survivor
+        else:
+            displaced.append(survivor)
+
+    # The gaps go first to the survivors whose ranks lie beyond the smaller world.
+    for_gaps = iter(displaced + _in_natural_order(newcomers))
+    return tuple(kept[rank] if rank in kept else next(for_gaps) for rank in range(size))
 
 
 def _by_domain(nodes: "Sequence[NodeSpec]", domain_size: int) -> list[str]:
-    """Whole domains first, each with its nodes together. Nodes beyond a domain's size come after them."""
+    """Order the nodes: whole domains, then the rest of each domain, then nodes without a domain."""
     domains: dict[str, list[str]] = {}
-    for node in sorted(nodes, key=lambda n: (natural_key(n.node_id), n.node_id)):
+    for node in nodes:
         domains.setdefault(node.domain, []).append(node.node_id)
-    alone = domains.pop("", [])
+    without_domain = _in_natural_order(domains.pop("", []))
     size = domain_size or max(map(len, domains.values()), default=0)
     whole: list[str] = []
-    broken: list[str] = []
-    for domain in sorted(domains, key=lambda name: (natural_key(name), name)):
-        members = domains[domain]
+    rest: list[str] = []
+    for domain in _in_natural_order(domains):
+        members = _in_natural_order(domains[domain])
         count = len(members) // size * size
         whole += members[:count]
-        broken += members[count:]
-    return [*whole, *broken, *alone]
+        rest += members[count:]
+    return [*whole, *rest, *without_domain]
 
 
 class WorkerRanks(msgspec.Struct, frozen=True, array_like=True):
@@ -81,15 +104,19 @@ class WorkerRanks(msgspec.Struct, frozen=True, array_like=True):
 
 
 def worker_ranks(nodes: "Sequence[NodeSpec]") -> tuple[WorkerRanks, ...]:
-    """For the nodes in rank order, as torchrun's agent numbers workers: within the job, and within their role."""
+    """Number the workers of these nodes, which are in rank order.
+
+    As under torchrun, a worker has one rank within the job and one within its role.
+    """
     role_sizes: dict[str, int] = {}
     for node in nodes:
         role_sizes[node.role] = role_sizes.get(node.role, 0) + node.local_world_size
     world_size = sum(role_sizes.values())
-    found = []
-    base, role_bases = 0, dict.fromkeys(role_sizes, 0)
+    shares = []
+    base = 0
+    role_bases = dict.fromkeys(role_sizes, 0)
     for node in nodes:
-        found.append(WorkerRanks(base, world_size, role_bases[node.role], role_sizes[node.role]))
+        shares.append(WorkerRanks(base, world_size, role_bases[node.role], role_sizes[node.role]))
         base += node.local_world_size
         role_bases[node.role] += node.local_world_size
-    return tuple(found)
+    return tuple(shares)

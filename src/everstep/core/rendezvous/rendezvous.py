@@ -1,11 +1,15 @@
-"""One rendezvous: the nodes of one (job, group) agree on who takes part, on their ranks, and on the store's address.
+"""The lighthouse's side of one rendezvous, in which the nodes of one group of a job meet.
 
-This file tracks which nodes are here, have died or have come back. rounds.py has what they agree on. Nothing is
-journalled. After a restart of the lighthouse the nodes say which round they are in (NodeHello), and it is restored from
-that. No new round begins until `return_timeout_s` have passed.
+The nodes agree on who takes part, on their ranks, and on the store's address. This file tracks
+which nodes are here, have died or have come back. rounds.py has what they agree on.
 
-A world may be regrouped: it is closed, and its nodes go on as replica groups. They stay connected here, where seats.py
-numbers them. So a node that comes later with the same command hears at once that there is no world to join.
+Nothing is journalled. After a restart of the lighthouse, the nodes say in their NodeHello which
+rendezvous round they are in, and the round is restored from that. No new round begins until they
+are all back, or until `return_timeout_s` have passed.
+
+A world may be regrouped: its rendezvous is closed, and its nodes go on as replica groups. They stay
+connected here, where seats.py numbers them. So a node that comes later with the same command hears
+at once that there is no world to join.
 """
 
 import itertools
@@ -15,6 +19,7 @@ import msgspec
 
 from everstep.core.lighthouse.failure_detector import LATENESS_MIN_S, Suspicion
 from everstep.core.messages import Cause, Close, Effect, LinkClosed, Log, Publish, SendToNodes
+from everstep.core.rendezvous.exclusions import Exclusions
 from everstep.core.rendezvous.node_messages import (
     CloseRendezvous,
     ExcludeNode,
@@ -31,17 +36,17 @@ from everstep.core.rendezvous.node_messages import (
     RendezvousClosed,
     StoreHosted,
 )
+from everstep.core.rendezvous.rank_reports import event_of
 from everstep.core.rendezvous.rendezvous_nodes import (
+    REASON_CHARS_MAX,
     ROUNDS_MAX,
-    Exclusions,
     Node,
     NodeRoster,
     RendezvousConfig,
-    Vacancies,
-    event_of,
 )
 from everstep.core.rendezvous.rounds import Rounds, Stage
 from everstep.core.rendezvous.seats import Seats
+from everstep.core.rendezvous.vacancies import Vacancies
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import Newest, RendezvousRound
 
@@ -54,24 +59,28 @@ __all__ = [
     "Stage",
 ]
 
-FINISHED = "every node has finished"  # why a rendezvous was closed by itself
-REGROUPED = "each node is a replica group"
+_FINISHED = RendezvousClosed("every node has finished")
+_REGROUPED = RendezvousClosed("each node is a replica group", is_regrouped=True)
+_CLOSED_BEFORE = RendezvousClosed("closed before the lighthouse was started again")
 _WORLD_RUNS = (
     "other nodes run this job as one world: start all nodes with the same --replica-groups, or "
     "give this job another --rdzv-id"
 )
-REASON_CHARS_MAX = 200
+# At most this many processes are remembered that claim the node_id of another process.
 CONTENDERS_MAX = 1000
-MACHINES_MAX = 8  # that are named to people
+# The status names at most this many machines.
+MACHINES_MAX = 8
 
 
 class NodeMessage(msgspec.Struct, frozen=True):
+    """A node has sent this message on this link."""
+
     link: int
     message: FromNode
 
 
 class AdmitNode(msgspec.Struct, frozen=True):
-    """The operator lets an excluded node in again. Sent to the rendezvous of every group of the job."""
+    """The operator lets an excluded node in again. The rendezvous of every group hears of it."""
 
     node: str
 
@@ -80,7 +89,7 @@ RendezvousEvent = NodeMessage | LinkClosed | AdmitNode
 
 
 class RendezvousMachine:
-    """The state machine of one rendezvous. The caller numbers the links and never reuses a number."""
+    """The state machine of one rendezvous. The caller numbers the links, never two alike."""
 
     def __init__(
         self,
@@ -88,22 +97,31 @@ class RendezvousMachine:
         exclusions: Exclusions | None = None,
         vacancies: Vacancies | None = None,
     ) -> None:
+        """The machines of all groups of a job share `exclusions` and `vacancies`."""
         self._config = config
         self._vacancies = vacancies if vacancies is not None else Vacancies()
         self._exclusions = exclusions if exclusions is not None else Exclusions()
         self._exclusions_told = self._exclusions.version
         self._roster = NodeRoster(config)
         self._rounds = Rounds(config, self._roster)
-        self._seats: Seats | None = None  # unless it is regrouped
-        # By nonce, processes with the node_id of another one. A word of that one from then on proves that it lives.
-        self._judged_at: dict[str, float] = Newest(CONTENDERS_MAX)
+        # Only a world that was regrouped has seats.
+        self._seats: Seats | None = None
+        # The keys are the nonces of processes that claim the node_id of another process. If that
+        # other process is heard after the instant that is noted here, it has proved that it lives.
+        self._contenders: dict[str, float] = Newest(CONTENDERS_MAX)
+        # The machine has asked for a tick at this instant, to give up a node that stays silent.
+        self._wake_at = math.inf
+
+        # Until this instant, a node from before a restart can make the machine wait for the rest.
         self._settled_at = 0.0
-        # until then, nodes of a round of before may come back
+        # While this is set, the machine waits for nodes from before a restart, and forms no round.
         self._return_until: float | None = None
-        self._wake_at = math.inf  # when a node is given up, if nothing is heard until then
-        self._closed: str | None = None  # why
+
+        # While the rendezvous is closed, nodes are told this.
+        self._closed: RendezvousClosed | None = None
+        # A closed rendezvous whose nodes have all gone opens again at this instant.
         self._closed_until: float | None = None
-        self._ended: dict[str, None] = {}  # nodes that knew of it, and have gone
+        self._gone_after_close: set[str] = set()
 
     def start(self, now: float) -> list[Effect]:
         self._settled_at = now + self._config.return_timeout_s
@@ -112,16 +130,15 @@ class RendezvousMachine:
         return []
 
     def receive(self, event: RendezvousEvent, now: float) -> list[Effect]:
+        out: list[Effect] = []
         if isinstance(event, NodeMessage):
-            out = self._message(event.link, event.message, now)
+            out += self._on_message(event.link, event.message, now)
         elif isinstance(event, AdmitNode):
-            is_new = self._exclusions.admit(event.node)  # else another group's machine has done it
-            out = (
-                [Publish(JobEvent(kind=EventKind.NODE_ADMITTED, node=event.node))] if is_new else []
-            )
+            # All groups hear this. Only the first finds the node excluded, and publishes the event.
+            if self._exclusions.admit(event.node):
+                out.append(Publish(JobEvent(kind=EventKind.NODE_ADMITTED, node=event.node)))
         else:
             self._roster.link_closed(event.link, event.detail or "its link closed", now)
-            out = []
         return out + self._tell_excluded() + self.tick(now)
 
     def tick(self, now: float) -> list[Effect]:
@@ -130,24 +147,12 @@ class RendezvousMachine:
         for lost in self._roster.detector.expire(now):
             if isinstance(lost, Suspicion):
                 out += self._lose(lost, now)
-        if (
-            self._rounds.host_until is not None
-            and now >= self._rounds.host_until
-            and self._rounds.host is not None
-        ):
-            detail = f"it opened no store for the round within {self._config.host_timeout_s:g} s"
-            out += self._lose(Suspicion(self._rounds.host, Cause.NO_READY, detail), now)
+        out += self._lose_late_host(now)
         if self._return_until is not None and now >= self._return_until:
-            self._return_until = None
-            if self._rounds.is_short:
-                missing = self._rounds.size - len(self._rounds.ranks)
-                out += self._rounds.dissolve(
-                    f"{missing} nodes did not come back after a restart of the lighthouse"
-                )
-            out += self._judge("its nodes are back")
+            out += self._stop_waiting_for_return()
         if self._closed_until is not None and now >= self._closed_until:
             self._reopen()
-        if self._return_until is None and self._closed is None:
+        if self._may_change_rounds:
             out += self._rounds.form(now)
             out += self._send_where_needed(now)
         if self._return_until is None and self._seats is not None:
@@ -155,197 +160,126 @@ class RendezvousMachine:
         return out + self._rounds.tell_waiting()
 
     def next_deadline(self) -> float | None:
-        waits = [self._roster.detector.next_deadline(), self._rounds.host_until, self._return_until]
-        self._wake_at = min((d for d in waits if d is not None), default=math.inf)
-        deadlines = [*waits, self._closed_until]
-        if self._return_until is None and self._closed is None:
+        for_nodes = [
+            self._roster.detector.next_deadline(),
+            self._rounds.host_until,
+            self._return_until,
+        ]
+        self._wake_at = min((at for at in for_nodes if at is not None), default=math.inf)
+        deadlines = [*for_nodes, self._closed_until]
+        if self._may_change_rounds:
             deadlines.append(self._rounds.next_forming_deadline())
         if self._return_until is None and self._seats is not None:
             deadlines.append(self._seats.next_deadline())
-        return min((d for d in deadlines if d is not None), default=None)
+        return min((at for at in deadlines if at is not None), default=None)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no node is here, and nothing is remembered that a node could ask for."""
+        return not self._roster.nodes and self._closed is None and self._return_until is None
+
+    def status(self) -> dict[str, object]:
+        """Return what people are shown of this rendezvous, as plain JSON values."""
+        named = itertools.islice(self._rounds.ranks, MACHINES_MAX)
+        nodes = self._roster.nodes
+        specs = [nodes[node_id].spec for node_id in named if node_id in nodes]
+        return {
+            **self._rounds.status(),
+            "machines": [spec.excluded_as for spec in specs],
+            "restarts_max": max((spec.max_restarts for spec in specs), default=0),
+            "nodes": len(nodes),
+            "closed": self._closed.reason if self._closed is not None else None,
+        }
+
+    @property
+    def _may_change_rounds(self) -> bool:
+        """Whether the rendezvous is open, and waits for no nodes from before a restart."""
+        return self._return_until is None and self._closed is None
+
+    # ---- deadlines
 
     def _forgive_own_lateness(self, now: float) -> None:
-        """While this process was stopped it heard nobody. The detector allows for that by itself."""
+        """Give the nodes more time if this process was stopped, since it heard nobody meanwhile.
+
+        The failure detector does the same for its own deadlines.
+        """
         lateness = now - self._wake_at
         if lateness < LATENESS_MIN_S:
             return
-        self._wake_at, more_s = math.inf, lateness + LATENESS_MIN_S
+        self._wake_at = math.inf
+        more_s = lateness + LATENESS_MIN_S
         if self._rounds.host_until is not None:
             self._rounds.host_until += more_s
         if self._return_until is not None:
             self._return_until += more_s
 
-    @property
-    def is_idle(self) -> bool:
-        """No node is here, and nothing is remembered that one could ask for."""
-        return not self._roster.nodes and self._closed is None and self._return_until is None
+    def _lose_late_host(self, now: float) -> list[Effect]:
+        host_until = self._rounds.host_until
+        if host_until is None or now < host_until or self._rounds.host is None:
+            return []
+        detail = f"it opened no store for the round within {self._config.host_timeout_s:g} s"
+        return self._lose(Suspicion(self._rounds.host, Cause.NO_READY, detail), now)
 
-    def status(self) -> dict[str, object]:
-        """Plain JSON values, for people."""
-        nodes = (
-            self._roster.nodes.get(node_id)
-            for node_id in itertools.islice(self._rounds.ranks, MACHINES_MAX)
-        )
-        specs = [node.spec for node in nodes if node is not None]
-        return {
-            **self._rounds.status(),
-            "machines": [spec.excluded_as for spec in specs],
-            "restarts_max": max((spec.max_restarts for spec in specs), default=0),
-            "nodes": len(self._roster.nodes),
-            "closed": self._closed,
-        }
+    def _stop_waiting_for_return(self) -> list[Effect]:
+        self._return_until = None
+        out: list[Effect] = []
+        if self._rounds.is_short:
+            missing = self._rounds.size - len(self._rounds.ranks)
+            why = f"{missing} nodes did not come back after a restart of the lighthouse"
+            out += self._rounds.dissolve(why)
+        return out + self._judge_round("its nodes are back")
 
-    def _message(self, link: int, message: FromNode, now: float) -> list[Effect]:
+    # ---- messages of nodes
+
+    def _on_message(self, link: int, message: FromNode, now: float) -> list[Effect]:
         if isinstance(message, NodeHello):
-            return self._hello(link, message, now)
+            return self._on_hello(link, message, now)
         node = self._roster.on(link)
         if node is None:
-            return []  # of one that was refused, and has not read it yet
-        self._roster.detector.heard(node.spec.node_id, now)
+            # The node was refused, and has not read that yet.
+            return []
+        node_id = node.spec.node_id
+        self._roster.detector.heard(node_id, now)
         node.heard_at = now
-        out: list[Effect] = []
         match message:
             case JoinRound(known, restarts):
                 node.restarts = max(node.restarts, min(restarts, ROUNDS_MAX))
                 if why := self._exclusions.why(node.spec.excluded_as):
-                    return [
-                        _refusal(link, NodeRefusal.EXCLUDED, why),
-                        *self._remove(node, "it is excluded", now),
-                    ]
-                out += self._join(node, known)
+                    refusal = _refusal(link, NodeRefusal.EXCLUDED, why)
+                    return [refusal, *self._remove(node, "it is excluded", now)]
+                return self._join(node, known)
             case ExcludeNode(reason):
-                out += self._exclude(node.spec.excluded_as, reason)
-            case NodeStands(round_, health) if self._rounds.is_in(node.spec.node_id, round_):
+                return self._exclude(node.spec.excluded_as, reason)
+            case NodeStands(round_, health) if self._rounds.is_in(node_id, round_):
                 node.health = health
-                out += self._judge(f"node {node.spec.node_id} is {health.value}")
+                return self._judge_round(f"node {node_id} is {health.value}")
             case StoreHosted(round_, address):
-                out += self._rounds.hosted(node, round_, address)
+                return self._rounds.hosted(node, round_, address)
             case LeaveRendezvous(reason):
-                out += self._remove(
-                    node, f"it left: {reason[:REASON_CHARS_MAX]}" if reason else "it left", now
-                )
-                if self._exclusions.why(node.spec.excluded_as):
-                    # it will not be back
-                    self._vacancies.tell(self._config.group, self._rounds.lacking(), -math.inf)
-                elif not self._roster.nodes:
-                    self._rounds.wanted = 0  # nobody is to take its place
-            case CloseRendezvous(regroups=True):
-                out += self._regroup()
-            case CloseRendezvous(reason) if self._seats and self._seats.has(node.spec.node_id):
-                out += self._seats.end(reason[:REASON_CHARS_MAX])
-            case CloseRendezvous(reason):
-                out += self._close(f"node {node.spec.node_id}: {reason[:REASON_CHARS_MAX]}")
+                return self._on_leave(node, reason[:REASON_CHARS_MAX], now)
+            case CloseRendezvous():
+                return self._on_close(node_id, message)
             case RankReport():
-                out.append(event_of(message, node.spec.node_id, self._config.group))
+                return [event_of(message, node_id, self._config.group)]
+        return []
+
+    def _on_leave(self, node: Node, reason: str, now: float) -> list[Effect]:
+        out = self._remove(node, f"it left: {reason}" if reason else "it left", now)
+        if self._exclusions.why(node.spec.excluded_as):
+            # An excluded node will not be back, so another node may take its place at once.
+            self._vacancies.tell(self._config.group, self._rounds.lacking(), -math.inf)
+        elif not self._roster.nodes:
+            # The last node has left on purpose, so nobody is to take its place.
+            self._rounds.wanted = 0
         return out
 
-    def _hello(self, link: int, hello: NodeHello, now: float) -> list[Effect]:
-        spec = hello.node
-        out: list[Effect] = []
-        if hello.lighthouse not in ("", self._config.life):
-            for excluded in hello.excluded:  # as an earlier start of the lighthouse told it
-                self._exclusions.add(excluded.machine, excluded.reason)
-        if why := self._exclusions.come(spec, now):
-            out += self._exclude(spec.excluded_as, why)
-        wants_seat = hello.wish is not None and hello.wish.seat is None
-        if (hello.is_joining or wants_seat) and (why := self._exclusions.why(spec.excluded_as)):
-            return [*out, _refusal(link, NodeRefusal.EXCLUDED, why)]
-        old = self._roster.nodes.get(spec.node_id)
-        if old is not None and old.spec.nonce != spec.nonce:
-            if old.link is not None and old.link != link:
-                return self._contend(old, link, hello, now)
-            out += self._lose(
-                Suspicion(spec.node_id, Cause.SUPERSEDED, "a new process has its node_id"), now
-            )
-        if flaw := self._roster.flaw(hello):
-            return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, flaw)]
-        if wants_seat and self._closed is None and self._rounds.stage is Stage.COMPLETE:
-            return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, _WORLD_RUNS)]
-        if spec.node_id not in self._roster.nodes:
-            out.append(Log("node came", {"group": self._config.group, "node": spec.node_id}))
-        node = self._roster.register(spec, link, now)
-        node.restarts = max(node.restarts, hello.restarts)
-        out.append(
-            SendToNodes(NodeWelcome(self._config.life, self._config.heartbeat_interval_s), (link,))
-        )
-        if self._exclusions.nodes:
-            out.append(SendToNodes(NodesExcluded(self._exclusions.nodes), (link,)))
-        if hello.lighthouse not in ("", self._config.life) and now < self._settled_at:
-            # this lighthouse has lost its memory: others will come back too
-            self._return_until = self._settled_at
-        if hello.wish is None:
-            return out + self._go_on(node, hello, now)
-        out += self._regroup()
-        assert self._seats is not None
-        return out + self._seats.come(spec, hello.wish)
-
-    def _regroup(self) -> list[Effect]:
-        """Close the world, also if it was closed for another reason, and number its nodes."""
-        self._closed_until = None
-        if self._seats is not None:
-            return []
-        self._seats = self._make_seats()
-        self._closed, self._rounds.is_closed = REGROUPED, True
-        return self._rounds.close(REGROUPED, is_regrouped=True)
-
-    def _make_seats(self) -> Seats:
-        return Seats(self._roster)
-
-    def _tell_closed(self, node: Node) -> Effect:
-        assert self._closed is not None
-        closed = RendezvousClosed(self._closed, is_regrouped=self._seats is not None)
-        return SendToNodes(closed, self._roster.links([node.spec.node_id]))
-
-    def _go_on(self, node: Node, hello: NodeHello, now: float) -> list[Effect]:
-        """Continue from where this node was when its link or the lighthouse failed."""
-        out: list[Effect] = []
-        # it is about to join
-        is_new = hello.is_joining or (hello.last is None and not hello.is_closed)
-        if is_new and node.spec.node_id in self._ended and len(self._roster.nodes) == 1:
-            # a node that saw the end is started again, and nobody is left of before: a new run
-            self._reopen()
-        if hello.is_closed:
-            out += self._close("closed before the lighthouse was started again")
-        elif self._closed is not None and not hello.is_joining:
-            out.append(self._tell_closed(node))
-        last = hello.last
-        if last is not None:
-            self._rounds.heard_of(last.round)
-            if hello.is_member and self._rounds.is_in(node.spec.node_id, last.round):
-                out += self._rounds.tell(node)
-            elif hello.is_member:
-                out += self._rounds.take_up(node, last, self._return_until is not None)
-            elif self._return_until is not None:
-                self._rounds.remember(node, last)
-        if hello.is_joining:
-            out += (
-                self._join(node, last.round, last.rank)
-                if last is not None
-                else self._join(node, None)
-            )
-        if self._return_until is not None and self._rounds.are_all_back:
-            self._return_until, self._settled_at = None, now
-        return out + self._judge("its nodes are back")
-
-    def _exclude(self, name: str, reason: str) -> list[Effect]:
-        if not self._exclusions.add(name, reason):
-            return [
-                Log("node not excluded", {"node": name, "why": "it is already, or too many are"})
-            ]
-        event = JobEvent(
-            kind=EventKind.NODE_EXCLUDED,
-            group=self._config.group,
-            node=name,
-            evidence=reason[:REASON_CHARS_MAX],
-        )
-        return [Publish(event)]
-
-    def _tell_excluded(self) -> list[Effect]:
-        if self._exclusions_told == self._exclusions.version:
-            return []
-        self._exclusions_told = self._exclusions.version
-        links = self._roster.links(self._roster.nodes)
-        return [SendToNodes(NodesExcluded(self._exclusions.nodes), links)] if links else []
+    def _on_close(self, node_id: str, close: CloseRendezvous) -> list[Effect]:
+        if close.regroups:
+            return self._regroup()
+        reason = close.reason[:REASON_CHARS_MAX]
+        if self._seats is not None and self._seats.has(node_id):
+            return self._seats.end(reason)
+        return self._close(RendezvousClosed(f"node {node_id}: {reason}", exit_code=close.exit_code))
 
     def _join(
         self, node: Node, known: RendezvousRound | None, rank: int | None = None
@@ -354,58 +288,122 @@ class RendezvousMachine:
             return [self._tell_closed(node)]
         return self._rounds.join(node, known, rank)
 
-    def _close(self, why: str) -> list[Effect]:
-        if self._closed is not None:
-            return []
-        self._closed, self._rounds.is_closed = why, True
-        self._vacancies.tell(self._config.group, 0, 0.0)
-        return self._rounds.close(why)
+    # ---- a node connects
 
-    def _send_where_needed(self, now: float) -> list[Effect]:
-        """A node that waits here in vain goes to a group that lacks one."""
-        group, node = self._config.group, self._rounds.idle_node()
-        self._vacancies.tell(group, self._rounds.lacking(), now)
-        needed_in = (
-            self._vacancies.take(group, node.spec.last_call_s, now) if node is not None else None
-        )
-        if node is None or node.link is None or needed_in is None:
-            return []
-        out: list[Effect] = [_refusal(node.link, NodeRefusal.NEEDED_ELSEWHERE, needed_in)]
-        out += self._remove(node, f"group {needed_in} lacks a node", now)
-        self._vacancies.tell(group, self._rounds.lacking(), now)
-        return out
+    def _on_hello(self, link: int, hello: NodeHello, now: float) -> list[Effect]:
+        """Refuse the node, or welcome it and go on from where it was."""
+        spec = hello.node
+        wants_seat = hello.wish is not None and hello.wish.seat is None
+        out = self._update_exclusions(hello, now)
+        why_excluded = self._exclusions.why(spec.excluded_as)
+        if why_excluded and (hello.is_joining or wants_seat):
+            return [*out, _refusal(link, NodeRefusal.EXCLUDED, why_excluded)]
 
-    def _judge(self, why: str) -> list[Effect]:
-        """See whether the round can go on or is finished. It waits while nodes may still come back."""
-        if self._return_until is not None or self._closed is not None:
-            return []
-        out = self._rounds.judge(why)
-        return out + (self._close(FINISHED) if self._rounds.is_finished else [])
+        old = self._roster.nodes.get(spec.node_id)
+        if old is not None and old.spec.nonce != spec.nonce:
+            if old.link is not None and old.link != link:
+                return self._contend(old, link, hello, now)
+            superseded = Suspicion(spec.node_id, Cause.SUPERSEDED, "a new process has its node_id")
+            out += self._lose(superseded, now)
 
-    def _reopen(self) -> None:
-        self._closed, self._closed_until, self._rounds.is_closed = None, None, False
-        self._ended.clear()
-        self._seats = None
+        if flaw := self._roster.flaw(hello):
+            return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, flaw)]
+        if wants_seat and self._closed is None and self._rounds.stage is Stage.COMPLETE:
+            return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, _WORLD_RUNS)]
+        return out + self._welcome(link, hello, now)
+
+    def _is_from_before_restart(self, hello: NodeHello) -> bool:
+        return hello.lighthouse not in ("", self._config.life)
+
+    def _update_exclusions(self, hello: NodeHello, now: float) -> list[Effect]:
+        """Take over the exclusions from before a restart, and exclude a node that keeps failing."""
+        if self._is_from_before_restart(hello):
+            for excluded in hello.excluded:
+                self._exclusions.add(excluded.machine, excluded.reason)
+        if why := self._exclusions.come(hello.node, now):
+            return self._exclude(hello.node.excluded_as, why)
+        return []
 
     def _contend(self, old: Node, link: int, hello: NodeHello, now: float) -> list[Effect]:
-        """Another process has this node_id. This one asks again until that one is heard of, or is given up."""
-        node_id, nonce = hello.node.node_id, hello.node.nonce
-        if nonce not in self._judged_at:
-            self._judged_at[nonce] = now + self._config.heartbeat_interval_s
-        if old.heard_at < self._judged_at[nonce]:
-            return [
-                Close(
-                    link,
-                    f"node id {node_id} is connected from another process; checking that it lives",
-                )
-            ]
-        taken = f"node id {node_id} belongs to another live process of group {hello.group!r}"
-        return [
-            _refusal(link, NodeRefusal.NODE_ID_TAKEN, f"{taken}: give each node an id of its own")
-        ]
+        """Answer a process that claims the node_id of a connected one.
+
+        The new process loses its link and connects again, until the old one is given up or is
+        heard. If the old one is heard, it lives, and the new one is refused.
+        """
+        node_id = hello.node.node_id
+        nonce = hello.node.nonce
+        if nonce not in self._contenders:
+            self._contenders[nonce] = now + self._config.heartbeat_interval_s
+        if old.heard_at < self._contenders[nonce]:
+            why = f"node id {node_id} is connected from another process; checking that it lives"
+            return [Close(link, why)]
+        why = (
+            f"node id {node_id} belongs to another live process of group {hello.group!r}: give "
+            "each node an id of its own"
+        )
+        return [_refusal(link, NodeRefusal.NODE_ID_TAKEN, why)]
+
+    def _welcome(self, link: int, hello: NodeHello, now: float) -> list[Effect]:
+        spec = hello.node
+        out: list[Effect] = []
+        if spec.node_id not in self._roster.nodes:
+            out.append(Log("node came", {"group": self._config.group, "node": spec.node_id}))
+        node = self._roster.register(spec, link, now)
+        node.restarts = max(node.restarts, hello.restarts)
+        welcome = NodeWelcome(self._config.life, self._config.heartbeat_interval_s)
+        out.append(SendToNodes(welcome, (link,)))
+        if self._exclusions.nodes:
+            out.append(SendToNodes(NodesExcluded(self._exclusions.nodes), (link,)))
+        if self._is_from_before_restart(hello) and now < self._settled_at:
+            # This lighthouse has lost its memory, so other nodes will come back, too.
+            self._return_until = self._settled_at
+        if hello.wish is None:
+            return out + self._go_on(node, hello, now)
+        out += self._regroup()
+        assert self._seats is not None
+        return out + self._seats.come(spec, hello.wish)
+
+    def _go_on(self, node: Node, hello: NodeHello, now: float) -> list[Effect]:
+        """Continue from where this node was when its link or the lighthouse failed."""
+        if self._begins_new_run(hello):
+            self._reopen()
+        out: list[Effect] = []
+        if hello.is_closed:
+            out += self._close(_CLOSED_BEFORE)
+        elif self._closed is not None and not hello.is_joining:
+            out.append(self._tell_closed(node))
+
+        last = hello.last
+        if last is not None:
+            self._rounds.heard_of(last.round)
+            is_returning = self._return_until is not None
+            if hello.is_member and self._rounds.is_in(node.spec.node_id, last.round):
+                out += self._rounds.retell_waiting(node)
+            elif hello.is_member:
+                out += self._rounds.take_up(node, last, is_returning)
+            elif is_returning:
+                self._rounds.remember(node, last)
+
+        if hello.is_joining and last is not None:
+            out += self._join(node, last.round, last.rank)
+        elif hello.is_joining:
+            out += self._join(node, None)
+
+        if self._return_until is not None and self._rounds.are_all_back:
+            self._return_until = None
+            self._settled_at = now
+        return out + self._judge_round("its nodes are back")
+
+    def _begins_new_run(self, hello: NodeHello) -> bool:
+        """Return whether a node that saw the close was started again, and no other node is left."""
+        is_about_to_join = hello.is_joining or (hello.last is None and not hello.is_closed)
+        saw_the_close = hello.node.node_id in self._gone_after_close
+        return is_about_to_join and saw_the_close and len(self._roster.nodes) == 1
+
+    # ---- a node goes
 
     def _lose(self, lost: Suspicion[str], now: float) -> list[Effect]:
-        """The node is dead, as far as we can tell. If it was only silent, it is told when it comes back."""
+        """Give a node up for dead. If it was only silent, it is told so when it comes back."""
         node = self._roster.nodes.get(lost.member)
         if node is None:
             return []
@@ -432,16 +430,96 @@ class RendezvousMachine:
             Log("node gone", {"group": self._config.group, "node": node_id, "why": why})
         ]
         out += self._rounds.gone(node_id, why, now)
-        out += self._judge(f"node {node_id} is gone: {why}")
+        out += self._judge_round(f"node {node_id} is gone: {why}")
         if self._seats is not None and self._seats.has(node_id):
             self._seats.go(node_id)
             if not self._roster.nodes:
-                self._reopen()  # the next job under this name may need one world
+                # The next job under this name may need one world.
+                self._reopen()
         if self._closed is not None:
-            self._ended[node_id] = None
-        if self._closed is not None and not self._roster.nodes and self._closed_until is None:
-            self._closed_until = now + self._config.closed_kept_s
+            self._gone_after_close.add(node_id)
+            if not self._roster.nodes and self._closed_until is None:
+                self._closed_until = now + self._config.closed_kept_s
         return out
+
+    def _send_where_needed(self, now: float) -> list[Effect]:
+        """Send a node that waits here in vain to a group that lacks one."""
+        group = self._config.group
+        node = self._rounds.idle_node()
+        self._vacancies.tell(group, self._rounds.lacking(), now)
+        if node is None or node.link is None:
+            return []
+        needed_in = self._vacancies.take(group, node.spec.last_call_s, now)
+        if needed_in is None:
+            return []
+        out: list[Effect] = [_refusal(node.link, NodeRefusal.NEEDED_ELSEWHERE, needed_in)]
+        out += self._remove(node, f"group {needed_in} lacks a node", now)
+        self._vacancies.tell(group, self._rounds.lacking(), now)
+        return out
+
+    def _exclude(self, name: str, reason: str) -> list[Effect]:
+        if not self._exclusions.add(name, reason):
+            why = "it is already, or too many are"
+            return [Log("node not excluded", {"node": name, "why": why})]
+        event = JobEvent(
+            kind=EventKind.NODE_EXCLUDED,
+            group=self._config.group,
+            node=name,
+            evidence=reason[:REASON_CHARS_MAX],
+        )
+        return [Publish(event)]
+
+    def _tell_excluded(self) -> list[Effect]:
+        """Send the list of excluded machines to all nodes, if it has changed."""
+        if self._exclusions_told == self._exclusions.version:
+            return []
+        self._exclusions_told = self._exclusions.version
+        links = self._roster.links(self._roster.nodes)
+        return [SendToNodes(NodesExcluded(self._exclusions.nodes), links)] if links else []
+
+    # ---- closing
+
+    def _judge_round(self, why: str) -> list[Effect]:
+        """Dissolve a round that has too few nodes, and close the rendezvous if all have finished.
+
+        `why` says what has changed.
+        """
+        if not self._may_change_rounds:
+            return []
+        out = self._rounds.dissolve_if_short(why)
+        if self._rounds.is_finished:
+            out += self._close(_FINISHED)
+        return out
+
+    def _close(self, closed: RendezvousClosed) -> list[Effect]:
+        if self._closed is not None:
+            return []
+        self._closed = closed
+        self._vacancies.tell(self._config.group, 0, 0.0)
+        return self._rounds.close(closed)
+
+    def _regroup(self) -> list[Effect]:
+        """Close the world, also if it was closed for another reason, and number its nodes."""
+        self._closed_until = None
+        if self._seats is not None:
+            return []
+        self._seats = self._make_seats()
+        self._closed = _REGROUPED
+        return self._rounds.close(_REGROUPED)
+
+    def _make_seats(self) -> Seats:
+        return Seats(self._roster)
+
+    def _tell_closed(self, node: Node) -> Effect:
+        assert self._closed is not None
+        return SendToNodes(self._closed, self._roster.links([node.spec.node_id]))
+
+    def _reopen(self) -> None:
+        self._closed = None
+        self._closed_until = None
+        self._rounds.is_closed = False
+        self._gone_after_close.clear()
+        self._seats = None
 
 
 def _refusal(link: int, code: NodeRefusal, detail: str) -> SendToNodes:

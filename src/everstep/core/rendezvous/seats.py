@@ -1,14 +1,15 @@
 """Numbers the nodes of a job in which each node is a replica group (`--replica-groups auto`).
 
 A node's seat is the name of its group. The first seats are given when as many nodes are here as a
-first round would need. A node keeps its seat while it lives. One that comes later, or comes back,
-gets a free one, so the job has the same groups whichever machines run them. Beyond `max_nodes`,
-nodes wait as spares.
+first rendezvous round would need. A node keeps its seat while it lives. A node that comes later, or
+comes back, gets a free seat, so the job has the same groups whichever machines run them. Beyond
+`max_nodes`, nodes wait as spares.
 
 Nothing is journalled: after a restart of the lighthouse the nodes say which seats they hold.
 """
 
 from everstep.core.messages import Effect, SendToNodes
+from everstep.core.rendezvous.barrier import Barrier, Verdict, too_few
 from everstep.core.rendezvous.node_messages import (
     NodeRefusal,
     NodeRefused,
@@ -19,21 +20,21 @@ from everstep.core.rendezvous.node_messages import (
     SeatWish,
 )
 from everstep.core.rendezvous.rendezvous_nodes import NodeRoster
-from everstep.core.rendezvous.rounds import Barrier, Verdict, too_few
 
 
 class Seats:
-    """The seats of one job. It names nodes; the roster knows their links."""
+    """The seats of one job. Nodes are known by their ids here, and the roster has their links."""
 
     def __init__(self, roster: NodeRoster) -> None:
         self._roster = roster
-        # It has the nodes that wait for a seat, in the order in which they came.
+        # The barrier has the nodes that wait for a seat, in the order in which they came.
         self._barrier = Barrier()
         self._preferred: dict[str, int | None] = {}
         self._number_of: dict[str, int] = {}
         self._taken: set[int] = set()
-        # How many groups the job has begun with; 0 before it has.
+        # The job has begun with this many groups. It is 0 until the job begins.
         self._groups = 0
+        # Once the training is complete, every node is told this.
         self._end: RendezvousClosed | None = None
 
     def has(self, node_id: str) -> bool:
@@ -41,7 +42,7 @@ class Seats:
         return node_id in self._preferred
 
     def come(self, spec: NodeSpec, wish: SeatWish) -> list[Effect]:
-        """A node has connected. It keeps the seat that it names, unless another has it by now."""
+        """Let a node that has connected keep the seat that it names, or else wait for one."""
         node_id = spec.node_id
         self._preferred[node_id] = wish.preferred
         if self._end is not None:
@@ -56,18 +57,18 @@ class Seats:
         self._barrier.come(node_id)
         if wish.seat is None:
             return []
-        # Else it would claim that seat again from the next lighthouse.
+        # Tell the node that its seat is lost, or it would claim it again from the next lighthouse.
         return [SendToNodes(Seated(None), self._roster.links([node_id]))]
 
     def go(self, node_id: str) -> None:
-        """The node is dead or has left. Its seat is free."""
+        """Free the seat of a node that is dead or has left."""
         self._barrier.go(node_id)
         self._preferred.pop(node_id, None)
         if node_id in self._number_of:
             self._taken.remove(self._number_of.pop(node_id))
 
     def end(self, why: str) -> list[Effect]:
-        """The training is complete: no node needs to start a group any more."""
+        """Tell all nodes that the training is complete, so that none starts a group any more."""
         self._end = RendezvousClosed(why, was_spare=True)
         links = self._roster.links([*self._number_of, *self._barrier.clear()])
         return [SendToNodes(self._end, links)]

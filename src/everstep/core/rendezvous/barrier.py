@@ -1,0 +1,106 @@
+"""Decides when enough nodes are here for a rendezvous round. seats.py uses it, too.
+
+    who is here                                                   the round is
+    max_nodes, and no living node of the last round is absent     complete at once
+    min_nodes, with all living nodes of the last round            complete at once
+    min_nodes                                                     complete after the last call
+    fewer                                                         failed after the join timeout
+
+The last call is longer while living nodes of the last round are on their way back. All instants
+are on the lighthouse's clock.
+"""
+
+import enum
+
+from everstep.core.rendezvous.node_messages import NodeSpec
+
+# A living node of the last round has this long to come back. Its workers may be cleaning up, and
+# it may pause after failures.
+RETURN_S = 60.0
+
+
+class Verdict(enum.Enum):
+    """What the barrier says now."""
+
+    WAIT = enum.auto()
+    COMPLETE = enum.auto()
+    FAIL = enum.auto()
+
+
+class Barrier:
+    """Knows who has come and who is still to come, and says whether that is enough.
+
+    Nodes that come while a round is complete are `here` as well. They wait for the next one.
+    """
+
+    def __init__(self) -> None:
+        # These nodes wait, in the order in which they came.
+        self.here: dict[str, None] = {}
+        # These are the living nodes of the last round, with their ranks.
+        self.previous: dict[str, int] = {}
+        # These nodes of `previous` have not come back yet.
+        self.absent: dict[str, None] = {}
+        self.fail_at: float | None = None
+        self.last_call_at: float | None = None
+
+    def come(self, node_id: str) -> None:
+        self.here[node_id] = None
+        self.absent.pop(node_id, None)
+
+    def go(self, node_id: str) -> None:
+        """Forget a node that is dead, has left, or was refused."""
+        self.here.pop(node_id, None)
+        self.absent.pop(node_id, None)
+        self.previous.pop(node_id, None)
+
+    def reopen(self, previous: dict[str, int]) -> None:
+        """Await the living nodes of a round that is over. `previous` has them, with their ranks."""
+        self.previous = dict(previous)
+        self.absent = {node_id: None for node_id in previous if node_id not in self.here}
+        self._drop_deadlines()
+
+    def rest(self) -> None:
+        """Await nobody any more, since a round is complete."""
+        self.absent.clear()
+        self._drop_deadlines()
+
+    def clear(self) -> tuple[str, ...]:
+        """Remove the nodes that are here, which get into no round, and return them."""
+        removed = tuple(self.here)
+        self.here.clear()
+        self._drop_deadlines()
+        return removed
+
+    def verdict(self, spec: NodeSpec, now: float) -> Verdict:
+        """Judge by the table at the top of this file, and set the deadline that applies."""
+        count = len(self.here)
+        if not count:
+            self._drop_deadlines()
+            return Verdict.WAIT
+        if self.fail_at is None:
+            self.fail_at = now + spec.join_timeout_s
+        if count < spec.min_nodes:
+            self.last_call_at = None
+            return Verdict.FAIL if now >= self.fail_at else Verdict.WAIT
+        if not self.absent and (count >= spec.max_nodes or self.previous):
+            return Verdict.COMPLETE
+        if self.last_call_at is None:
+            wait_s = max(spec.last_call_s, RETURN_S) if self.absent else spec.last_call_s
+            self.last_call_at = now + wait_s
+        return Verdict.COMPLETE if now >= self.last_call_at else Verdict.WAIT
+
+    def next_deadline(self) -> float | None:
+        """Return when the last verdict changes if no node comes or goes."""
+        return self.last_call_at if self.last_call_at is not None else self.fail_at
+
+    def _drop_deadlines(self) -> None:
+        self.fail_at = None
+        self.last_call_at = None
+
+
+def too_few(count: int, spec: NodeSpec) -> str:
+    """Return what nodes are told that have waited in vain for the others."""
+    return (
+        f"{count} of at least {spec.min_nodes} nodes came within {spec.join_timeout_s:g} s: check "
+        "that the other nodes run, with the same rendezvous id and endpoint"
+    )

@@ -1,0 +1,83 @@
+"""The machines that may not join any rendezvous of a job until an operator admits them.
+
+A machine is excluded when its agent asks for that, or when its agents are lost too often. Nothing
+of this is journalled (docs/protocol.md). Every node is told the list, and repeats it to a
+lighthouse that has restarted.
+"""
+
+from typing import NamedTuple
+
+from everstep.core.rendezvous.node_messages import ExcludedNode, NodeSpec
+from everstep.core.rendezvous.rendezvous_nodes import REASON_CHARS_MAX
+from everstep.core.types import REPLICA_ID_CHARS_MAX, Newest
+
+# A further machine is not excluded, and a line in the log says so.
+EXCLUDED_MAX = 256
+# The losses of at most this many machines are remembered.
+LOST_KEPT_MAX = 4096
+HOUR_S = 3600.0
+# A machine that crashes loses its links one after another. Losses within this time count as one.
+AT_ONCE_S = 10.0
+
+
+class _Loss(NamedTuple):
+    at: float
+    why: str
+
+
+class Exclusions:
+    """The excluded machines of one job. The rendezvous of all its groups share one such object."""
+
+    def __init__(self) -> None:
+        self._reasons: dict[str, str] = {}
+        # Each machine has its losses here, by the nonce of the process that was lost.
+        self._losses: dict[str, dict[str, _Loss]] = Newest(LOST_KEPT_MAX)
+        # This grows with every change of the list.
+        self.version = 0
+
+    def add(self, name: str, reason: str) -> bool:
+        """Exclude a machine. Return False if it is already, there is no room, or it has no name."""
+        if name in self._reasons or len(self._reasons) >= EXCLUDED_MAX:
+            return False
+        if not 0 < len(name) <= REPLICA_ID_CHARS_MAX:
+            return False
+        self._reasons[name] = reason[:REASON_CHARS_MAX]
+        self.version += 1
+        return True
+
+    def admit(self, name: str) -> bool:
+        """Let a machine in again, and forget its losses. Return False if it was not excluded."""
+        if self._reasons.pop(name, None) is None:
+            return False
+        self._losses.pop(name, None)
+        self.version += 1
+        return True
+
+    def lose(self, node: NodeSpec, why: str, now: float) -> None:
+        """Count a failure of the machine whose node was lost without having left."""
+        losses = self._losses.get(node.excluded_as, {})
+        recent = {nonce: loss for nonce, loss in losses.items() if now - loss.at < HOUR_S}
+        if all(now - loss.at > AT_ONCE_S for loss in recent.values()):
+            recent[node.nonce] = _Loss(now, why)
+        self._losses[node.excluded_as] = recent
+
+    def come(self, node: NodeSpec, now: float) -> str:
+        """Note that a node connects. Return why its machine must be excluded now, or ""."""
+        losses = self._losses.get(node.excluded_as, {})
+        # If the very process that was lost comes back, its machine had not failed.
+        losses.pop(node.nonce, None)
+        recent = [loss for loss in losses.values() if now - loss.at < HOUR_S]
+        has_failed_too_often = 0 < node.failures_max <= len(recent)
+        if not has_failed_too_often or node.excluded_as in self._reasons:
+            return ""
+        return f"{len(recent)} failures within an hour, the last: {recent[-1].why}"
+
+    def why(self, name: str) -> str:
+        """Return what the agent of an excluded machine is told, or "" if it is not excluded."""
+        if name not in self._reasons:
+            return ""
+        return f"node {name} is excluded: {self._reasons[name]}"
+
+    @property
+    def nodes(self) -> tuple[ExcludedNode, ...]:
+        return tuple(ExcludedNode(name, reason) for name, reason in self._reasons.items())

@@ -1,0 +1,32 @@
+"""Turns a node's report of a rank that hangs into an event of the job, of a bounded size."""
+
+from everstep.core.messages import Publish
+from everstep.core.rendezvous.node_messages import RankNews, RankReport
+from everstep.core.rendezvous.rendezvous_nodes import STACKS_CHARS_MAX, WAITING_MAX
+from everstep.core.status.events import EventKind, JobEvent
+
+NAME_CHARS_MAX = 200
+DETAIL_CHARS_MAX = 1000
+
+_KINDS = {
+    RankNews.SUSPECTED: EventKind.RANK_SUSPECTED,
+    RankNews.CLEARED: EventKind.RANK_CLEARED,
+    RankNews.HUNG: EventKind.RANK_HUNG,
+}
+
+
+def event_of(report: RankReport, node_id: str, group: str) -> Publish:
+    """Return the report as an event. Long texts are cut, whatever the node has sent."""
+    event = JobEvent(
+        kind=_KINDS[report.news],
+        group=group,
+        node=node_id,
+        rank=report.rank[:NAME_CHARS_MAX],
+        section=report.section[:NAME_CHARS_MAX],
+        age_s=round(report.age_s, 3),
+        culprit=report.culprit[:NAME_CHARS_MAX],
+        waiting=tuple(name[:NAME_CHARS_MAX] for name in report.waiting[:WAITING_MAX]),
+        stacks=report.stacks[:STACKS_CHARS_MAX],
+        evidence=report.detail[:DETAIL_CHARS_MAX],
+    )
+    return Publish(event)

@@ -1,0 +1,49 @@
+"""The groups of a job that lack nodes. A node that waits in vain in one is sent to another."""
+
+from typing import NamedTuple
+
+from everstep.core.rendezvous.rendezvous_nodes import NODES_MAX
+
+
+class _Vacancy(NamedTuple):
+    lacking: int  # nodes
+    since: float
+
+
+class Vacancies:
+    """What each group of one job lacks. The rendezvous of all its groups share one such object."""
+
+    def __init__(self) -> None:
+        self._of_group: dict[str, _Vacancy] = {}
+
+    def tell(self, group: str, lacking: int, now: float) -> None:
+        """Note how many nodes a group lacks. Its wait begins anew only when that number changes."""
+        known = self._of_group.get(group)
+        if not lacking:
+            self._of_group.pop(group, None)
+        elif known is None or known.lacking != lacking:
+            self._of_group[group] = _Vacancy(lacking, now)
+
+    def take(self, group: str, after_s: float, now: float) -> str | None:
+        """Return the group that a node should go to which waits in `group`, or None if it stays.
+
+        The node belongs in the group that lacks the fewest nodes, which may be its own. Names
+        break a tie. A place counts only when it has been vacant for `after_s`, because the node
+        that was started for it comes first.
+        """
+        candidates = [
+            (vacancy.lacking, name)
+            for name, vacancy in self._of_group.items()
+            if now >= vacancy.since + after_s
+        ]
+        if not candidates:
+            return None
+        lacking, best = min(candidates)
+        own = self._of_group.get(group)
+        # A group that lacks no node comes after every other.
+        to_beat = (own.lacking, group) if own is not None else (NODES_MAX, "")
+        if (lacking, best) >= to_beat:
+            return None
+        # A node is on its way there now, so the next one has to wait again.
+        self._of_group[best] = _Vacancy(lacking, now)
+        return best
