@@ -1,12 +1,15 @@
-"""Begins and ends the attempts of a restartable function on all ranks together.
+"""Begins and ends the calls of a restartable function on all ranks together.
 
-Every rank says `Ready`. When all have, each is told to `Begin`. If a function raises, its rank says `Failed`; if a
-rank's connection closes, the rank is lost. Either ends the attempt: the other ranks are told to `End` it, and say
-`Ready` again. When every function has returned, the attempts are `Over`.
+Every rank says `Ready`. When all have, each is told to `Begin`. If the function raises, its rank
+says `Failed`. If a rank's connection closes, the rank is lost. Either ends the call: the other
+ranks are told to `End` it, and then say `Ready` again. When the function has returned on every
+rank, all are told that the calls are `Over`.
 
     AWAY --Ready--> READY --(all are)--> RUNNING --Finished--> FINISHED --(all are)--> Over
                       ^                     |                      |
                       +-------Ready------- ENDING <---Failed, End---+
+
+Scripts know a call as an `es.Attempt`. inprocess/meeting.py carries the messages.
 """
 
 import enum
@@ -14,6 +17,7 @@ import enum
 import msgspec
 
 WHY_CHARS_MAX = 2000
+NO_RANK = -1
 
 
 class Ready(msgspec.Struct, frozen=True, tag="ready"):
@@ -21,31 +25,31 @@ class Ready(msgspec.Struct, frozen=True, tag="ready"):
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed"):
-    """Its function ended without a result."""
+    """This rank's function has ended without a result."""
 
     why: str
 
 
 class Finished(msgspec.Struct, frozen=True, tag="finished"):
-    """Its function has returned."""
+    """This rank's function has returned."""
 
 
 class StoreAt(msgspec.Struct, frozen=True, tag="store"):
-    """The address (host:port) where this attempt's ranks find each other. Rank 0 sends it, and all others get it."""
+    """The ranks of this call find each other at this store. Rank 0 sends it to all others."""
 
-    address: str
+    address: str  # host:port
 
 
 class Begin(msgspec.Struct, frozen=True, tag="begin"):
-    """Call the function. `ranks` are the ranks that take part, by their original numbers.
+    """Call the function."""
 
-    `why` says what ended the last attempt, and `culprit` on which rank.
-    """
-
+    # This is the number of the call, from 0.
     attempt: int
+    # These ranks take part. They are named by the numbers that they were started with.
     ranks: tuple[int, ...]
+    # These say what ended the last call, and on which rank.
     why: str = ""
-    culprit: int = -1
+    culprit: int = NO_RANK
 
 
 class End(msgspec.Struct, frozen=True, tag="end"):
@@ -55,132 +59,144 @@ class End(msgspec.Struct, frozen=True, tag="end"):
 
 
 class Over(msgspec.Struct, frozen=True, tag="over"):
-    """Every rank has finished; or the function will not be called again, and `why` says so."""
+    """The function will not be called again. `why` is "" if every rank has finished."""
 
     why: str = ""
 
 
 FromRank = Ready | Failed | Finished | StoreAt
 ToRank = Begin | End | Over | StoreAt
+# A message, and before it the rank that is to get it.
 Send = tuple[int, ToRank]
 
 
 class _Stage(enum.Enum):
+    """How far one rank is. The top of this file has a drawing."""
+
     AWAY = enum.auto()
     READY = enum.auto()
     RUNNING = enum.auto()
     FINISHED = enum.auto()
     ENDING = enum.auto()
-    FAILED = enum.auto()  # as ENDING; it has said why, or is late
+    # This is like ENDING, but the rank has said Failed or is late. Its loss is no news then.
+    FAILED = enum.auto()
 
 
 class Terms(msgspec.Struct, frozen=True, kw_only=True):
-    """The first attempt needs `size` ranks within `join_timeout_s`; after a loss `min_ranks` are enough.
+    """How many ranks a call needs, and how long they are waited for."""
 
-    `end_timeout_s` is the time for a rank to leave its function. If it takes longer it is `late()`, and the others go
-    on without it.
-    """
-
+    # The first call needs this many ranks. After the loss of a rank, `min_ranks` are enough.
     size: int
     min_ranks: int = 1
+    # Ranks that are missing have this long to come.
     join_timeout_s: float = 600.0
+    # A rank has this long to leave its function. Then it is late, and the others go on without it.
     end_timeout_s: float = 60.0
 
 
 class Attempts:
-    """The attempts of all ranks."""
+    """Follows all ranks through the calls of the function, and returns what to send to them."""
 
     def __init__(self, terms: Terms, now: float) -> None:
         self._terms = terms
         self._stages = dict.fromkeys(range(terms.size), _Stage.AWAY)
-        self._attempt = -1
-        self._why, self._culprit = "", -1
+        self._calls_begun = 0
+        # These say what ended the current call first, and on which rank.
+        self._why = ""
+        self._culprit = NO_RANK
         self._join_until: float | None = now + terms.join_timeout_s
         self._end_until: float | None = None
 
     def next_deadline(self) -> float | None:
-        return min(
-            (at for at in (self._join_until, self._end_until) if at is not None), default=None
-        )
+        deadlines = (self._join_until, self._end_until)
+        return min((at for at in deadlines if at is not None), default=None)
 
     def receive(self, rank: int, message: FromRank, now: float) -> list[Send]:
         match message:
             case Ready():
-                is_back = rank not in self._stages
-                out = self._end(rank, "it is back", now) if is_back else []
+                was_lost = rank not in self._stages
+                out = self._end_call(rank, "it is back", now) if was_lost else []
                 self._stages[rank] = _Stage.READY
-                return out + self._begin(now)
+                return out + self._begin_if_all_ready(now)
             case Failed(why):
                 self._stages[rank] = _Stage.FAILED
-                return self._end(rank, why[:WHY_CHARS_MAX], now)
+                return self._end_call(rank, why[:WHY_CHARS_MAX], now)
             case Finished():
                 if self._stages.get(rank) is _Stage.RUNNING:
                     self._stages[rank] = _Stage.FINISHED
-                return self._finish()
+                return self._end_if_all_finished()
             case StoreAt():
-                return [(other, message) for other in self._in(_Stage.RUNNING)]
+                return [(other, message) for other in self._ranks_in(_Stage.RUNNING)]
 
     def lose(self, rank: int, now: float) -> list[Send]:
-        """The rank's connection has closed."""
+        """Go on without a rank whose connection has closed."""
         stage = self._stages.pop(rank, None)
+        out: list[Send] = []
         if stage in (_Stage.RUNNING, _Stage.ENDING):
-            # The others' collectives fail by its death, and may have said so before its connection closed.
+            # The rank's death makes the collectives of the others fail, and they may have said so
+            # before its connection closed. The death is the true cause, so it replaces theirs.
             self._why = ""
-            return self._end(rank, "its process ended", now) + self._begin(now)
-        return self._begin(now)
+            out += self._end_call(rank, "its process ended", now)
+        return out + self._begin_if_all_ready(now)
 
     def late(self, now: float) -> list[int]:
-        """Ranks that did not leave their function in time. Close their connections."""
+        """Return the ranks that did not leave their function in time. Close their connections."""
         if self._end_until is None or now < self._end_until:
             return []
         self._end_until = None
-        late = self._in(_Stage.ENDING, _Stage.FAILED)
-        self._stages.update(dict.fromkeys(late, _Stage.FAILED))
+        late = self._ranks_in(_Stage.ENDING, _Stage.FAILED)
+        self._set_stage(late, _Stage.FAILED)
         return late
 
     def tick(self, now: float) -> list[Send]:
+        """Give up if the ranks that a call needs have not come in time."""
         if self._join_until is None or now < self._join_until:
             return []
         self._join_until = None
-        missing = self._in(_Stage.AWAY)
-        who = (
-            f"ranks {missing}"
-            if missing
-            else f"{self._terms.min_ranks - len(self._stages)} more ranks"
-        )
-        before = f"; before, rank {self._culprit}: {self._why}" if self._why else ""
-        over = Over(f"{who} did not come within {self._terms.join_timeout_s:g} s{before}")
-        return [(rank, over) for rank in self._in(_Stage.READY)]
+        missing = self._ranks_in(_Stage.AWAY)
+        lacking = self._terms.min_ranks - len(self._stages)
+        who = f"ranks {missing}" if missing else f"{lacking} more ranks"
+        why = f"{who} did not come within {self._terms.join_timeout_s:g} s"
+        if self._why:
+            why += f"; before, rank {self._culprit}: {self._why}"
+        return [(rank, Over(why)) for rank in self._ranks_in(_Stage.READY)]
 
-    def _end(self, rank: int, why: str, now: float) -> list[Send]:
+    def _end_call(self, culprit: int, why: str, now: float) -> list[Send]:
         if not self._why:
-            self._why, self._culprit = why, rank
+            self._why = why
+            self._culprit = culprit
         if self._end_until is None:
             self._end_until = now + self._terms.end_timeout_s
-        others = self._in(_Stage.RUNNING, _Stage.FINISHED)
-        self._stages.update(dict.fromkeys(others, _Stage.ENDING))
-        return [(other, End(f"rank {rank}: {why}")) for other in others]
+        others = self._ranks_in(_Stage.RUNNING, _Stage.FINISHED)
+        self._set_stage(others, _Stage.ENDING)
+        return [(other, End(f"rank {culprit}: {why}")) for other in others]
 
-    def _begin(self, now: float) -> list[Send]:
-        ready = self._in(_Stage.READY)
+    def _begin_if_all_ready(self, now: float) -> list[Send]:
+        ready = self._ranks_in(_Stage.READY)
         if not ready or len(ready) < len(self._stages):
             return []
         self._end_until = None
         if len(ready) < self._terms.min_ranks:
             self._join_until = self._join_until or now + self._terms.join_timeout_s
             return []
-        self._attempt, self._join_until = self._attempt + 1, None
-        begin = Begin(self._attempt, tuple(ready), self._why, self._culprit)
-        self._why, self._culprit = "", -1
-        self._stages.update(dict.fromkeys(ready, _Stage.RUNNING))
+        begin = Begin(self._calls_begun, tuple(ready), self._why, self._culprit)
+        self._calls_begun += 1
+        self._join_until = None
+        self._why = ""
+        self._culprit = NO_RANK
+        self._set_stage(ready, _Stage.RUNNING)
         return [(rank, begin) for rank in ready]
 
-    def _finish(self) -> list[Send]:
-        finished = self._in(_Stage.FINISHED)
+    def _end_if_all_finished(self) -> list[Send]:
+        finished = self._ranks_in(_Stage.FINISHED)
         if len(finished) < len(self._stages):
             return []
         self._stages.clear()
         return [(rank, Over()) for rank in finished]
 
-    def _in(self, *stages: _Stage) -> list[int]:
+    def _ranks_in(self, *stages: _Stage) -> list[int]:
         return sorted(rank for rank, stage in self._stages.items() if stage in stages)
+
+    def _set_stage(self, ranks: list[int], stage: _Stage) -> None:
+        for rank in ranks:
+            self._stages[rank] = stage

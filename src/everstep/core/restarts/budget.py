@@ -4,23 +4,30 @@ import dataclasses
 
 import msgspec
 
-# A process that has committed so many steps has made progress.
+# A process that has committed this many steps has made progress.
 STEPS_OF_PROGRESS = 10
 AUTOMATIC_PAUSE_MAX_S = 1800.0
+# A pause doubles at most this often, so that the power cannot overflow.
+DOUBLINGS_MAX = 30
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class BudgetPolicy:
-    """`max_restarts` 0: never again, progress or not."""
+    """The settings of a budget. RestartBudget and AutomaticBudget explain how they act."""
 
+    # With 0 the workers never start again, even if they have made progress.
     max_restarts: int = 0
-    # `--max-restarts auto`, in place of a number.
+    # The user has said `--max-restarts auto` in place of a number.
     is_automatic: bool = False
+    # These are the first pause and the longest one.
     pause_s: float = 1.0
     pause_max_s: float = 60.0
+    # A start that fails within this time has failed quickly.
     quick_s: float = 10.0
+    # A start that runs for this long has made progress, whatever its steps.
     progress_s: float = 3600.0
-    no_progress_max: int = 0  # 0: such a group is not given up for that
+    # A group is given up after this many starts in a row that got no further. 0 sets no limit.
+    no_progress_max: int = 0
 
     @property
     def allows_restarts(self) -> bool:
@@ -28,38 +35,47 @@ class BudgetPolicy:
 
 
 class Exhausted(msgspec.Struct, frozen=True):
-    """No more; `why` is for people. `was_given`: there was a budget, and it did not help."""
+    """The answer of a budget that grants no further restart."""
 
     why: str
+    # Restarts were allowed, and they did not help.
     was_given: bool
 
 
 class RestartBudget:
-    """How often the workers of a node may be started again, and how soon: over all its groups.
+    """A fixed number of restarts, which all groups of a node share.
 
-    `max_restarts` counts restarts without progress between them. An attempt made progress when it ran for `progress_s`,
-    or when one of its processes committed `STEPS_OF_PROGRESS` steps through Everstep. Then everything is given back.
-    The groups' restarts are numbers that all nodes of a group agree on.
+    `max_restarts` counts restarts without progress between them. A start has made progress if it
+    ran for `progress_s`, or if one of its processes committed STEPS_OF_PROGRESS steps through
+    Everstep. Progress gives the whole budget back. All nodes of a group agree on how many restarts
+    the group has had.
 
-    Apart from that, a group is given up whose attempts end, `no_progress_max` times in a row, without a step beyond the
-    furthest that an earlier one reached. Before a group's first step only attempts count that raise the same exception:
-    those that end because the lighthouse, a peer or the network was away do not.
+    Apart from that, a group is given up if `no_progress_max` starts in a row fail without passing
+    the furthest step of an earlier start. Before the group's first step, only starts that raise
+    the same exception count for this. Starts that fail because the lighthouse, a peer or the
+    network was away do not.
 
-    The first restart is immediate. Attempts that end within `quick_s` of their start, one after the other, are followed
-    by pauses that double, whatever the budget: a broken node must not spin.
+    The first restart is immediate. If several starts in a row fail within `quick_s`, pauses follow
+    that double each time, however large the budget is: a broken node must not spin.
     """
 
     def __init__(self, policy: BudgetPolicy) -> None:
         self._policy = policy
-        self._restarts: dict[str, int] = {}  # of each group, as agreed last
-        self._forgiven: dict[str, int] = {}  # those before its last progress
-        self._furthest: dict[str, int] = {}  # step that an attempt of each group reached
-        self._idle: dict[str, int] = {}  # attempts in a row that got no further
-        self._raised: dict[str, str] = {}  # what ended the last attempt before the first step
-        self._quick = 0  # attempts in a row that ended soon after their start
+        # Each group has had this many restarts.
+        self._restarts: dict[str, int] = {}
+        # This many of them came before the last progress, and do not count any more.
+        self._forgiven: dict[str, int] = {}
+        # Each group has reached this step in one of its starts.
+        self._furthest: dict[str, int] = {}
+        # This many starts in a row of each group got no further.
+        self._starts_in_vain: dict[str, int] = {}
+        # This exception ended the last start of each group that has not made a step yet.
+        self._raised: dict[str, str] = {}
+        # This many starts in a row, of any group, have failed quickly.
+        self._quick_failures = 0
 
     def agreed(self, group: str, restarts: int) -> None:
-        """The nodes of a new round have had so many restarts: the most that any of them knows of."""
+        """Take over the count of restarts that the nodes of a new rendezvous round agree on."""
         self._restarts[group] = max(restarts, self.restarts(group))
 
     def restarts(self, group: str) -> int:
@@ -67,69 +83,80 @@ class RestartBudget:
 
     @property
     def used(self) -> int:
+        """How many restarts all groups together have had since the last progress."""
         return sum(count - self._forgiven.get(group, 0) for group, count in self._restarts.items())
 
     def ask(
         self, group: str, ran_s: float, steps: int, reached: int = 0, raised: str = ""
     ) -> float | Exhausted:
-        """An attempt of this group has failed after `ran_s`, having committed `steps` steps, the last with the number
-        `reached`. `raised`: see WorkerGone. Returns after how many seconds to start again."""
+        """Ask for a restart of a failed group. Return the seconds to pause first, or a refusal.
+
+        The failed start ran for `ran_s`. `steps`, `reached` and `raised` are as in WorkerGone.
+        """
         policy = self._policy
-        if (given_up := self._no_progress(group, reached, raised)) is not None:
+        given_up = self._check_progress(group, reached, raised)
+        if given_up is not None:
             return given_up
         if ran_s >= policy.progress_s or steps >= STEPS_OF_PROGRESS:
             self._forgiven = dict(self._restarts)
-            self._quick = 0
+            self._quick_failures = 0
+        if policy.max_restarts <= 0:
+            return Exhausted("no restarts (--max-restarts auto brings it back)", was_given=False)
         if self.used >= policy.max_restarts:
-            if policy.max_restarts <= 0:
-                return Exhausted(
-                    "no restarts (--max-restarts auto brings it back)", was_given=False
-                )
-            return Exhausted(
-                f"{self.used} of {policy.max_restarts} restarts are used up", was_given=True
-            )
-        self._quick = self._quick + 1 if ran_s < policy.quick_s else 0
+            why = f"{self.used} of {policy.max_restarts} restarts are used up"
+            return Exhausted(why, was_given=True)
+        if ran_s < policy.quick_s:
+            self._quick_failures += 1
+        else:
+            self._quick_failures = 0
         self._restarts[group] = self.restarts(group) + 1
-        return _pause(self._quick, policy.pause_s, policy.pause_max_s)
+        return _pause(self._quick_failures, policy.pause_s, policy.pause_max_s)
 
     def job_goes_on(self) -> None:
-        """Other groups have trained on after a failure. A fixed budget does not care."""
+        """Note that other groups have trained on after a failure. A fixed budget ignores this."""
 
     def describe(self, group: str) -> str:
         """Return what people read of the restart that was granted last."""
         del group
         return f"restart {self.used} of {self._policy.max_restarts}"
 
-    def _no_progress(self, group: str, reached: int, raised: str) -> Exhausted | None:
+    def _check_progress(self, group: str, reached: int, raised: str) -> Exhausted | None:
+        """Count a start that got no further, and give the group up after too many in a row."""
         furthest = self._furthest.get(group, 0)
         if reached > furthest:
-            self._furthest[group], self._idle[group] = reached, 0
+            self._furthest[group] = reached
+            self._starts_in_vain[group] = 0
             return None
-        if furthest == 0 and raised != self._raised.get(group, ""):
-            self._raised[group], self._idle[group] = raised, 0
-        if furthest == 0 and not raised:
+        if furthest == 0:
+            if raised != self._raised.get(group, ""):
+                self._raised[group] = raised
+                self._starts_in_vain[group] = 0
+            if not raised:
+                return None
+        in_vain = self._starts_in_vain.get(group, 0) + 1
+        self._starts_in_vain[group] = in_vain
+        if not 0 < self._policy.no_progress_max <= in_vain:
             return None
-        self._idle[group] = self._idle.get(group, 0) + 1
-        if not 0 < self._policy.no_progress_max <= self._idle[group]:
-            return None
-        how = "raised this before the first step"
         if furthest:
             how = (
                 f"ended without passing step {furthest}: the batch there, or this node, is suspect"
             )
-        return Exhausted(f"{self._idle[group]} attempts in a row {how}", True)
+        else:
+            how = "raised this before the first step"
+        return Exhausted(f"{in_vain} attempts in a row {how}", was_given=True)
 
 
 @dataclasses.dataclass
 class _Failures:
-    """What the attempts of one group have come to, since its last progress."""
+    """What an automatic budget remembers of the failed starts of one group."""
 
-    # The last step of the last attempt that committed one.
+    # This is the last step of the latest start that has committed one.
     reached: int = 0
-    # Attempts in a row that made too few steps to count as progress. The pause grows with them.
+    # This many starts in a row made too few steps to count as progress. The pause grows with them.
     short: int = 0
-    # Attempts in a row after which the job was no further.
+    # After this many starts in a row, the job was no further.
     in_vain: int = 0
+    # The latest start has committed a step.
     has_made_steps: bool = False
 
 
@@ -137,7 +164,7 @@ class AutomaticBudget(RestartBudget):
     """`--max-restarts auto`: a group starts again as long as the job makes progress.
 
     The job has made progress if the group got further than the last time, or if other groups train
-    on while this one does not get to its first step. After `no_progress_max` attempts in a row
+    on while this one does not get to its first step. After `no_progress_max` starts in a row
     without either, the group is given up.
 
     The first restart is immediate. While the group itself makes no progress, the pauses then
@@ -154,24 +181,25 @@ class AutomaticBudget(RestartBudget):
         del raised
         policy = self._policy
         failures = self._failures.setdefault(group, _Failures())
-        # A script without a Manager counts no steps. Only its time tells.
+        # A script without a Manager counts no steps, so only its running time shows progress.
         has_run_long = ran_s >= policy.progress_s
         is_further = reached > failures.reached if steps else has_run_long
         failures.in_vain = 0 if is_further else failures.in_vain + 1
         failures.has_made_steps = steps > 0
         failures.reached = reached or failures.reached
         if 0 < policy.no_progress_max <= failures.in_vain:
-            how = (
-                f"without passing step {failures.reached}"
-                if failures.reached
-                else "before the first step"
-            )
+            step = failures.reached
+            how = f"without passing step {step}" if step else "before the first step"
             return Exhausted(f"{failures.in_vain} attempts in a row ended {how}", was_given=True)
-        failures.short = 1 if has_run_long or steps >= STEPS_OF_PROGRESS else failures.short + 1
+        if has_run_long or steps >= STEPS_OF_PROGRESS:
+            failures.short = 1
+        else:
+            failures.short += 1
         self._restarts[group] = self.restarts(group) + 1
         return _pause(failures.short, policy.pause_s, AUTOMATIC_PAUSE_MAX_S)
 
     def job_goes_on(self) -> None:
+        """Forgive the groups that fail before their first step, since the job makes progress."""
         for failures in self._failures.values():
             if not failures.has_made_steps:
                 failures.in_vain = 0
@@ -185,7 +213,8 @@ def make_budget(policy: BudgetPolicy) -> RestartBudget:
 
 
 def _pause(failures: int, first_s: float, longest_s: float) -> float:
-    """Return the pause after so many quick failures in a row. It doubles from the second on."""
+    """Return the pause after this many quick failures in a row. The first one costs no pause."""
     if failures < 2:
         return 0.0
-    return min(longest_s, first_s * 2.0 ** min(failures - 2, 30))
+    doublings = min(failures - 2, DOUBLINGS_MAX)
+    return min(longest_s, first_s * 2.0**doublings)
