@@ -1,4 +1,4 @@
-"""`everstep doctor`: finds what on this machine would cause trouble for a job, and says how to correct it."""
+"""`everstep doctor` finds what would trouble a job on this machine, and names the remedies."""
 
 import platform
 import resource
@@ -19,12 +19,16 @@ from everstep.link.dial import LinkTarget
 from everstep.link.operate import lighthouse_status
 from everstep.settings.config import LIGHTHOUSE_PORT
 
+# A lower limit of open files gets a warning, which recommends FILES_RECOMMENDED.
 FILES_MIN = 4096
+FILES_RECOMMENDED = 1 << 16
+# The test of a collective may take this long.
 COLLECTIVE_S = 90.0
+LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 
 
 def examine(target: LinkTarget | None) -> Iterator[Finding]:
-    """Yields the findings one by one. `target` is the lighthouse that the job would use, if any."""
+    """Yield the findings one by one. `target` is the lighthouse that the job would use, if any."""
     yield Finding(
         "versions",
         f"everstep {__version__}, Python {platform.python_version()}, {platform.release()}",
@@ -46,6 +50,7 @@ def examine(target: LinkTarget | None) -> Iterator[Finding]:
 
 
 def _lighthouse(target: LinkTarget) -> Iterator[Finding]:
+    """Check that the lighthouse answers, and compare its protocol version and clock with ours."""
     began_at = time.monotonic()
     try:
         theirs = lighthouse_status(target)["protocol_version"]
@@ -56,18 +61,26 @@ def _lighthouse(target: LinkTarget) -> Iterator[Finding]:
             remedy = "give this machine the lighthouse's token file: EVERSTEP_TOKEN_FILE"
         yield Finding("lighthouse", str(error), remedy, is_fatal=True)
         return
-    took = time.monotonic() - began_at
-    remedy = f"install the same release of everstep there and here: this one speaks version {PROTOCOL_VERSION}"
+    took_s = time.monotonic() - began_at
+    answers = f"{target.url} answers in {1000 * took_s:.0f} ms"
     # A lighthouse of 0.2.0, which has version 4, serves that version alone.
-    is_other = theirs <= 4 or not speak_together(theirs, PROTOCOL_VERSION)
-    said = f"{target.url} answers in {1000 * took:.0f} ms{f', and speaks version {theirs}' if is_other else ''}"
-    yield Finding("lighthouse", said, remedy if is_other else "", is_fatal=is_other)
+    is_incompatible = theirs <= 4 or not speak_together(theirs, PROTOCOL_VERSION)
+    if is_incompatible:
+        remedy = (
+            "install the same release of everstep there and here: "
+            f"this one speaks version {PROTOCOL_VERSION}"
+        )
+        yield Finding(
+            "lighthouse", f"{answers}, and speaks version {theirs}", remedy, is_fatal=True
+        )
+    else:
+        yield Finding("lighthouse", answers)
     if (found := clock(target)) is not None:
         yield found
 
 
 def port(number: int = LIGHTHOUSE_PORT) -> Finding:
-    """Whether a lighthouse could listen there."""
+    """Check whether a lighthouse could listen on this port."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -79,27 +92,27 @@ def port(number: int = LIGHTHOUSE_PORT) -> Finding:
 
 
 def _name(target: LinkTarget | None) -> Finding:
-    """Gloo and NCCL listen at the address that this machine's name resolves to."""
+    """Check the address that this machine's name resolves to, since Gloo and NCCL listen there."""
     name = socket.gethostname()
     try:
         address = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0]
     except OSError as error:
         remedy = f"add it to /etc/hosts: an address of this machine, then {name}"
         return Finding("name", f"{name} has no address: {error.strerror}", remedy, is_fatal=True)
-    is_far = target is not None and urlsplit(target.urls[0]).hostname not in (
-        "127.0.0.1",
-        "localhost",
-        "::1",
-    )
-    remedy = f"let /etc/hosts name the address that other machines reach, or set GLOO_SOCKET_IFNAME for {name}"
-    return Finding(
-        "name", f"{name} is {address}", remedy if is_far and str(address).startswith("127.") else ""
-    )
+    is_far = target is not None and urlsplit(target.urls[0]).hostname not in LOOPBACK_HOSTS
+    remedy = ""
+    # A lighthouse elsewhere means peers elsewhere, and those cannot reach a loopback address.
+    if is_far and str(address).startswith("127."):
+        remedy = (
+            "let /etc/hosts name the address that other machines reach, "
+            f"or set GLOO_SOCKET_IFNAME for {name}"
+        )
+    return Finding("name", f"{name} is {address}", remedy)
 
 
 def _open_files() -> Finding:
     limit, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = min(hard, 1 << 16) if hard > 0 else 1 << 16
+    wanted = min(hard, FILES_RECOMMENDED) if hard > 0 else FILES_RECOMMENDED
     remedy = f"`ulimit -n {wanted}` before the job: each peer and each data file takes one"
     return Finding("open files", f"at most {limit}", remedy if 0 < limit < FILES_MIN else "")
 
@@ -116,18 +129,22 @@ def _gpus() -> Iterator[Finding]:
 
 
 def _collective() -> Finding:
+    """Run a real collective. It has a process of its own, because it may hang or crash."""
     command = [sys.executable, "-m", "everstep.collectives.self_test"]
     try:
         ended = subprocess.run(
             command, capture_output=True, text=True, timeout=COLLECTIVE_S, check=False
         )
     except subprocess.TimeoutExpired:
-        said, is_well = f"it does not end within {COLLECTIVE_S:.0f} s", False
+        said = f"it does not end within {COLLECTIVE_S:.0f} s"
+        is_well = False
     else:
         is_well = ended.returncode == 0
-        said = (
-            (ended.stdout if is_well else ended.stderr).strip().splitlines()
-            or ["it failed in silence"]
-        )[-1]
-    remedy = "torch itself fails here: TORCH_DISTRIBUTED_DEBUG=DETAIL, and NCCL_DEBUG=INFO with GPUs, say more"
+        output = ended.stdout if is_well else ended.stderr
+        lines = output.strip().splitlines()
+        said = lines[-1] if lines else "it failed in silence"
+    remedy = (
+        "torch itself fails here: TORCH_DISTRIBUTED_DEBUG=DETAIL, "
+        "and NCCL_DEBUG=INFO with GPUs, say more"
+    )
     return Finding("collective", said, "" if is_well else remedy, is_fatal=not is_well)
