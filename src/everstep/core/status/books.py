@@ -18,7 +18,7 @@ GROUPS_MAX = 10_000
 class _Group:
     began_at: float
     heard_at: float
-    # It names the process that has reported `current`.
+    # The nonce names the process that has reported `current`.
     nonce: str
     current: Spent
     # The milliseconds of the processes before that one, in the order of Account.
@@ -31,20 +31,23 @@ class _Group:
 
 
 class Books:
-    """The `ledger` of a job's status."""
+    """Adds up the time of each group's processes, for the `ledger` in a job's status."""
 
     def __init__(self) -> None:
         self._groups: dict[str, _Group] = Newest(GROUPS_MAX)
 
     def heard(self, replica_id: str, nonce: str, spent: Spent, now: float) -> None:
+        """Note the time that a heartbeat reports. A new nonce means a new process of the group."""
         group = self._groups.get(replica_id)
         if group is None:
             # The process has counted its time since before it was heard of.
             self._groups[replica_id] = _Group(now - spent.total_ms / 1e3, now, nonce, spent)
             return
         if group.nonce != nonce:
-            group.earlier_ms, group.nonce = group.all_ms, nonce
-        group.current, group.heard_at = spent, now
+            group.earlier_ms = group.all_ms
+            group.nonce = nonce
+        group.current = spent
+        group.heard_at = now
 
     def status(self) -> dict[str, dict[str, float]]:
         """Return each group's seconds until it was last heard of. `wall_s` is their sum."""

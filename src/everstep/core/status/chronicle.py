@@ -1,7 +1,8 @@
-"""What became of each group of a job, folded from the job's events: for the web page, `status`, `top` and `why`.
+"""Follows a job's events, and keeps what became of each group.
 
-Events tell every turn, but not all of it: after a start of the lighthouse nobody says again who is a member. So whoever
-shows a chronicle lets it `agree` with the machine's own state first.
+The web page and the commands `status`, `top` and `why` show this. The events do not tell
+everything: after a start of the lighthouse, no event says again who is a member. So whoever shows a
+chronicle first calls `agree` with the state of the lighthouse's machine.
 """
 
 import collections
@@ -15,27 +16,39 @@ from everstep.core.types import NAMES_MAX, Newest
 
 GROUPS_MAX = 10_000
 INCIDENTS_MAX = 200
-TURNS_MAX = 60  # of each group, for its timeline
+# A group's timeline keeps so many changes of its state.
+TURNS_MAX = 60
 
 
 class GroupState(str, enum.Enum):
     """How a replica group is, in one word."""
 
     TRAINING = "training"
-    RECOVERING = "recovering"  # it fetches the live state from its peers
-    WAITING = "waiting"  # ready, and not let in yet
-    STARTING = "starting"  # its processes run; its first step has not begun
-    RUNNING = "running"  # workers without replica groups: nothing more is known of them
-    SILENT = "silent"  # nothing is heard; the others are about to go on without it
-    FAILED = "failed"  # nobody is known to start it again
-    RESTARTING = "restarting"  # its agent starts it again
-    LEAVING = "leaving"  # at the next step boundary
-    LEFT = "left"  # on purpose
+    # The group fetches the live state from its peers.
+    RECOVERING = "recovering"
+    # The group is ready, and has not been let in yet.
+    WAITING = "waiting"
+    # The group's processes run, but its first step has not begun.
+    STARTING = "starting"
+    # Workers run without replica groups, so nothing more is known of them.
+    RUNNING = "running"
+    # Nothing is heard of the group. The others are about to go on without it.
+    SILENT = "silent"
+    # The group has failed, and nobody is known to start it again.
+    FAILED = "failed"
+    # The group has failed, and its agent starts it again.
+    RESTARTING = "restarting"
+    # The group leaves at the next step boundary.
+    LEAVING = "leaving"
+    # The group has left on purpose.
+    LEFT = "left"
     FINISHED = "finished"
 
 
+# A group in one of these states needs nobody's attention.
 WELL = (GroupState.TRAINING, GroupState.RUNNING, GroupState.FINISHED, GroupState.LEFT)
-_TURNS = {
+# These events do nothing but put their group into another state.
+_STATE_AFTER = {
     EventKind.MEMBER_WAITING: GroupState.WAITING,
     EventKind.MEMBER_CLEARED: GroupState.TRAINING,
     EventKind.DRAIN_ASKED: GroupState.LEAVING,
@@ -46,29 +59,39 @@ _GONE = (GroupState.FAILED, GroupState.RESTARTING, GroupState.LEFT, GroupState.S
 
 
 class GroupRecord(msgspec.Struct):
-    """One group, over all its processes. Times are the events': Unix time."""
+    """What is known of one group, over all its processes.
+
+    Times are Unix times, as in the events.
+    """
 
     name: str
     state: GroupState = GroupState.STARTING
     since: float = 0.0
-    why: str = ""  # it is in this state, where an event said so
-    failure: str = ""  # the last one, and the rest of these fields
+    # Why the group is in this state, if an event said so.
+    why: str = ""
+    # The group's last failure. The fields from here to `step` describe that failure.
+    failure: str = ""
     failed_at: float = 0.0
+    # What the group's agent does about the failure, such as "restart 2 of 10".
     then: str = ""
     host: str = ""
     log: str = ""
     last_words: str = ""
-    step: int | None = None  # that it fell out at
+    # The others went on without the group at this step.
+    step: int | None = None
     restarts: int = 0
     restarts_max: int = 0
+    # The group's timeline: when it entered which state.
     turns: "collections.deque[tuple[float, GroupState]]" = msgspec.field(
         default_factory=lambda: collections.deque(maxlen=TURNS_MAX)
     )
 
     def turn(self, state: GroupState, at: float, why: str = "") -> None:
+        """Put the group into this state. The timeline grows only if the state is a new one."""
         self.why = why
         if state is not self.state or not self.turns:
-            self.state, self.since = state, at
+            self.state = state
+            self.since = at
             self.turns.append((at, state))
 
 
@@ -78,7 +101,9 @@ class Incident(msgspec.Struct):
     at: float
     group: str
     cause: str
-    went_on: str = ""  # the others
+    # How the other groups went on.
+    went_on: str = ""
+    # What the group's agent does about the failure.
     then: str = ""
     log: str = ""  # HOST:PATH
     back_after_s: float | None = None
@@ -86,22 +111,26 @@ class Incident(msgspec.Struct):
     @property
     def sentence(self) -> str:
         who = f"group {self.group}" if self.group else "a worker"
-        back = (
-            f"back after {self.back_after_s:.1f} s" if self.back_after_s is not None else self.then
-        )
-        return "; ".join(
-            filter(None, (f"{who} failed: {self.cause or 'cause unknown'}", self.went_on, back))
-        )
+        failed = f"{who} failed: {self.cause or 'cause unknown'}"
+        afterwards = self.then
+        if self.back_after_s is not None:
+            afterwards = f"back after {self.back_after_s:.1f} s"
+        return "; ".join(filter(None, (failed, self.went_on, afterwards)))
 
 
 class Chronicle:
-    """`hear` every event of a job, in order; O(groups that it names)."""
+    """The records of a job's groups, and its latest incidents.
+
+    Pass every event of the job to `hear`, in order. An event costs O(groups that it names).
+    """
 
     def __init__(self) -> None:
         self.groups: dict[str, GroupRecord] = Newest(GROUPS_MAX)
         self.incidents: collections.deque[Incident] = collections.deque(maxlen=INCIDENTS_MAX)
-        self._open: dict[str, Incident] = {}  # of groups that are not back
-        self.began_at = 0.0  # what was before, another lighthouse knew
+        # These are the incidents of the groups that are not back yet.
+        self._open: dict[str, Incident] = {}
+        # The time of the first event. Only an earlier lighthouse knew what happened before it.
+        self.began_at = 0.0
 
     def hear(self, event: JobEvent) -> None:
         at = event.at
@@ -115,28 +144,28 @@ class Chronicle:
                 self._group_failed(event)
             case EventKind.RECOVERY_ENDED:
                 if event.outcome == "done":
-                    self._trains(event.replica_id, at)
+                    self._note_training(event.replica_id, at)
             case EventKind.RENDEZVOUS_COMPLETED:
                 record = self._record(event.group)
                 if record.state is not GroupState.TRAINING:
                     record.turn(GroupState.STARTING if event.group else GroupState.RUNNING, at)
             case EventKind.RENDEZVOUS_CLOSED:
-                self._closed(event)
+                self._rendezvous_closed(event)
             case EventKind.JOB_ENDED:
                 for record in self.groups.values():
                     if record.state not in _GONE or record.why == DONE:
                         record.turn(GroupState.FINISHED, at)
-            case kind if kind in _TURNS and event.replica_id:
-                self._record(event.replica_id).turn(_TURNS[kind], at, event.evidence)
+            case kind if kind in _STATE_AFTER and event.replica_id:
+                self._record(event.replica_id).turn(_STATE_AFTER[kind], at, event.evidence)
 
     def agree(self, states: dict[str, GroupState], at: float) -> None:
-        """`states`: of every group that is connected, by the machine's word, which counts."""
+        """Take over the states that the lighthouse's machine knows, which outrank the events."""
         for name, state in states.items():
             record = self._record(name)
             if record.state is not state:
                 record.turn(state, at)
                 if state is GroupState.TRAINING:
-                    self._is_back(name, at)
+                    self._note_return(name, at)
 
     def _record(self, name: str) -> GroupRecord:
         record = self.groups.get(name)
@@ -146,25 +175,30 @@ class Chronicle:
 
     def _quorum_changed(self, event: JobEvent) -> None:
         for member in event.joined:
-            self._trains(member.rpartition("#")[0], event.at)
-        if len(event.joined) == NAMES_MAX:  # the list is cut
+            self._note_training(member.rpartition("#")[0], event.at)
+        if len(event.joined) == NAMES_MAX:
+            # The event's list was cut, so every waiting group is taken to have joined.
             for record in self.groups.values():
                 if record.state is GroupState.WAITING:
                     record.turn(GroupState.TRAINING, event.at)
-        for member in event.left if event.round else ():
+        if not event.round:
+            # Without a failure round, members have left only on purpose.
+            return
+        for member in event.left:
             name = member.rpartition("#")[0]
             record = self._record(name)
             record.step = event.step
-            if record.state is GroupState.SILENT:  # the others have gone on without it
+            if record.state is GroupState.SILENT:
+                # The others have now gone on without the silent group.
                 record.turn(GroupState.FAILED, event.at, record.why)
             if name in self._open:
                 self._open[name].went_on = event.evidence
 
-    def _trains(self, name: str, at: float) -> None:
+    def _note_training(self, name: str, at: float) -> None:
         self._record(name).turn(GroupState.TRAINING, at)
-        self._is_back(name, at)
+        self._note_return(name, at)
 
-    def _is_back(self, name: str, at: float) -> None:
+    def _note_return(self, name: str, at: float) -> None:
         incident = self._open.pop(name, None)
         if incident is not None:
             incident.back_after_s = at - incident.at
@@ -175,49 +209,47 @@ class Chronicle:
             return
         why = event.evidence or cause
         record = self._record(event.replica_id)
-        record.turn(GroupState.FAILED if cause != "silent" else GroupState.SILENT, event.at, why)
-        record.failure, record.failed_at, record.then, record.log, record.last_words = (
-            why,
-            event.at,
-            "",
-            "",
-            "",
-        )
-        self._begin(Incident(event.at, event.replica_id, why))
+        record.turn(GroupState.SILENT if cause == "silent" else GroupState.FAILED, event.at, why)
+        record.failure = why
+        record.failed_at = event.at
+        record.then = ""
+        record.log = ""
+        record.last_words = ""
+        self._open_incident(Incident(event.at, event.replica_id, why))
 
-    def _begin(self, incident: Incident) -> Incident:
+    def _open_incident(self, incident: Incident) -> Incident:
         self._open[incident.group] = incident
         self.incidents.append(incident)
         return incident
 
     def _group_failed(self, event: JobEvent) -> None:
-        """The agent's word: it knows more than the lighthouse saw."""
+        """Add the agent's report of a failure, which knows more than the lighthouse saw."""
         name = event.replica_id
         record = self._record(name)
-        incident = self._open.get(name) or self._begin(Incident(event.at, name, event.evidence))
-        incident.cause, incident.then = event.evidence, event.action
+        incident = self._open.get(name)
+        if incident is None:
+            incident = self._open_incident(Incident(event.at, name, event.evidence))
+        incident.cause = event.evidence
+        incident.then = event.action
         incident.log = f"{event.node}:{event.log}" if event.log else ""
-        record.failure, record.failed_at, record.then = event.evidence, incident.at, event.action
-        record.log, record.last_words = event.log, event.stacks
+        record.failure = event.evidence
+        record.failed_at = incident.at
+        record.then = event.action
+        record.log = event.log
+        record.last_words = event.stacks
         record.host = event.node or record.host
-        record.restarts, record.restarts_max = event.restarts, event.restarts_max
-        # else it is on its way already
+        record.restarts = event.restarts
+        record.restarts_max = event.restarts_max
+        # In any other state the group is on its way back already.
         if record.state in (GroupState.FAILED, GroupState.SILENT, GroupState.RUNNING):
-            record.turn(
-                GroupState.RESTARTING if event.is_restarted else GroupState.FAILED,
-                event.at,
-                event.evidence,
-            )
+            state = GroupState.RESTARTING if event.is_restarted else GroupState.FAILED
+            record.turn(state, event.at, event.evidence)
             record.since = incident.at
 
-    def _closed(self, event: JobEvent) -> None:
+    def _rendezvous_closed(self, event: JobEvent) -> None:
         record = self.groups.get(event.group)
-        if record is not None and record.state in (
-            GroupState.STARTING,
-            GroupState.RUNNING,
-            GroupState.RESTARTING,
-        ):
+        ended_by_it = (GroupState.STARTING, GroupState.RUNNING, GroupState.RESTARTING)
+        if record is not None and record.state in ended_by_it:
             is_failure = "exit code" in event.evidence
-            record.turn(
-                GroupState.FAILED if is_failure else GroupState.FINISHED, event.at, event.evidence
-            )
+            state = GroupState.FAILED if is_failure else GroupState.FINISHED
+            record.turn(state, event.at, event.evidence)

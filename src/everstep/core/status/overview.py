@@ -1,4 +1,7 @@
-"""What a person asks of a job: its quorum, its round, and how each process and its recovery are."""
+"""The raw status of a job: its quorum, its round, and each process with its latest recovery.
+
+summary.py turns this into what people are shown.
+"""
 
 from collections.abc import Collection
 
@@ -10,7 +13,9 @@ from everstep.core.recovery import DETAIL_CHARS_MAX, DONORS_MAX, RecoveryOutcome
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import MemberId, Newest, Phase
 
-MEMBERS_MAX = 10_000  # whose latest recovery is remembered; the one that began first goes first
+# The latest recovery is remembered for so many members. The one that began first is dropped first.
+MEMBERS_MAX = 10_000
+# When one of these counters of a RecoveryReport doubles, the event beside it is published.
 COUNTS = (
     ("retries", EventKind.RECOVERY_RETRIED),
     ("digest_errors", EventKind.RECOVERY_DIGEST_ERROR),
@@ -18,71 +23,72 @@ COUNTS = (
 
 
 class RecoveryBook:
-    """The latest recovery of each member, made from the heartbeats.
+    """Keeps the latest recovery of each member, and makes events of what the heartbeats say of it.
 
-    How many events a recovery makes is bounded whatever its donors do: one at its start, one at its end, and of retries
-    and digest errors one each time that their count has doubled.
+    A recovery makes a bounded number of events, whatever its donors do. There is one at its start,
+    one at its end, and one each time that the count of retries or of digest errors has doubled.
     """
 
     def __init__(self) -> None:
         self._reports: dict[MemberId, RecoveryReport] = Newest(MEMBERS_MAX)
 
     def heard(self, member: MemberId, report: RecoveryReport | None) -> list[Effect]:
-        """A heartbeat's. O(1), and nothing at all in a step that goes well."""
+        """Note the report that a heartbeat carries, and return its events. This is O(1).
+
+        While steps go well there is no report, and nothing is done.
+        """
         if report is None:
             return self.gone(member, "it says no more of it")
         out: list[Effect] = []
         before = self._reports.get(member)
         if before is None or report.quorum_id > before.quorum_id:
-            out += [
-                *self.gone(member, "it began another one"),
-                _told(EventKind.RECOVERY_STARTED, member, report),
-            ]
+            out += self.gone(member, "it began another one")
+            out.append(_recovery_event(EventKind.RECOVERY_STARTED, member, report))
             before = RecoveryReport(quorum_id=report.quorum_id, step=report.step)
         elif report.quorum_id < before.quorum_id or before.outcome is not RecoveryOutcome.FETCHING:
             return []
         self._reports[member] = report
         for name, kind in COUNTS:
-            if getattr(report, name).bit_length() > getattr(before, name).bit_length():
-                out.append(_told(kind, member, report))
+            has_doubled = getattr(report, name).bit_length() > getattr(before, name).bit_length()
+            if has_doubled:
+                out.append(_recovery_event(kind, member, report))
         if report.outcome is not RecoveryOutcome.FETCHING:
-            out.append(_told(EventKind.RECOVERY_ENDED, member, report))
+            out.append(_recovery_event(EventKind.RECOVERY_ENDED, member, report))
         return out
 
     def gone(self, member: MemberId, why: str) -> list[Effect]:
-        """Nothing more will be heard of what it was fetching: without state it leaves its quorum with its link."""
+        """Mark the member's recovery as cut short if it is under way, since no more will be heard.
+
+        A member without state leaves its quorum when its link closes, so that ends its recovery
+        too.
+        """
         report = self._reports.get(member)
         if report is None or report.outcome is not RecoveryOutcome.FETCHING:
             return []
         report = msgspec.structs.replace(report, outcome=RecoveryOutcome.CUT_SHORT, detail=why)
         self._reports[member] = report
-        return [_told(EventKind.RECOVERY_ENDED, member, report)]
+        return [_recovery_event(EventKind.RECOVERY_ENDED, member, report)]
 
     def status(self, member: MemberId) -> dict[str, object] | None:
-        """Plain JSON values of the recovery that it is in, or was in last; None: it has had none that is known here."""
+        """Return the member's latest recovery as plain JSON values, or None if none is known."""
         report = self._reports.get(member)
         if report is None:
             return None
-        fields = {
-            name: getattr(report, name)
-            for name in ("step", "done_bytes", "total_bytes", "bytes_per_s")
-        }
-        counts = {
+        return {
+            "outcome": report.outcome.word,
+            "step": report.step,
+            "done_bytes": report.done_bytes,
+            "total_bytes": report.total_bytes,
+            "bytes_per_s": report.bytes_per_s,
+            "seconds": round(report.seconds, 3),
+            "donors": list(report.donors[:DONORS_MAX]),
             "retries": report.retries,
             "digest_errors": report.digest_errors,
             "transport": report.transport,
         }
-        seconds, donors = round(report.seconds, 3), list(report.donors[:DONORS_MAX])
-        return {
-            "outcome": report.outcome.word,
-            **fields,
-            "seconds": seconds,
-            "donors": donors,
-            **counts,
-        }
 
 
-def _told(kind: EventKind, member: MemberId, report: RecoveryReport) -> Publish:
+def _recovery_event(kind: EventKind, member: MemberId, report: RecoveryReport) -> Publish:
     is_end = kind is EventKind.RECOVERY_ENDED
     event = JobEvent(
         kind=kind,
@@ -110,12 +116,13 @@ def overview(
     recoveries: RecoveryBook,
     now: float,
 ) -> dict[str, object]:
-    """Plain JSON values, with a row for each process that said Hello."""
+    """Return the job's status as plain JSON values, with a row for each process that said Hello."""
     peers = list(roster.peers())
-    rows = [
-        {**_row(p, _standing(p, state, joiners), now), "recovery": recoveries.status(p.member)}
-        for p in peers
-    ]
+    rows = []
+    for peer in peers:
+        row = _row(peer, _standing(peer, state, joiners), now)
+        row["recovery"] = recoveries.status(peer.member)
+        rows.append(row)
     return {
         "epoch": state.epoch,
         "history": state.history,

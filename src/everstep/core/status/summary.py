@@ -1,6 +1,7 @@
-"""What a person asks of a job, in that order: does it train, how fast, who is missing, why, and what happens next?
+"""Answers what a person asks of a job, in the order in which they ask it.
 
-The page, `everstep status`, `top` and `why` show this and nothing else, so that they never disagree.
+Does it train, how fast, who is missing, why, and what happens next? The web page and the commands
+`everstep status`, `top` and `why` show this summary and nothing else, so they never disagree.
 """
 
 from collections.abc import Mapping
@@ -13,30 +14,30 @@ from everstep.core.types import natural_key
 
 INCIDENTS_MAX = 30
 TURNS_MAX = 30
-STALLED_S = 10.0  # without a step, and STALLED_FACTOR of its usual ones
+# A job is stalled if it has made no step for STALLED_S, and for STALLED_FACTOR times its usual
+# step.
+STALLED_S = 10.0
 STALLED_FACTOR = 10.0
 DEAD = (GroupState.FAILED, GroupState.RESTARTING)
+# These are the counters of a recovery, each with the words that people see.
 COUNTS = (("retries", "retries"), ("digest_errors", "digest errors"))
 
-Job = Mapping[str, Any]  # as in /api/v1/status, under `jobs`
+# This is one of the `jobs` in /api/v1/status, or a row of it.
+Job = Mapping[str, Any]
 
 
 def summary(
     job_id: str, job: Job, chronicle: Chronicle, at: float, rows_max: int | None = None
 ) -> dict[str, object]:
-    """Plain JSON values. `at`: the time now, in the chronicle's terms. Shows at most
-    `rows_max` groups, those in trouble rather than others."""
+    """Return the summary of a job as plain JSON values.
+
+    `at` is the current Unix time. At most `rows_max` groups are listed, and those in trouble are
+    preferred.
+    """
     present = {row["replica_id"]: row for row in job["members"] if row["connected"]}
     missed = {row["group"]: row for row in job["missed"]}
-    states: dict[str, GroupState | None] = {
-        name: GroupState.SILENT
-        for name in missed
-        # The events may know better how it has failed.
-        if name not in chronicle.groups or chronicle.groups[name].state not in DEAD
-    }
-    states |= {row["group"]: GroupState.WAITING for row in job["strangers"]}
-    states |= {name: _state_of(row) for name, row in present.items() if name not in missed}
-    chronicle.agree({name: state for name, state in states.items() if state is not None}, at)
+    chronicle.agree(_known_states(job, present, chronicle), at)
+    # The groups in trouble come first, so that the cut at `rows_max` keeps them.
     records = sorted(
         chronicle.groups.values(), key=lambda r: (r.state in WELL, natural_key(r.name))
     )
@@ -47,7 +48,7 @@ def summary(
             row |= _of_a_missed_group(missed[record.name], record, at)
         elif why_out := present.get(record.name, {}).get("kept_out_for"):
             row |= {"why": why_out, "next": "it waits; the job goes on without it"}
-    # RUNNING: no replica group
+    # The job does not wait for these. RUNNING workers belong to no replica group.
     uncounted = (GroupState.RUNNING, GroupState.LEFT, GroupState.FINISHED)
     wanted = [record for record in records if record.state not in uncounted]
     training = sum(record.state in (GroupState.TRAINING, GroupState.LEAVING) for record in records)
@@ -55,19 +56,24 @@ def summary(
     pace = dict(job["pace"])
     del pace["history"]
     time = JobTime(**pace.pop("time"))
+    # The time since the last step counts as lost only while the job stands still.
     until = time.until if word in ("training", "finished") else at
+    goodput = None
+    lost = {}
+    if time.began_at:
+        goodput = round(time.goodput(until), 4)
+        lost = {cause: round(part, 4) for cause, part in time.lost(until).items()}
+    newest_incidents = list(reversed(chronicle.incidents))[:INCIDENTS_MAX]
     return {
         "job": job_id,
         "at": round(at, 3),
         "state": word,
         "why": why,
-        "slow": [{"group": name, "why": why} for name, why in job["slow"].items()],
+        "slow": [{"group": name, "why": why_slow} for name, why_slow in job["slow"].items()],
         "training": training,
         "wanted": max(len(wanted), job["expected_groups"]) if word != "finished" else 0,
-        "goodput": round(time.goodput(until), 4) if time.began_at else None,
-        "lost": {why: round(part, 4) for why, part in time.lost(until).items()}
-        if time.began_at
-        else {},
+        "goodput": goodput,
+        "lost": lost,
         **pace,
         "known": len(records),
         "excluded_nodes": job["excluded_nodes"],
@@ -79,10 +85,26 @@ def summary(
                 "text": incident.sentence,
                 "log": incident.log,
             }
-            for incident in list(chronicle.incidents)[: -INCIDENTS_MAX - 1 : -1]
+            for incident in newest_incidents
         ],
         "incidents_since": chronicle.began_at,
     }
+
+
+def _known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, GroupState]:
+    """Return the states of those groups of which the lighthouse knows more than the events."""
+    missed = dict.fromkeys(row["group"] for row in job["missed"])
+    states: dict[str, GroupState | None] = {}
+    for name in missed:
+        # If the events say that the group is dead, they know better how it has failed.
+        if name not in chronicle.groups or chronicle.groups[name].state not in DEAD:
+            states[name] = GroupState.SILENT
+    for row in job["strangers"]:
+        states[row["group"]] = GroupState.WAITING
+    for name, row in present.items():
+        if name not in missed:
+            states[name] = _state_of(row)
+    return {name: state for name, state in states.items() if state is not None}
 
 
 def _of_a_missed_group(missed: Job, record: GroupRecord, at: float) -> dict[str, object]:
@@ -98,7 +120,7 @@ def _of_a_missed_group(missed: Job, record: GroupRecord, at: float) -> dict[str,
 
 
 def _state_of(row: Job) -> GroupState | None:
-    """By the machine's word; None where the events know better."""
+    """Return a connected group's state as the lighthouse sees it, or None if events know better."""
     match row["state"]:
         case "member":
             is_fetching = row["recovery"] is not None and row["recovery"]["outcome"] == "fetching"
@@ -111,7 +133,7 @@ def _state_of(row: Job) -> GroupState | None:
 
 
 def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[str, str]:
-    """One word, and why."""
+    """Return the job's state in a word, and the reason for it."""
     if job["ended"] or (records and all(record.state is GroupState.FINISHED for record in records)):
         return "finished", ""
     if job["waits"]:
@@ -120,30 +142,25 @@ def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[str
         return "training", job["choice"]
     if training:
         pace = job["pace"]
-        silence_s, usual = pace["step_s_ago"], pace["usual_steps_per_s"]
-        if silence_s is not None and silence_s > max(
-            STALLED_S, STALLED_FACTOR / usual if usual else 0.0
-        ):
+        silence_s = pace["step_s_ago"]
+        usual = pace["usual_steps_per_s"]
+        usual_steps_s = STALLED_FACTOR / usual if usual else 0.0
+        if silence_s is not None and silence_s > max(STALLED_S, usual_steps_s):
             return "stalled", f"no step for {silence_s:.0f} s{_who_holds_up(job)}"
         missing = job["expected_groups"] - len(records)
-        return (
-            "training",
-            f"groups that have not come: {missing} of {job['expected_groups']}"
-            if missing > 0
-            else "",
-        )
+        if missing > 0:
+            return "training", f"groups that have not come: {missing} of {job['expected_groups']}"
+        return "training", ""
     if any(record.state is GroupState.RUNNING for record in records):
         return "running", ""
-    if any(
-        record.state in (GroupState.STARTING, GroupState.RECOVERING, GroupState.WAITING)
-        for record in records
-    ):
+    on_their_way = (GroupState.STARTING, GroupState.RECOVERING, GroupState.WAITING)
+    if any(record.state in on_their_way for record in records):
         return "starting", "no group has begun its first step yet"
     return "not training", "no group is left that trains" if records else "no group has come yet"
 
 
 def _who_holds_up(job: Job) -> str:
-    """Whom the others wait for, where they wait."""
+    """Return a clause that names the group for which the others wait, or "" if there is none."""
     members = [
         row for row in job["members"] if row["connected"] and row["state"] in ("member", "leaving")
     ]
@@ -160,14 +177,12 @@ def _has_agent(record: GroupRecord, job: Job) -> bool:
 
 
 def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict[str, object]:
+    """Return a group's row. `member` is its row in the raw status, if it is connected."""
     nodes = job["rendezvous"].get(record.name, {})
-    machines = nodes.get("machines", [])
-    more = f" +{len(machines) - 1}" if len(machines) > 1 else ""
-    host = (
-        machines[0] + more
-        if machines
-        else record.host or (member["host"] if member is not None else "")
-    )
+    host = _host(record, member, nodes.get("machines", []))
+    doing = ""
+    if member is not None:
+        doing = member["section"] or member["activity"]
     return {
         "name": record.name,
         "state": record.state.value,
@@ -176,7 +191,7 @@ def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict
         "host": host,
         # All that train are at one step; their heartbeats are up to half a second old.
         "step": job["pace"]["step"] if record.state is GroupState.TRAINING else record.step,
-        "doing": member["section"] or member["activity"] if member is not None else "",
+        "doing": doing,
         "restarts": record.restarts,
         "restarts_max": record.restarts_max or nodes.get("restarts_max", 0),
         "failure": record.failure,
@@ -190,8 +205,19 @@ def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict
     }
 
 
+def _host(record: GroupRecord, member: Job | None, machines: list[str]) -> str:
+    """Return where a group runs. `gpu01 +3` means on gpu01 and on three more machines."""
+    if len(machines) > 1:
+        return f"{machines[0]} +{len(machines) - 1}"
+    if machines:
+        return machines[0]
+    if record.host or member is None:
+        return record.host
+    return str(member["host"])
+
+
 def _why(record: GroupRecord, job: Job) -> str:
-    """It is not training."""
+    """Return why the group is not training, or "" if there is nothing to explain."""
     match record.state:
         case GroupState.FAILED | GroupState.RESTARTING | GroupState.SILENT:
             return record.failure or record.why
@@ -208,7 +234,7 @@ def _why(record: GroupRecord, job: Job) -> str:
 
 
 def _next(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> str:
-    """What happens by itself, or what to do."""
+    """Return what happens next to the group by itself, or what the operator should do."""
     # The page and the command line put the address that they use in the place of HOST:PORT.
     again = everstep_command(
         "run", "SCRIPT", lighthouse="HOST:PORT", rdzv_id=job_id, replica_group_id=record.name
@@ -220,7 +246,10 @@ def _next(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> str
         case GroupState.FAILED if _has_agent(record, job):
             return "`everstep run` cleans up, and says then whether it starts it again"
         case GroupState.FAILED:
-            return "no `everstep run` looks after it: if nothing else starts it again, start its script again"
+            return (
+                "no `everstep run` looks after it: "
+                "if nothing else starts it again, start its script again"
+            )
         case GroupState.RESTARTING:
             return f"`everstep run` starts it again: {record.then}"
         case GroupState.SILENT:
@@ -237,14 +266,21 @@ def _next(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> str
 
 
 def progress(recovery: Mapping[str, Any]) -> str:
-    """A member's `recovery`, or one that has ended, as one phrase: `512 of 1074 MB, 431 MB/s, from 0#1, 1#1`."""
-    done, total, rate = (
-        recovery[name] / 1e6 for name in ("done_bytes", "total_bytes", "bytes_per_s")
-    )
-    if not total:
-        return f"asking {', '.join(recovery['donors']) or 'nobody'} for the state"
-    digits = 0 if total >= 100 else 2
-    words = [f"{done:.{digits}f} of {total:.{digits}f} MB", f"{rate:.0f} MB/s"]
-    words.append(f"from {', '.join(recovery['donors']) or 'nobody'}")
-    words += [f"{said} {recovery[name]}" for name, said in COUNTS if recovery[name]]
+    """Describe a member's recovery in one phrase, whether or not it has ended.
+
+    An example is `512 of 1074 MB, 431 MB/s, from 0#1, 1#1`.
+    """
+    done_mb = recovery["done_bytes"] / 1e6
+    total_mb = recovery["total_bytes"] / 1e6
+    mb_per_s = recovery["bytes_per_s"] / 1e6
+    donors = ", ".join(recovery["donors"]) or "nobody"
+    if not total_mb:
+        return f"asking {donors} for the state"
+    digits = 0 if total_mb >= 100 else 2
+    words = [
+        f"{done_mb:.{digits}f} of {total_mb:.{digits}f} MB",
+        f"{mb_per_s:.0f} MB/s",
+        f"from {donors}",
+    ]
+    words += [f"{label} {recovery[name]}" for name, label in COUNTS if recovery[name]]
     return ", ".join(words)
