@@ -1,7 +1,8 @@
-"""Plans who sends live state to whom when a quorum with new members starts (rule T1), and reports on the transfer.
+"""Plans who sends live state to whom when a quorum starts, and describes how the transfer goes.
 
-A member fetches the state at most once in each quorum, so the quorum's id names the recovery. Heartbeats carry its
-latest report. An extra heartbeat is sent when it begins and when it ends.
+This is rule T1 of docs/protocol.md. A member fetches the state at most once in each quorum, so the
+quorum's id names the recovery. Heartbeats carry the latest report of it, and an extra heartbeat is
+sent when it begins and when it ends.
 """
 
 import enum
@@ -11,17 +12,20 @@ import msgspec
 
 from everstep.core.types import Lineage, LocalProtocolError, QuorumId, Seconds
 
-DONORS_MAX = 8  # of one receiver
-READERS_MAX = 16  # of one donor, as far as every receiver still has one
-SHOWN_S = 5.0  # after its end: a link that broke meanwhile is open again
+# One receiver fetches from at most so many donors.
+DONORS_MAX = 8
+# One donor serves at most so many receivers, unless a receiver would then have no donor.
+READERS_MAX = 16
+# Heartbeats report a recovery for this long after its end, so that a broken link can open again.
+SHOWN_S = 5.0
 DETAIL_CHARS_MAX = 200
 
 
 class Claim(msgspec.Struct, frozen=True):
-    """What a member says in the first operation of a quorum. `lineage` is None if it has no state.
+    """What a member says in the first operation of a quorum. `lineage` is None without state.
 
-    `units` counts the results of the step that its script was given. A member with fewer than another gets the missing
-    ones from the others before the barrier ends.
+    `units` counts the results of the step that its script was given. A member that has fewer than
+    another gets the missing ones from the others before the barrier ends.
     """
 
     lineage: Lineage | None
@@ -30,22 +34,23 @@ class Claim(msgspec.Struct, frozen=True):
 
 
 class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """The state that the quorum starts from, and from which rank each rank without state copies it.
-
-    `holders` are all ranks that have it, in rank order.
-    """
+    """The state that a quorum starts from, and who copies it from whom."""
 
     lineage: Lineage
     attempt: int
+    # For each rank without state, this is the rank from which it copies the state.
     source_of: dict[int, int]
+    # These ranks have the state. They are in rank order.
     holders: tuple[int, ...]
     units: int = 0
 
     def donors_of(self, receiver: int) -> tuple[int, ...]:
-        """Its source, and other ranks that may send it parts of the same state."""
-        count = min(DONORS_MAX, max(1, READERS_MAX * len(self.holders) // len(self.source_of)))
-        at = self.holders.index(self.source_of[receiver])
-        return (self.holders[at:] + self.holders[:at])[:count]
+        """Return the receiver's source, then other ranks that may send it parts of the state."""
+        fair_share = READERS_MAX * len(self.holders) // len(self.source_of)
+        count = min(DONORS_MAX, max(1, fair_share))
+        source_index = self.holders.index(self.source_of[receiver])
+        source_first = self.holders[source_index:] + self.holders[:source_index]
+        return source_first[:count]
 
     def receivers_of(self, rank: int) -> tuple[int, ...]:
         return tuple(receiver for receiver in self.source_of if rank in self.donors_of(receiver))
@@ -54,8 +59,8 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
 def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
     """Make the plan from all claims, in rank order. Every member computes the same plan.
 
-    The sources are spread over all members with state. Raises LocalProtocolError if nobody has it, or if those members
-    disagree, which never happens within a quorum.
+    The sources are spread over all members with state. Raises LocalProtocolError if nobody has the
+    state, or if its holders disagree, which never happens within a quorum.
     """
     holders = [rank for rank, claim in enumerate(claims) if claim.lineage is not None]
     if not holders:
@@ -86,8 +91,10 @@ class RecoveryOutcome(enum.IntEnum):
 
     FETCHING = 0
     DONE = 1
-    FAILED = 2  # no donor could serve it; the next quorum tries again
-    CUT_SHORT = 3  # a failure round ended its quorum
+    # No donor could serve the member. The next quorum tries again.
+    FAILED = 2
+    # A failure round ended the quorum first.
+    CUT_SHORT = 3
 
     @property
     def word(self) -> str:
@@ -95,38 +102,50 @@ class RecoveryOutcome(enum.IntEnum):
 
 
 class RecoveryReport(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A member's recovery so far. `total_bytes` is 0 until the first donor has told the size."""
+    """How far a member's recovery is.
+
+    `total_bytes` is 0 until the first donor has told the size.
+    """
 
     quorum_id: QuorumId
-    step: int  # of the state that it fetches
+    # The member fetches the state of this step.
+    step: int
     outcome: RecoveryOutcome = RecoveryOutcome.FETCHING
     done_bytes: int = 0
     total_bytes: int = 0
     bytes_per_s: int = 0
     seconds: Seconds = 0.0
-    # members that serve it, as `replica_id#incarnation`; lost ones are left out
+    # These members serve the state, as `replica_id#incarnation`. Lost donors are left out.
     donors: tuple[str, ...] = ()
-    retries: int = 0  # connections that failed and were made again
-    digest_errors: int = 0  # what arrived damaged, and was fetched again
-    # how the bytes come, once some have: "http", "process_group", or one of the script's own
+    # So many connections failed and were made again.
+    retries: int = 0
+    # So many parts arrived damaged, and were fetched again.
+    digest_errors: int = 0
+    # Once bytes have come, this says how: "http", "process_group", or the script's own transport.
     transport: str = ""
-    detail: str = ""  # why it ended early
+    # If the recovery ended early, this says why.
+    detail: str = ""
 
 
 def merged(reports: Iterable[RecoveryReport | None], ranks: int) -> RecoveryReport | None:
-    """The report of a whole group: the sum over its ranks, for the newest quorum. It ends with the last rank's."""
+    """Return the report of a whole group, which is the sum over its ranks in the newest quorum.
+
+    The group's recovery is done only when that of every rank is.
+    """
     known = [report for report in reports if report is not None]
     newest = max((report.quorum_id for report in known), default=None)
     parts = [report for report in known if report.quorum_id == newest]
     if not parts:
         return None
-    outcomes = {part.outcome for part in parts} | (
-        {RecoveryOutcome.FETCHING} if len(parts) < ranks else set()
-    )
-    order = (RecoveryOutcome.FAILED, RecoveryOutcome.CUT_SHORT, RecoveryOutcome.FETCHING)
+    outcomes = {part.outcome for part in parts}
+    if len(parts) < ranks:
+        # A rank that has not reported yet counts as fetching.
+        outcomes.add(RecoveryOutcome.FETCHING)
+    worst_first = (RecoveryOutcome.FAILED, RecoveryOutcome.CUT_SHORT, RecoveryOutcome.FETCHING)
+    worst = next((outcome for outcome in worst_first if outcome in outcomes), RecoveryOutcome.DONE)
     return msgspec.structs.replace(
         parts[0],
-        outcome=next((outcome for outcome in order if outcome in outcomes), RecoveryOutcome.DONE),
+        outcome=worst,
         done_bytes=sum(part.done_bytes for part in parts),
         total_bytes=sum(part.total_bytes for part in parts),
         bytes_per_s=sum(part.bytes_per_s for part in parts),

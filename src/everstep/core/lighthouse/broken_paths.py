@@ -1,9 +1,10 @@
-"""Finds members that cannot reach each other although both reach the lighthouse, and chooses which one to leave out.
+"""Finds members that reach the lighthouse but not each other, and chooses which to leave out.
 
-The evidence is a collective that failed because a peer's host does not answer. A closed connection proves nothing: the
-member that is interrupted first closes its connections, and the others only notice. The first round about a pair just
-makes new connections. If the second one finds that no step has succeeded since, one of the two is left out. It may come
-back after a pause that doubles each time (rule G3a of docs/protocol.md).
+The evidence is a collective that failed because a peer's host does not answer. A closed connection
+proves nothing: the member that is interrupted first closes its connections, and the others only
+notice that. The first round about a pair just makes new connections. If the second one finds that
+no step has succeeded since, one of the two is left out. It may come back after a pause that doubles
+each time (rule G3a of docs/protocol.md).
 """
 
 import collections
@@ -13,15 +14,18 @@ import msgspec
 
 from everstep.core.types import MemberId, Newest
 
-PROBATION_S = 60.0  # at least, after a pause: the next complaint is enough then
+# For at least this long after a pause, a single complaint is enough to leave the group out again.
+PROBATION_S = 60.0
 PAUSE_MAX_S = 600.0
-KEPT_MAX = 1000  # pauses
+# So many pauses are remembered.
+KEPT_MAX = 1000
 
+# A pair is the replica_ids at the two ends of a path, in sorted order.
 Pair = tuple[str, str]
 
 
 class Pause(msgspec.Struct):
-    """Until when a replica_id may not join, and why."""
+    """Keeps a group from joining for a while, as it and `other` could not reach each other."""
 
     other: str
     until: float
@@ -31,23 +35,28 @@ class Pause(msgspec.Struct):
     @property
     def why(self) -> str:
         return (
-            f"it and {self.other} could not reach each other, though both reach the lighthouse; it is let in again "
-            f"{self.pause_s:g} s after it was left out: check the network between them"
+            f"it and {self.other} could not reach each other, though both reach the lighthouse; "
+            f"it is let in again {self.pause_s:g} s after it was left out: "
+            "check the network between them"
         )
 
 
 class BrokenPaths:
-    """The broken paths of one job. Pairs are named by replica_id, because a path outlives the processes at its ends."""
+    """The broken paths of one job.
+
+    Pairs are named by replica_id, because a path outlives the processes at its ends.
+    """
 
     def __init__(self, pause_s: float) -> None:
         self._pause_s = pause_s
-        # (who, of whom), since the last Grant
+        # The complaints since the last Grant. Each is a reporter and the peer that it cannot reach.
         self._complaints: dict[tuple[MemberId, MemberId], None] = {}
-        self._broken: dict[Pair, int] = {}  # at which step
+        # For each broken path, this is the step at which it was last reported.
+        self._broken: dict[Pair, int] = {}
         self._pauses: dict[str, Pause] = Newest(KEPT_MAX)
 
     def complain(self, reporter: MemberId, peer: MemberId) -> None:
-        """`reporter` got no answer from `peer` in a collective of the current quorum."""
+        """Note that `reporter` got no answer from `peer` in a collective of the current quorum."""
         if reporter.replica_id != peer.replica_id:
             self._complaints[reporter, peer] = None
 
@@ -58,47 +67,55 @@ class BrokenPaths:
         now: float,
         comes_first: Callable[[MemberId], int],
     ) -> dict[MemberId, str]:
-        """Returns whom to leave out, and why. Call it once a round, when the round is decided.
+        """Return whom to leave out, and why. Call it once in a round, when the round is decided.
 
-        `answered` are the members that live. Of two, the one with the higher `comes_first` is left out. Members without
-        state must rank above those with it: the last one with the state must stay.
+        `answered` are the members that live. Of two members, the one with the higher `comes_first`
+        is left out. Members without state must rank above those with state, because the last one
+        with the state must stay.
         """
         complaints = [
-            both for both in self._complaints if both[0] in answered and both[1] in answered
+            (reporter, peer)
+            for reporter, peer in self._complaints
+            if reporter in answered and peer in answered
         ]
         self._complaints.clear()
-        # A step of the round itself may have been committed since.
-        before = {pair: since for pair, since in self._broken.items() if step <= since + 1}
-        self._broken = before | {_pair(*both): step for both in complaints}
+        # A path is still broken if at most one step was committed since. That one may be the step
+        # that the earlier round had interrupted.
+        still_broken = {pair: since for pair, since in self._broken.items() if step <= since + 1}
+        self._broken = still_broken | {_pair(*both): step for both in complaints}
+        # A complaint counts if it is the second about its path, or if one end is on probation.
         pairs = [
             both
             for both in complaints
-            if _pair(*both) in before or any(self._has_paused(m, now) for m in both)
+            if _pair(*both) in still_broken or any(self._is_on_probation(m, now) for m in both)
         ]
         out: dict[MemberId, str] = {}
         while pairs:
-            # Whom most cannot reach: one that is cut off from all others must not cost them theirs.
+            # The member with the most broken paths goes first. Otherwise one member that is cut off
+            # from all others could have all of them left out.
             breaks = collections.Counter(name for pair in self._broken for name in pair)
             member = max(
                 (member for both in pairs for member in both),
                 key=lambda m: (
                     comes_first(m),
                     breaks[m.replica_id],
-                    self._has_paused(m, now),
+                    self._is_on_probation(m, now),
                     m.incarnation,
                 ),
             )
-            other = next(b if a == member else a for a, b in pairs if member in (a, b))
+            first, second = next(both for both in pairs if member in both)
+            other = second if first == member else first
             out[member] = self._leave_out(member, other, now)
             pairs = [both for both in pairs if member not in both]
         return out
 
     def pause_of(self, replica_id: str) -> Pause | None:
+        """Return the pause that keeps this group out now, if there is one."""
         pause = self._pauses.get(replica_id)
         return pause if pause is not None and not pause.is_over else None
 
     def end_pauses(self, now: float) -> bool:
-        """Returns whether a group may join again."""
+        """End the pauses whose time is up. Returns whether a group may now join again."""
         ended = [
             pause for pause in self._pauses.values() if not pause.is_over and now >= pause.until
         ]
@@ -111,18 +128,17 @@ class BrokenPaths:
             (pause.until for pause in self._pauses.values() if not pause.is_over), default=None
         )
 
-    def _has_paused(self, member: MemberId, now: float) -> bool:
-        """The path has not worked for long enough since its last pause."""
+    def _is_on_probation(self, member: MemberId, now: float) -> bool:
+        """Return whether the group had a pause so recently that its path is not trusted yet."""
         pause = self._pauses.get(member.replica_id)
         return pause is not None and now < pause.until + max(PROBATION_S, 2 * pause.pause_s)
 
     def _leave_out(self, member: MemberId, other: MemberId, now: float) -> str:
         name = member.replica_id
-        pause_s = (
-            min(2 * self._pauses[name].pause_s, PAUSE_MAX_S)
-            if self._has_paused(member, now)
-            else self._pause_s
-        )
+        pause_s = self._pause_s
+        if self._is_on_probation(member, now):
+            pause_s = min(2 * self._pauses[name].pause_s, PAUSE_MAX_S)
+        # The old entry is removed first, so that the new one is the last to be dropped.
         self._pauses.pop(name, None)
         self._pauses[name] = Pause(other.replica_id, now + pause_s, pause_s)
         self._broken = {pair: step for pair, step in self._broken.items() if name not in pair}

@@ -1,8 +1,9 @@
 """Decides whether a failure round is complete, and what happens to the interrupted step (rule G3).
 
-`count_round` has three answers, like etcd raft's `quorum`. `resolve` decides from the survivors' reports. It relies on
-two facts: a member votes only when its script has every result of the step, and it never changes its vote. So the
-members that have voted, and only they, can commit or abort at once.
+`count_round` has three answers, like etcd raft's `quorum`. `resolve` decides from the survivors'
+reports. It relies on two facts: a member votes only when its script has every result of the step,
+and it never changes its vote. So the members that have voted, and only they, can commit or abort at
+once.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -11,7 +12,8 @@ import msgspec
 
 from everstep.core.types import Action, LocalProtocolError, MemberId, Phase, Quorum, Report
 
-CANDIDATES_MAX = 16  # that contradictory reports are held against
+# When reports contradict each other, at most so many of them are tried as the true one.
+CANDIDATES_MAX = 16
 
 
 class Pending(msgspec.Struct, frozen=True):
@@ -21,8 +23,9 @@ class Pending(msgspec.Struct, frozen=True):
 
 
 class Lost(msgspec.Struct, frozen=True):
-    """Everybody who could answer did, and nobody holds the state. `is_unused`: no step was ever committed."""
+    """Everybody who could answer did, and nobody holds the state."""
 
+    # No step was ever committed, so nothing of value is lost.
     is_unused: bool
 
 
@@ -36,17 +39,22 @@ class RoundView(msgspec.Struct, frozen=True, kw_only=True):
     """What the lighthouse knows of an open round."""
 
     current: Quorum
-    # outstanding: sent after `current`, perhaps adopted by somebody who is out of reach
+    # These proposals were sent after `current`. Members that are out of reach may have adopted one.
     proposals: Sequence[Quorum]
     reports: Mapping[MemberId, Report]
     suspects: Collection[MemberId]
     is_founding: bool
-    departed: Collection[MemberId] = ()  # said Goodbye: they answer, and end
-    may_return: Collection[MemberId] = ()  # suspects that may live and hold the state
+    # These members said Goodbye. They still answer, and then they end.
+    departed: Collection[MemberId] = ()
+    # These suspects may be alive and hold the state.
+    may_return: Collection[MemberId] = ()
 
 
 def count_round(view: RoundView) -> Pending | Lost | Won:
-    """Decide from the answers so far. It looks at every member, so call it when no answer is missing."""
+    """Decide from the answers so far.
+
+    This looks at every member, so call it only when no answer is missing.
+    """
     needed = [m for m in view.current.member_ids if m not in view.suspects]
     missing = [m for m in needed if m not in view.reports]
     if missing:
@@ -55,7 +63,8 @@ def count_round(view: RoundView) -> Pending | Lost | Won:
         )
     survivors = tuple(m for m in needed if view.reports[m].has_state)
     if not survivors:
-        # A step commits only with every member's contribution. One that never had the state never contributed.
+        # A step commits only with every member's contribution, and a member that never had the
+        # state has never contributed.
         never_had_it = any(
             view.reports[m].never_had_state for m in view.current.member_ids if m in view.reports
         )
@@ -74,12 +83,13 @@ def count_round(view: RoundView) -> Pending | Lost | Won:
 
 
 def _is_held_back(proposal: Quorum, survivors: Sequence[MemberId], view: RoundView) -> bool:
-    """Is it certain that `proposal` has not become a running quorum without our knowledge?
+    """Return whether it is certain that `proposal` has not become a running quorum unnoticed.
 
-    This matters when only members survive that `proposal` leaves out. Its members may have switched to it and committed
-    steps while their messages are still on the way (rule G3 of docs/protocol.md). It cannot have happened
-    if a survivor is a member of the proposal or did not vote for it, if one of the proposal's members never had the
-    state, or if the proposal has no members.
+    This matters when the only survivors are members that `proposal` leaves out. Its members may
+    have switched to it and committed steps while their messages are still on the way (rule G3 of
+    docs/protocol.md). That cannot have happened if a survivor is a member of the proposal or did
+    not vote for it, if one of the proposal's members never had the state, or if the proposal has no
+    members.
     """
     members = set(proposal.member_ids)
     if not members or any(survivor in members for survivor in survivors):
@@ -101,9 +111,9 @@ class Resolution(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def resolve(reports: Sequence[Report]) -> Resolution:
-    """Decide from the reports of the survivors that hold state; at least one.
+    """Decide from the reports of the survivors that hold state. There must be at least one.
 
-    Raises LocalProtocolError when the reports contradict each other, which the protocol never allows.
+    Raises LocalProtocolError if the reports contradict each other, which the protocol never allows.
     """
     if not reports or not all(report.has_state for report in reports):
         raise LocalProtocolError("resolve() needs reports of members that hold state")
@@ -116,18 +126,25 @@ def resolve(reports: Sequence[Report]) -> Resolution:
             raise LocalProtocolError(f"survivors on different lineages: {latest[0]} and {report}")
     for report in behind:
         _check_that_it_can_follow(report, latest[0])
-    return Resolution(
-        step=step, attempt=attempt, action=Action.GO_ON if behind else _action_of(latest)
-    )
+    action = Action.GO_ON if behind else _action_of(latest)
+    return Resolution(step=step, attempt=attempt, action=action)
 
 
 def contradicting(reports: Sequence[Report]) -> list[Report]:
-    """Reports that do not fit those of most others. Their senders are broken. Usually there are none."""
+    """Return the reports that do not fit those of most others.
+
+    Their senders are broken. Usually there are none.
+    """
     if _fit(reports):
         return []
     distinct = {(r.lineage, r.attempt, r.phase, r.tag): r for r in reversed(reports)}
     candidates = list(reversed(distinct.values()))[:CANDIDATES_MAX]
-    believed = max(([r for r in reports if _fit([latest, r])] for latest in candidates), key=len)
+    # The candidate that fits the most reports is believed, together with those reports.
+    believed: list[Report] = []
+    for candidate in candidates:
+        fitting = [report for report in reports if _fit([candidate, report])]
+        if len(fitting) > len(believed):
+            believed = fitting
     return [report for report in reports if report not in believed]
 
 
@@ -150,7 +167,10 @@ def _action_of(reports: Sequence[Report]) -> Action:
 
 
 def _check_that_it_can_follow(report: Report, other: Report) -> None:
-    """The others know the result of the vote, and this member does not yet: it must be able to commit or abort late."""
+    """Raise unless the member of `report`, which is behind `other`, can commit or abort late.
+
+    The others know the result of the vote, and this member does not know it yet.
+    """
     if report.phase is not Phase.VOTING or report.tag is None or report.lineage is None:
         raise LocalProtocolError(
             f"{report.member} is behind {other} without having voted: {report}"

@@ -1,7 +1,8 @@
-"""Detects silent and disconnected members, or nodes, from the times at which something was heard of them.
+"""Detects members or nodes that are silent or disconnected, from when they were last heard.
 
-Two ideas are from memberlist. A member is suspected before it is declared dead. And an observer that was itself late,
-because it was stopped or its loop was blocked, extends every deadline by that time first.
+Two ideas are from memberlist. A member is suspected before it is declared dead. And if the observer
+was itself late, because it was stopped or its loop was blocked, it first extends every deadline by
+that time.
 """
 
 import heapq
@@ -14,26 +15,32 @@ from everstep.core.messages import Cause
 
 MemberT = TypeVar("MemberT", bound=Hashable)
 
-LATENESS_MIN_S = 0.05  # a tick this much later than asked for is our own fault
+# If a tick comes this much later than it was asked for, the observer itself was late.
+LATENESS_MIN_S = 0.05
 
 
 class Doubt(msgspec.Struct, Generic[MemberT], frozen=True):
-    """This member is about to be suspected of silence. `heard` clears it."""
+    """This member is about to be suspected for its silence. A call of `heard` ends the doubt."""
 
     member: MemberT
 
 
 class Suspicion(msgspec.Struct, Generic[MemberT], frozen=True):
+    """This member's deadline has passed, so it is held to have failed."""
+
     member: MemberT
     cause: Cause
     detail: str
 
 
 class FailureDetector(Generic[MemberT]):
-    """Keeps one deadline per member. `heard` is O(1); a heap, updated lazily, finds expired deadlines.
+    """Keeps one deadline for each member.
 
-    A closed link may come back within `link_grace_s`. `ask_before_s`: before silence counts as death, time for a Doubt
-    to be settled by asking; 0: no doubts.
+    `heard` is O(1). A heap that is updated lazily finds the deadlines that have passed.
+
+    A closed link may open again within `link_grace_s`. A silent member yields a Doubt
+    `ask_before_s` before it is suspected, so that the caller can ask whether it lives. With 0 there
+    are no doubts.
     """
 
     def __init__(
@@ -44,10 +51,14 @@ class FailureDetector(Generic[MemberT]):
         self._ask_before_s = ask_before_s
         self._silence_s = heartbeat_timeout_s - ask_before_s
         self._deadline: dict[MemberT, float] = {}
+        # These members' links are closed, each for the reason given here.
         self._closed: dict[MemberT, str] = {}
         self._doubted: dict[MemberT, None] = {}
+        # An entry is a deadline, a running number that breaks ties, and a member. The deadline may
+        # be stale, and `_deadline` has the true one.
         self._heap: list[tuple[float, int, MemberT]] = []
         self._pushed = 0
+        # The caller was asked to call `expire` at this time.
         self._wake_at: float | None = None
 
     def watch(self, member: MemberT, now: float) -> None:
@@ -57,7 +68,10 @@ class FailureDetector(Generic[MemberT]):
         self._set(member, now + self._silence_s)
 
     def heard(self, member: MemberT, now: float) -> None:
-        """Something arrived on the member's open link. A member that was given up for silence is watched again."""
+        """Note that something arrived on the member's open link.
+
+        A member that was given up for its silence is watched again.
+        """
         if member not in self._deadline:
             self.watch(member, now)
         elif member not in self._closed:
@@ -74,12 +88,18 @@ class FailureDetector(Generic[MemberT]):
             self._set(member, now + self._link_grace_s)
 
     def ends(self, member: MemberT, detail: str, at: float) -> None:
-        """It has left, or its process has ended: it is suspected soon after `at`, whatever its link says."""
+        """Suspect the member soon after `at`, whatever arrives on its link.
+
+        It has left, or its process has ended.
+        """
         self.watch(member, at)
         self.link_closed(member, detail, at)
 
     def confirm(self, member: MemberT, now: float) -> None:
-        """Another member saw `member` fail, too. If its link is closed, it gets no more time to reconnect."""
+        """Note that another member saw `member` fail, too.
+
+        If its link is closed, it gets no more time to connect again.
+        """
         if member in self._closed:
             self._set(member, now)
 
@@ -92,7 +112,10 @@ class FailureDetector(Generic[MemberT]):
         return member in self._deadline
 
     def expire(self, now: float) -> list[Doubt[MemberT] | Suspicion[MemberT]]:
-        """Returns members whose deadline has passed, each once. Suspected members are not watched any longer."""
+        """Return the members whose deadline has passed, each once.
+
+        A suspected member is not watched any longer.
+        """
         self._forgive_own_lateness(now)
         expired: list[Doubt[MemberT] | Suspicion[MemberT]] = []
         while self._heap and self._heap[0][0] <= now:
@@ -100,11 +123,11 @@ class FailureDetector(Generic[MemberT]):
             deadline = self._deadline.get(member)
             if deadline is None:
                 continue
-            is_quiet = member not in self._closed and member not in self._doubted
-            if now >= deadline and is_quiet and self._ask_before_s:
+            is_open_and_trusted = member not in self._closed and member not in self._doubted
+            if now >= deadline and is_open_and_trusted and self._ask_before_s:
                 expired.append(Doubt(member))
                 self._doubted[member] = None
-                # all of it, however late this is: answers need it
+                # The answer gets its full time, however late this doubt is.
                 self._set(member, now + self._ask_before_s)
             elif now >= deadline:
                 expired.append(self._suspicion(member))
@@ -127,7 +150,8 @@ class FailureDetector(Generic[MemberT]):
     def _forgive_own_lateness(self, now: float) -> None:
         if self._wake_at is None or now - self._wake_at < LATENESS_MIN_S:
             return
-        # And a moment more, to read what has arrived meanwhile: the earliest deadline plus the lateness is now.
+        # A moment is added, in which what has arrived meanwhile can be read. Without it, the
+        # earliest deadline would be extended exactly to now.
         lateness = now - self._wake_at + LATENESS_MIN_S
         self._wake_at = None
         for member in self._deadline:

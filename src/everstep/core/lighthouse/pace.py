@@ -1,4 +1,4 @@
-"""How fast a job steps, and who holds the others up: from what its members' heartbeats say."""
+"""Measures from the members' heartbeats how fast a job steps, and who holds the others up."""
 
 import bisect
 import collections
@@ -13,19 +13,29 @@ from everstep.core.status.events import EventKind, of_member
 from everstep.core.status.ledger import JobTime
 from everstep.core.types import MemberId, Quorum
 
+# The job's step is sampled this often.
 SAMPLE_S = 1.0
-RECENT_S = 15.0  # that "now" looks back
-# of the history; beyond it every other one goes, and the next ones are twice as far apart
+# The current pace is the average over this long.
+RECENT_S = 15.0
+# The graph of the pace has at most so many points. When it is full, every other point is dropped,
+# and the next ones are twice as far apart.
 POINTS_MAX = 240
 
+# A member's computing time is averaged over a window of this length.
 WINDOW_S = 60.0
-STEPS_ENOUGH = 10  # in a window
-SHARE = 0.1  # of a step's time that the others wait
-PEERS_MAX = 100  # that a slow one's sections are compared with
+# A window with fewer steps says nothing.
+STEPS_ENOUGH = 10
+# A group is slow if the others wait for it for at least this part of a step's time.
+SHARE = 0.1
+# The sections of a slow group are compared with those of at most so many others.
+PEERS_MAX = 100
 
 
 class Pace:
-    """Of one history of a job. O(1) a heartbeat. Times are the lighthouse's monotonic ones."""
+    """Follows the steps, the loss and the checkpoints of one history of a job.
+
+    A heartbeat costs O(1). Times are on the lighthouse's monotonic clock.
+    """
 
     def __init__(self, history: str = "") -> None:
         self.history = history
@@ -36,48 +46,58 @@ class Pace:
         self._time = JobTime()
         self._saved_at: float | None = None
         self._loss: tuple[int, float] | None = None
+        # These are the samples of the last RECENT_S, each a time and a step.
         self._recent: collections.deque[tuple[float, int]] = collections.deque(
             maxlen=round(RECENT_S / SAMPLE_S) + 1
         )
+        # These are the points of the graph, each a time, a step and a loss.
         self._points: list[tuple[float, int, float | None]] = []
         self._interval_s = SAMPLE_S
 
     def heard(self, beat: Heartbeat, now: float) -> None:
-        """Of a member of the quorum."""
+        """Note the heartbeat of a member of the quorum."""
         if self._first_step < 0:
             self._first_step = beat.step
-        if 0 <= beat.step < self._step == self._first_step:
-            # That checkpoint has proved damaged, and the history begins with an older one.
-            self._step, self._first_step = -1, beat.step
+        has_not_stepped = self._step == self._first_step
+        if has_not_stepped and 0 <= beat.step < self._step:
+            # The checkpoint has proved damaged, and the history begins with an older one.
+            self._step = -1
+            self._first_step = beat.step
             self._recent.clear()
             self._points.clear()
         if beat.step > self._step:
-            self._step, self._stepped_at = beat.step, now
+            self._step = beat.step
+            self._stepped_at = now
         if beat.step == self._step:
             self._time = beat.job_time
-        if beat.saved_s_ago and (self._saved_at is None or now - beat.saved_s_ago > self._saved_at):
-            self._saved_at = now - beat.saved_s_ago
+        if beat.saved_s_ago:
+            saved_at = now - beat.saved_s_ago
+            if self._saved_at is None or saved_at > self._saved_at:
+                self._saved_at = saved_at
         if beat.loss is not None and (self._loss is None or beat.loss[0] >= self._loss[0]):
             self._loss = beat.loss
         if self._recent and now < self._recent[-1][0] + SAMPLE_S:
             return
         self._recent.append((now, self._step))
         if not self._points or now >= self._points[-1][0] + self._interval_s:
-            self._points.append(
-                (now, self._step, self._loss[1] if self._loss is not None else None)
-            )
+            loss = self._loss[1] if self._loss is not None else None
+            self._points.append((now, self._step, loss))
             if len(self._points) > POINTS_MAX:
                 del self._points[1::2]
                 self._interval_s *= 2
 
     def status(self, now: float) -> dict[str, object]:
-        """Plain JSON values. `history`: seconds ago, the steps/s up to then and the loss; oldest first."""
+        """Return the pace as plain JSON values.
+
+        `history` has the points of the graph, oldest first. Each says how many seconds ago it was,
+        the steps a second up to then, and the loss.
+        """
         recent = [point for point in self._recent if now - point[0] <= RECENT_S]
         pairs = zip(self._points, self._points[1:], strict=False)
         history = [(after[0], _rate(before[:2], after[:2]), after[2]) for before, after in pairs]
-        usual = (
-            sorted(rate for _, rate, _ in history)[len(history) // 2] if len(history) >= 3 else None
-        )
+        # The usual pace is the median of the graph.
+        rates = sorted(rate for _, rate, _ in history)
+        usual = rates[len(rates) // 2] if len(rates) >= 3 else None
         return {
             "step": max(0, self._step),
             "step_s_ago": round(now - self._stepped_at, 1) if self._step >= 0 else None,
@@ -93,43 +113,53 @@ class Pace:
 
 
 def _plain(loss: float | None) -> float | str | None:
-    """JSON has no NaN, which is the one that people must see."""
+    """Return a loss that JSON can hold. NaN and infinity become text, as people must see them."""
     return loss if loss is None or math.isfinite(loss) else str(loss)
 
 
 def _rate(before: tuple[float, int], after: tuple[float, int]) -> float:
+    """Return the steps a second between two samples, each a time and a step."""
     return (after[1] - before[1]) / (after[0] - before[0])
 
 
 class _Row(msgspec.Struct):
+    """One member's open window, and the result of its last whole window."""
+
+    # The open window began at this time, and with these totals of the member's heartbeat.
     began_at: float
     steps: int
     computed: dict[str, int]
     slowest_rank: int | None
-    per_step: dict[str, float] = {}  # ms in the last whole window, by section
-    per_step_ms: float | None = None  # in all; None: not enough steps
+    # The milliseconds that the member computed for a step in the last whole window, by section.
+    per_step: dict[str, float] = {}
+    # The sum over all sections, or None if the window had too few steps.
+    per_step_ms: float | None = None
     why_slow: str = ""
 
 
 class Stragglers:
-    """Which group of a quorum computes longer than the others, so that they wait for it in every step.
+    """Finds groups that compute for longer than the others, which wait for them in every step.
 
-    Heartbeats say how long a member's training thread has computed in all, in which sections, and how many steps it has
-    committed. Over a minute that is the time that it computes a step; waiting for others is no part of it. O(1) a
-    heartbeat, and a search once in WINDOW_S for each member.
+    Heartbeats say how long a member's training thread has computed in all, in which sections, and
+    how many steps it has committed. The differences over a minute give its computing time for one
+    step. Waiting for others is no part of that. A heartbeat costs O(1), and each member costs one
+    search in every WINDOW_S.
     """
 
     def __init__(self) -> None:
         self._rows: dict[MemberId, _Row] = {}
-        self._sorted: list[float] = []  # every row's `per_step_ms` that is known
+        # This list has every `per_step_ms` that is known, in rising order.
+        self._sorted: list[float] = []
         self._quorum: Quorum | None = None
 
     def heard(
         self, member: MemberId, beat: Heartbeat, quorum: Quorum | None, now: float
     ) -> list[Effect]:
-        # everybody's windows begin anew: what a change costs is nobody's slowness
+        # A new quorum begins all windows anew, so that the cost of the change makes nobody slow.
         if quorum is not self._quorum:
-            self._rows, self._sorted, self._quorum = {}, [], quorum
+            self._rows = {}
+            self._sorted = []
+            self._quorum = quorum
         row = self._rows.get(member)
         if row is None:
             self._rows[member] = _Row(now, beat.steps, beat.computed_ms, beat.slowest_rank)
@@ -148,21 +178,25 @@ class Stragglers:
             }
             row.per_step_ms = sum(row.per_step.values())
             bisect.insort(self._sorted, row.per_step_ms)
-        row.began_at, row.steps, row.computed = now, beat.steps, beat.computed_ms
+        row.began_at = now
+        row.steps = beat.steps
+        row.computed = beat.computed_ms
         row.slowest_rank = beat.slowest_rank
-        was_slow, row.why_slow = row.why_slow, self._why_slow(row, step_ms)
+        was_slow = bool(row.why_slow)
+        row.why_slow = self._why_slow(row, step_ms)
         if was_slow or not row.why_slow:
             return []
         return [of_member(EventKind.GROUP_SLOW, member, evidence=row.why_slow)]
 
     def _why_slow(self, row: _Row, step_ms: float) -> str:
-        """ "" where it is not, or where that, or what the others do, is not known."""
+        """Return why this member is slow, or "" if it is not or too little is known."""
         if row.per_step_ms is None or len(self._sorted) < 2:
             return ""
-        middle = (len(self._sorted) - 1) // 2  # of the others: the median of all without this one
-        usual_ms = self._sorted[
-            middle + (bisect.bisect_left(self._sorted, row.per_step_ms) <= middle)
-        ]
+        # The usual time is the median of the others, so this member's own entry is skipped.
+        middle = (len(self._sorted) - 1) // 2
+        if bisect.bisect_left(self._sorted, row.per_step_ms) <= middle:
+            middle += 1
+        usual_ms = self._sorted[middle]
         if row.per_step_ms - usual_ms < SHARE * step_ms:
             return ""
         peers = [
@@ -170,21 +204,20 @@ class Stragglers:
             for peer in itertools.islice(self._rows.values(), PEERS_MAX)
             if peer is not row
         ]
-        more = {
-            n: ms - statistics.median(p.get(n, 0.0) for p in peers or [{}])
-            for n, ms in row.per_step.items()
-        }
-        where = max(more, key=more.__getitem__)
-        rank = (
-            "" if row.slowest_rank is None or where == MODEL else f" on its rank {row.slowest_rank}"
-        )
+        excess_ms = {}
+        for section, ms in row.per_step.items():
+            of_peers = [peer.get(section, 0.0) for peer in peers] or [0.0]
+            excess_ms[section] = ms - statistics.median(of_peers)
+        where = max(excess_ms, key=excess_ms.__getitem__)
+        if row.slowest_rank is not None and where != MODEL:
+            where += f" on its rank {row.slowest_rank}"
         return (
-            f"it computes for {row.per_step_ms:.0f} ms a step, the others for {usual_ms:.0f} ms, and wait for it; "
-            f"the difference is in {where}{rank}"
+            f"it computes for {row.per_step_ms:.0f} ms a step, the others for {usual_ms:.0f} ms, "
+            f"and wait for it; the difference is in {where}"
         )
 
     def status(self) -> dict[str, str]:
-        """Groups that are slow now, and why."""
+        """Return the groups that are slow now, each with the reason."""
         return {
             member.replica_id: row.why_slow for member, row in self._rows.items() if row.why_slow
         }

@@ -20,7 +20,7 @@ OUTLIVED = Refused(
 
 
 def of_job(state: JobState) -> tuple[str, ...] | None:
-    """Return what the members run, as their Hellos say it. None: no member has been heard."""
+    """Return the releases that the members run, by their Hellos, or None if none was heard."""
     members = state.current.member_ids if state.current is not None else ()
     heard = (peer for peer in map(state.roster.of, members) if peer is not None)
     return next((peer.hello.releases for peer in heard), None)
@@ -56,7 +56,8 @@ def tell(state: JobState, joiners: Iterable[MemberId]) -> list[Effect]:
 
 
 def founders(joiners: Sequence[Peer]) -> list[Peer]:
-    """Return those that begin a history: the joiners of the release that most of them run."""
+    """Return the joiners that begin a history, which are those of the most common release."""
+    # A group whose ranks run different releases cannot be a founder.
     uniform = [peer.hello.releases for peer in joiners if len(peer.hello.releases) <= 1]
     most = [releases for releases, _ in collections.Counter(uniform).most_common(1)]
     return [peer for peer in joiners if peer.hello.releases in most]
@@ -70,4 +71,5 @@ def _is_training(state: JobState) -> bool:
 
 
 def _named(releases: tuple[str, ...]) -> str:
+    """Write the releases for people. Release 0.2.0 is the one that does not name itself."""
     return " and ".join(release or "0.2.0" for release in releases or ("",))

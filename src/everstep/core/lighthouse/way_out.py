@@ -22,7 +22,7 @@ class Rival(msgspec.Struct, frozen=True):
 
 
 def missed_groups(state: JobState, now: float) -> dict[str, float]:
-    """Return the groups that the job waits for since they may hold its state, and since when."""
+    """Return the groups that the job waits for as they may hold its state, and since when."""
     if state.current is None:
         missed = {name: missed.since for name, missed in state.missed.items()}
         for name, stranger in state.strangers.items():
@@ -41,20 +41,24 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
             continue
         if state.roster.is_replaced(member) or (is_held and member not in state.round.missing):
             continue
+        # The member has not connected since the lighthouse began, or it is a suspect and all others
+        # have answered.
         if member in state.may_return_until or (cause is not None and not state.round.missing):
             peer = state.roster.of(member)
             heard_at = peer.heard_at if peer is not None else state.began_at
-            # The link of a member that is stuck goes on talking.
+            # A stuck member still sends heartbeats, so it is missed since the round opened.
             missed[member.replica_id] = min(heard_at, state.round.opened_at)
     return missed
 
 
 def waiting(state: JobState, now: float) -> str:
     """Return which groups are missed and what to do about it; "" if nobody is."""
-    config, missed = state.config, missed_groups(state, now)
+    config = state.config
+    missed = missed_groups(state, now)
     if not missed:
         return ""
-    names, since = list(missed), _time_of_day(config, max(missed.values()))
+    names = list(missed)
+    since = _time_of_day(config, max(missed.values()))
     if len(names) == 1:
         return (
             f"group {names[0]} may hold the job's state, and has been missed since {since}. "
@@ -83,18 +87,21 @@ def how_to_begin_anew(config: JobConfig) -> str:
 
 def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
     """Return the sentences that name each state, and the command that keeps it."""
-    states = [
-        f"that of group{'s' * (len(rival.groups) > 1)} {_listed(rival.groups)} has reached step "
-        f"{rival.step:,} (`{_command(config, 'keep', rival.groups[0])}`)"
-        if rival.groups
-        else f"that of other processes with the same names has reached step {rival.step:,}"
-        for rival in rivals
-    ]
+    states = [_described(config, rival) for rival in rivals]
     return (
         f"the job has {len(rivals)} states, and none is overwritten until you choose the one to "
         f"keep: {'; '.join(states)}. The other groups then take it over. "
         f"{how_to_begin_anew(config)}"
     )
+
+
+def _described(config: JobConfig, rival: Rival) -> str:
+    """Return who holds this state, how far it is, and the command that keeps it."""
+    if not rival.groups:
+        return f"that of other processes with the same names has reached step {rival.step:,}"
+    noun = "groups" if len(rival.groups) > 1 else "group"
+    keep = _command(config, "keep", rival.groups[0])
+    return f"that of {noun} {_listed(rival.groups)} has reached step {rival.step:,} (`{keep}`)"
 
 
 def _command(config: JobConfig, name: str, *arguments: str) -> str:
