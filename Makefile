@@ -21,7 +21,7 @@ GPU_PYTHON ?= python3
 # `make gpu-emulated EMULATED_TORCHES=2.15.0` tries another release.
 EMULATED_TORCHES ?= 2.14.1 2.16.0
 
-.PHONY: help venv demo test tests-alone test-extra lint sim soak bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
+.PHONY: help venv demo quick quick-tests test tests-alone test-extra lint sim soak bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -57,6 +57,12 @@ $(STAMP): pyproject.toml constraints.txt
 
 demo: $(STAMP) ## train three replica groups through the kill of one, and say what it cost
 	@$(VENV)/bin/everstep demo
+
+quick: $(STAMP) ## lint, the core's tests, and one job through a kill: below a minute
+	+@$(MAKE) --no-print-directory --keep-going --jobs 2 lint quick-tests
+
+quick-tests: $(STAMP)
+	$(PY) -m pytest tests/core 'tests/train/test_kill.py::test_three_groups_lose_one_at_this_point_and_no_computed_step[reduction]'
 
 # Side by side: many tests wait more than they compute. More than two processes would make those late that time things.
 test: $(STAMP) ## lint, and every test but the soak

@@ -62,7 +62,15 @@ def test_a_group_that_nobody_starts_again_is_missing_and_its_row_says_what_to_do
     assert (shown["state"], shown["training"], shown["wanted"]) == ("training", 1, 2)
     lost = shown["groups"][1]
     assert (lost["state"], lost["why"], lost["since"]) == ("failed", "link-closed", 97.0)
-    assert "start its script again" in lost["next"]
+    assert "run the command that started it again" in lost["next"]
+
+
+def test_a_world_whose_workers_have_become_groups_has_no_row() -> None:
+    began = JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED, at=90.0)
+    closed = JobEvent(kind=EventKind.RENDEZVOUS_CLOSED, at=91.0)
+    assert [row["state"] for row in seen(job(), began, closed)["groups"]] == ["finished"]
+    shown = seen(job(member("0"), member("1")), began, closed)
+    assert [row["name"] for row in shown["groups"]] == ["0", "1"]
 
 
 def test_a_group_that_never_came_is_missing_as_well() -> None:

@@ -103,7 +103,10 @@ def _cells_of(group: Mapping[str, Any], at: float) -> tuple[str, ...]:
     name = group["name"] or "all workers"
     in_state_for = span(at - group["since"])
     step = f"{group['step']:,}" if group["step"] is not None else ""
-    restarts = f"{group['restarts']}/{group['restarts_max']}" if group["restarts_max"] else ""
+    # With `--max-restarts auto` there is no maximum.
+    restarts = str(group["restarts"] or "")
+    if group["restarts_max"]:
+        restarts = f"{group['restarts']}/{group['restarts_max']}"
     failure = " ".join(group["failure"].split())
     return name, group["host"], group["state"], in_state_for, step, restarts, failure
 

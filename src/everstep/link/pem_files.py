@@ -6,6 +6,7 @@ import ssl
 from collections.abc import Iterator
 from pathlib import Path
 
+from everstep.net.memory_file import memory_file
 from everstep.settings import spelling
 
 FILE_BYTES_MAX = 16 << 20
@@ -42,7 +43,7 @@ def _for_openssl(path: str | Path) -> Iterator[str]:
     if not plain or plain == content.strip() or b"Proc-Type:" in plain:
         yield str(path)
         return
-    with open(os.memfd_create("everstep-pem"), "wb") as copy:
+    with open(memory_file("everstep-pem"), "wb") as copy:
         copy.write(plain + b"\n")
         copy.flush()
         yield f"/proc/self/fd/{copy.fileno()}"

@@ -16,6 +16,7 @@ import mmap
 import os
 import signal
 
+from everstep.net.memory_file import memory_file
 from everstep.settings.worker_environment import monitor_paths
 
 # The agent asks for stacks with this signal. It is a real-time signal, so that no script or
@@ -104,7 +105,7 @@ def new_page(safety_factor: float = 0.0) -> tuple[int, Words]:
 
     The file has no name, and lives as long as somebody has it open.
     """
-    fd = os.memfd_create("everstep-monitor", os.MFD_CLOEXEC)
+    fd = memory_file("everstep-monitor")
     os.ftruncate(fd, STACKS_OFFSET)
     words = _map(fd)
     words[W_MAGIC] = MAGIC

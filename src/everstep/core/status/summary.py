@@ -38,9 +38,7 @@ def summary(
     missed = {row["group"]: row for row in job["missed"]}
     chronicle.agree(_known_states(job, present, chronicle), at)
     # The groups in trouble come first, so that the cut at `rows_max` keeps them.
-    records = sorted(
-        chronicle.groups.values(), key=lambda r: (r.state in WELL, natural_key(r.name))
-    )
+    records = sorted(_groups_of(chronicle), key=lambda r: (r.state in WELL, natural_key(r.name)))
     shown = sorted(records[:rows_max], key=lambda r: natural_key(r.name))
     rows = [_row(record, present.get(record.name), job_id, job) for record in shown]
     for row, record in zip(rows, shown, strict=True):
@@ -89,6 +87,14 @@ def summary(
         ],
         "incidents_since": chronicle.began_at,
     }
+
+
+def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
+    """Return the records, without that of a world whose workers have become replica groups."""
+    records = list(chronicle.groups.values())
+    if len(records) == 1:
+        return records
+    return [it for it in records if it.name or it.state is not GroupState.FINISHED]
 
 
 def _known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, GroupState]:
@@ -247,8 +253,8 @@ def _next(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> str
             return "`everstep run` cleans up, and says then whether it starts it again"
         case GroupState.FAILED:
             return (
-                "no `everstep run` looks after it: "
-                "if nothing else starts it again, start its script again"
+                "no `everstep run` looks after it: if nothing else starts it again, run the "
+                "command that started it again, on its node or on another"
             )
         case GroupState.RESTARTING:
             return f"`everstep run` starts it again: {record.then}"

@@ -118,7 +118,7 @@ function row(group, now) {
     h("td", { "data-name": "for" }, span(now.at - group.since)),
     h("td", { "data-name": "step", class: "number" }, group.step === null ? "" : count(group.step)),
     h("td", { "data-name": "restarts", class: "number" },
-      group.restarts_max ? `${group.restarts}/${group.restarts_max}` : ""),
+      group.restarts_max ? `${group.restarts}/${group.restarts_max}` : String(group.restarts || "")),
     h("td", { class: "failure" }, group.failure && `${clock(group.failed_at, now.at)} ${group.failure} `,
       (group.is_well || now.state === "finished") && details(group, now)),
     h("td", { class: "actions" },

@@ -1,0 +1,16 @@
+"""Makes a file without a name, whose descriptor can be handed to another process."""
+
+import os
+import tempfile
+
+
+def memory_file(name: str) -> int:
+    """Return the descriptor of an empty file that lives as long as somebody has it open.
+
+    `name` shows in /proc alone. A child that executes another program does not inherit the file.
+    """
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name, os.MFD_CLOEXEC)
+    # Pythons that were built for an old C library, such as conda's, lack that function.
+    with tempfile.TemporaryFile(prefix=name) as file:
+        return os.dup(file.fileno())
