@@ -1,38 +1,8 @@
-"""Every name of torch that its documentation does not promise, and why Everstep needs it. Checked with torch 2.13.
+"""Wraps every name of torch that its documentation does not promise. No other file uses one.
 
-- `ProcessGroupGloo`, its `_Options`, `_devices`, `_threads` and `_timeout`: `init_process_group` makes one group per
-  process and never gives it up; a quorum needs one at will, on an address of our choice.
-- `AllreduceOptions` and the backend's `allreduce([tensor], options)`: the public `all_reduce` wants a registered group
-  and costs several times as much per call.
-- `BroadcastOptions` and `broadcast([tensor], options)`: between two members a send.
-- `Store`, subclassed: Gloo asks it for where the other ranks listen. torch's own TCPStore looks names up in the DNS
-  (see store.py); ours answers from a meeting of the members.
-- `ProcessGroupNCCL` and `ProcessGroupNCCL2`, their `Options` with `config`, `group_name` and `_timeout`,
-  `eager_connect_single_device`, `abort`: as for Gloo. The keys under which rank 0 leaves the communicator's id in its
-  store and the other ranks look for it.
-- `distributed_c10d._world.pg_map`: every process group that the script has made, to abort them, and to free them where
-  nobody waits for that. `group_count`: it names the next one, has counted one whose making was interrupted, and must be
-  the same on all ranks.
-- `rendezvous._rendezvous_handlers`: `register_rendezvous_handler` lets nobody replace that of "env://", by which a
-  plain `init_process_group()` dials a store, for half an hour where that has gone. `TCPStore.__init__`, replaced for a
-  while: it retries until its timeout, and no signal ends that.
-- `distributed_c10d._get_default_store`: the only way to the store that the script's `init_process_group` has made.
-- `checkpoint.filesystem._StorageInfo`: a checkpoint's `.metadata` says by these where each value lies, and every
-  reader of the format unpickles them.
-- `Variable._execution_engine.queue_callback`: the only way to run code when `backward()` has computed everything but
-  has not returned; torch's own FSDP uses it.
-- `_current_graph_task_id` and `_current_autograd_node`: whether a backward pass runs within another one.
-- `_foreach_copy_`: torch's optimizers call it; copying 300 gradients one by one takes twice as long.
-- `Module._parameters` and `_modules`: whether a model still has the same parameters is asked in each step, and
-  `parameters()` takes ten times as long to tell.
-- `Module._load_from_state_dict` and `_load_state_dict_post_hooks`: `load_state_dict` looks through all keys for each
-  child of a module. With 10,000 children that takes half a minute, in which the other groups wait for a joiner.
-- FSDP1's `_handle`, its `flat_param` with `_local_shard`, `uses_sharded_strategy` and `reshard`: a joiner needs the
-  local parts. Its `state_dict` gathers the whole model on every rank, or refuses `use_orig_params`.
-- `_register_process_group`: functional collectives look a group up by its name.
-- `_disable_dynamo`: the public `torch.compiler.disable` imports the compiler where it decorates, which
-  takes a second. This one does so at the first call.
-- `numa.binding._get_logical_cpus_to_bind_to`: what torchrun's `--numa-binding` binds a worker to.
+So this is the file to read when a new release of torch breaks Everstep. Each section begins with
+the private names that it uses, and says why the public ones do not serve. They were checked with
+torch 2.13.
 """
 
 import contextlib
@@ -64,6 +34,7 @@ from everstep.errors import ConfigError
 
 P = ParamSpec("P")
 T = TypeVar("T")
+# Loops that wait for something look so often. The wait for a server slows down to the maximum.
 _LOOK_S = 0.001
 _LOOK_MAX_S = 0.5
 
@@ -71,8 +42,18 @@ _LOOK_MAX_S = 0.5
 CHILDREN_MANY = 128
 
 
+# ---- a Gloo group for one quorum
+#
+# `ProcessGroupGloo` with its `_Options`, `_devices`, `_threads` and `_timeout`:
+# `init_process_group` makes one group per process and never gives it up. A quorum needs a new one
+# at any time, on an address of our choice.
+#
+# A subclass of `Store`: Gloo asks a store where the other ranks listen. torch's TCPStore looks
+# names up in the DNS (see store.py), so ours answers with what the members have gathered.
+
+
 class TorchWork(Protocol):
-    """An operation under way on a backend's thread."""
+    """An operation that is under way on a thread of torch's backend."""
 
     def wait(self, timeout: timedelta = ...) -> bool: ...
 
@@ -80,7 +61,7 @@ class TorchWork(Protocol):
 
 
 class TorchGloo(Protocol):
-    """What we call on torch's ProcessGroupGloo."""
+    """The methods that we call on torch's ProcessGroupGloo."""
 
     def allreduce(self, tensors: list[Tensor], opts: object) -> TorchWork: ...
 
@@ -88,15 +69,24 @@ class TorchGloo(Protocol):
 
 
 def gloo_device(host: str) -> object:
-    """Listens on `host`, any free port. Not lazy, whatever TORCH_GLOO_LAZY_INIT says: see `connect_gloo`."""
+    """Return a Gloo device that listens on a free port of `host`.
+
+    It is never lazy, whatever TORCH_GLOO_LAZY_INIT says. A lazy device would connect within the
+    first operation, where its sockets could not be noted beforehand.
+    """
     create = torch.distributed.ProcessGroupGloo.create_device
-    if "lazy_init" not in (create.__doc__ or ""):  # torch 2.6: there was no lazy device yet
+    # torch 2.6 has no lazy devices yet.
+    if "lazy_init" not in (create.__doc__ or ""):
         return create(hostname=host)
     return create(hostname=host, lazy_init=False)
 
 
 class _MeetingStore(Store):
-    """Gloo sets `.../<its rank>` once and gets every rank's; the first get is the meeting."""
+    """The store from which Gloo learns the addresses of all ranks.
+
+    Gloo sets the key `.../<its rank>` once, and then gets the key of every rank. At its first get
+    or wait, `meet` exchanges the values of all members.
+    """
 
     def __init__(self, meet: Callable[[bytes], list[bytes]]) -> None:
         super().__init__()
@@ -112,7 +102,8 @@ class _MeetingStore(Store):
         self.wait([key])
         return self._all[int(key.rpartition("/")[2])]
 
-    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:  # noqa: ARG002 - of the meeting
+    # `meet` has a timeout of its own.
+    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:  # noqa: ARG002
         if not self._all:
             self._all = self._meet(self._mine)
 
@@ -123,11 +114,11 @@ class _MeetingStore(Store):
 def connect_gloo(
     me: Membership, threads: int, device: object, meet: Callable[[bytes], list[bytes]]
 ) -> TorchGloo:
-    """Connect to every other rank now, and return the group; blocks without the GIL, raises RuntimeError.
+    """Connect to every other rank now, and return the group.
 
-    `threads` run its operations. `meet` takes what Gloo says of this rank and returns what it said of each; what it
-    raises comes out of here. A lazy device would connect inside the first operation, where its sockets could not be
-    noted beforehand.
+    This blocks without the GIL, and raises RuntimeError if it fails. The group's operations will
+    run on so many `threads`. `meet` takes what Gloo says of this rank, and returns what it said of
+    each rank. An exception from `meet` comes out of this function.
     """
     gloo = torch.distributed.ProcessGroupGloo
     options = gloo._Options()  # type: ignore[attr-defined]  # the stub calls it Options
@@ -137,8 +128,18 @@ def connect_gloo(
     return cast(TorchGloo, gloo(_MeetingStore(meet), me.rank, me.size, options))
 
 
+# ---- an NCCL group for one quorum
+#
+# `ProcessGroupNCCL` and `ProcessGroupNCCL2`, their `Options` with `config`, `group_name` and
+# `_timeout`, and the methods `eager_connect_single_device` and `abort`: the reason is the same as
+# for Gloo.
+#
+# The keys in the group's store: rank 0 leaves the communicator's id under them, and the other ranks
+# look for it there. We carry it from store to store.
+
+
 class TorchNccl(Protocol):
-    """What we call on torch's ProcessGroupNCCL; each call releases the GIL."""
+    """The methods that we call on torch's ProcessGroupNCCL. Each call releases the GIL."""
 
     def allreduce(self, tensors: list[Tensor], opts: object) -> TorchWork: ...
 
@@ -148,17 +149,18 @@ class TorchNccl(Protocol):
 
 
 _NCCL_GROUP = "everstep"
-_NCCL_ID_KEYS = ("0", f"{_NCCL_GROUP}/nccl_storekey_0")  # of ProcessGroupNCCL, of ProcessGroupNCCL2
+# ProcessGroupNCCL uses the first key, and ProcessGroupNCCL2 the second.
+_NCCL_ID_KEYS = ("0", f"{_NCCL_GROUP}/nccl_storekey_0")
 
 
 def new_nccl(rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Store]:
-    """A group that is connected to nobody yet, and the store that it alone uses.
+    """Return a group that is connected to nobody yet, and the store that it alone uses.
 
-    `eager_connect_single_device` makes the id on rank 0 (see `nccl_id_in`), and needs it there on the others
-    (`put_nccl_id`).
+    On rank 0, `eager_connect_single_device` makes the communicator's id and puts it into the store
+    (see `nccl_id_in`). On the other ranks it needs the id there (see `put_nccl_id`).
 
-    Torch's HashStore, without a socket and without Python: torch's own threads come back to the store, at the end of
-    the interpreter, too.
+    The store is torch's HashStore, which needs neither a socket nor Python. That matters because
+    torch's own threads come back to the store, even while the interpreter ends.
     """
     group = _nccl_class()
     options = group.Options()
@@ -166,23 +168,28 @@ def new_nccl(rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Store]:
     # From torch 2.15 on the constructor would connect, before the members have exchanged the id.
     if hasattr(options, "lazy_init"):
         options.lazy_init = True
-    # Connecting returns at once, or has a timeout. A blocking one waits in NCCL for every peer, alive or not.
+    # Without blocking, connecting returns at once or has a timeout. A blocking communicator would
+    # wait within NCCL for every peer, alive or not.
     options.config.blocking = 0
-    # Ours ends first (nccl.py); torch's would find fault with operations, and leave aborting to others.
+    # Our own timeout (nccl.py) must strike first. torch's would find fault with the operations, but
+    # would not abort them.
     options._timeout = timedelta(seconds=2 * timeout_s)
     store = _c10d.HashStore()
     return cast(TorchNccl, group(store, rank, size, options)), store
 
 
 def _nccl_class() -> "type[_c10d.ProcessGroupNCCL]":
-    """What "nccl" means to this torch: since 2.15 ProcessGroupNCCL2, of which 2.14 has a preview."""
+    """Return the class that "nccl" means in this release of torch.
+
+    Since 2.15 that is ProcessGroupNCCL2. In 2.14 it exists only as a preview.
+    """
     release = tuple(map(int, torch.__version__.split(".")[:2]))
     newer: type[_c10d.ProcessGroupNCCL] | None = getattr(_c10d, "ProcessGroupNCCL2", None)
     return newer if newer is not None and release >= (2, 15) else _c10d.ProcessGroupNCCL
 
 
 def nccl_id_in(store: Store, is_over: threading.Event) -> bytes | None:
-    """Rank 0's, as soon as it has made it; None when it `is_over` before."""
+    """Wait until rank 0 has made the id, and return it. Return None if `is_over` is set first."""
     while not is_over.wait(_LOOK_S):
         for key in _NCCL_ID_KEYS:
             if store.check([key]):
@@ -192,18 +199,60 @@ def nccl_id_in(store: Store, is_over: threading.Event) -> bytes | None:
 
 def put_nccl_id(store: Store, nccl_id: bytes) -> None:
     for key in _NCCL_ID_KEYS:
-        store.set(key, nccl_id)  # type: ignore[arg-type]  # the stub says str; bytes are taken as they are
+        # The stub asks for str, but bytes are taken as they are.
+        store.set(key, nccl_id)  # type: ignore[arg-type]
+
+
+# ---- operations of such groups, and their end
+#
+# `AllreduceOptions` and the backend's `allreduce([tensor], options)`: the public `all_reduce` wants
+# a registered group, and costs several times as much per call.
+#
+# `BroadcastOptions` and `broadcast([tensor], options)`: between two members, this serves as a send.
 
 
 def allreduce_options(op: ReduceOp) -> object:
-    """Made once and used for every call: building them costs more than issuing the operation."""
+    """Return torch's options for an allreduce.
+
+    Keep them for all calls, since making them costs more than issuing the operation.
+    """
     options = _c10d.AllreduceOptions()
     options.reduceOp = _c10d.ReduceOp(getattr(_c10d.ReduceOp, op.name))
     return options
 
 
+def broadcast_options(root: int) -> object:
+    """Return torch's options for a broadcast from rank `root`."""
+    options = _c10d.BroadcastOptions()
+    options.rootRank = root
+    return options
+
+
+def keep_beyond_exit(group: TorchGloo | TorchNccl) -> None:
+    """Keep the group from being freed, even when the interpreter ends.
+
+    Freeing it joins its threads, and would wait for one that is stuck.
+    """
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
+
+
+def free_at_last(group: TorchGloo) -> None:
+    """Undo `keep_beyond_exit`."""
+    ctypes.pythonapi.Py_DecRef(ctypes.py_object(group))
+
+
+# ---- the members of the job as a process group that scripts pass to torch's collectives
+#
+# `_register_process_group`: functional collectives look a group up by its name.
+#
+# `_world.pg_group_ranks`: `broadcast` and `get_rank` translate ranks with this table.
+
+
 def name_of_reduction(options: Any) -> str:
-    """What torch's own options of a reduction ask for: "sum", "avg", "min" or "max"; ConfigError for another."""
+    """Return what torch's options of a reduction ask for: "sum", "avg", "min" or "max".
+
+    Raise ConfigError for any other operation.
+    """
     asked = options.reduceOp if hasattr(options, "reduceOp") else options
     for name in ("sum", "avg", "min", "max"):
         if asked == getattr(_c10d.ReduceOp, name.upper()):
@@ -212,9 +261,11 @@ def name_of_reduction(options: Any) -> str:
 
 
 class _OwnRanks(Mapping[int, int]):
-    """Of a group whose members come and go: a rank in the job is the same in the group.
+    """torch's table from ranks in the world to ranks in a group, for members that come and go.
 
-    But `dist.get_rank(group)` asks by this process's rank in the script's own world, which is 0 in many members.
+    Every rank maps to itself, with one exception. `dist.get_rank(group)` looks up this process's
+    rank in the script's own world, which is 0 in many members. That caller is recognised by its
+    frame, and gets this member's rank in the group.
     """
 
     def __init__(self, group: torch.distributed.ProcessGroup) -> None:
@@ -242,23 +293,43 @@ def _is_get_rank(frame: FrameType) -> bool:
 
 
 def register_group(group: torch.distributed.ProcessGroup, name: str) -> None:
-    """Let functional collectives find it by the name, which its `getGroupName` returns, and `broadcast` its ranks.
+    """Let functional collectives find the group by `name`, and `broadcast` find its ranks.
 
-    torch then holds on to the group for as long as the process lives.
+    `name` must be what the group's `getGroupName` returns. torch holds on to the group for as long
+    as the process lives.
     """
     _c10d._register_process_group(name, group)  # type: ignore[arg-type]  # a name is text
-    torch.distributed.distributed_c10d._world.pg_group_ranks[group] = _OwnRanks(group)  # type: ignore[assignment]
+    world = torch.distributed.distributed_c10d._world
+    world.pg_group_ranks[group] = _OwnRanks(group)  # type: ignore[assignment]
 
 
-def broadcast_options(root: int) -> object:
-    """As `allreduce_options`."""
-    options = _c10d.BroadcastOptions()
-    options.rootRank = root
-    return options
+# ---- the script's own process groups and stores, mostly for `restartable`
+#
+# `_get_default_store`: there is no other way to the store that `init_process_group` has made.
+#
+# `_world.pg_map`: it lists every process group that the script has made. We abort them, and free
+# them on a thread that nobody waits for.
+#
+# `_world.group_count`: it names the next group, and must be the same on all ranks. But it also
+# counts a group whose making was interrupted.
+#
+# `_rendezvous_handlers`: a plain `init_process_group()` dials a store through the handler of
+# "env://", and goes on for half an hour if that store has gone. `register_rendezvous_handler` lets
+# nobody replace the handler.
+#
+# `TCPStore.__init__` is replaced for a while: it retries until its timeout, and no signal ends it.
+
+
+def default_store() -> Store:
+    """Return the store of the script's own process group, which must be initialized."""
+    return torch.distributed.distributed_c10d._get_default_store()
 
 
 def destroy_process_groups() -> list[object]:
-    """All that the script has made. To free them takes Gloo up to 40 ms: let go of what this returns elsewhere."""
+    """Destroy all process groups that the script has made, and return them.
+
+    Gloo takes up to 40 ms to free them, so drop the returned list on another thread.
+    """
     world = torch.distributed.distributed_c10d._world
     groups: list[object] = [*world.pg_map]
     if torch.distributed.is_initialized():
@@ -267,15 +338,16 @@ def destroy_process_groups() -> list[object]:
 
 
 def number_process_groups(first: int) -> None:
-    """Name the groups that the script makes from here on: the same on all ranks, and never as those before.
+    """Number the script's next process groups from `first` on.
 
-    A store that something still refers to has the addresses that were told there under the earlier names.
+    Use the same numbers on all ranks, and never those of earlier groups. A store that something
+    still refers to holds the addresses that were published under the earlier numbers.
     """
     torch.distributed.distributed_c10d._world.group_count = first
 
 
 def abort_nccl_groups() -> None:
-    """Let every operation of the NCCL groups that the script has made end, without a result. Any thread."""
+    """End all operations of the script's NCCL groups without a result. Any thread may call this."""
     for group, (backends, _) in tuple(torch.distributed.distributed_c10d._world.pg_map.items()):
         if "nccl" in backends:
             group._get_backend(torch.device("cuda")).abort()
@@ -283,12 +355,15 @@ def abort_nccl_groups() -> None:
 
 @contextlib.contextmanager
 def meets_by(find: Callable[[], tuple[Store, int, int]]) -> Iterator[None]:
-    """Within the block a plain `init_process_group()` has the store, rank and world size that `find` returns.
+    """Let a plain `init_process_group()` within the block use what `find` returns.
 
-    And every other TCPStore waits for its server in Python, where an exception can end that: torch sleeps.
+    `find` returns the store, the rank and the world size. Besides, every other TCPStore that is
+    made in the block waits for its server in Python, where an exception can end the wait. torch
+    itself would sleep in C++.
     """
     name = "env"
-    before, connect = _rendezvous_handlers[name], _c10d.TCPStore.__init__
+    torchs_handler = _rendezvous_handlers[name]
+    torchs_init = _c10d.TCPStore.__init__
 
     def init(
         store: Store,
@@ -302,24 +377,26 @@ def meets_by(find: Callable[[], tuple[Store, int, int]]) -> Iterator[None]:
     ) -> None:
         if not is_master:
             _await_server(host_name, port, timeout.total_seconds())
-        connect(store, host_name, port, world_size, is_master, timeout, *rest, **options)  # type: ignore[arg-type]
+        arguments = (host_name, port, world_size, is_master, timeout, *rest)
+        torchs_init(store, *arguments, **options)  # type: ignore[arg-type]
 
     _rendezvous_handlers[name] = lambda *_, **__: iter([find()])
     _c10d.TCPStore.__init__ = init  # type: ignore[method-assign, assignment]
     try:
         yield
     finally:
-        _rendezvous_handlers[name] = before
-        _c10d.TCPStore.__init__ = connect  # type: ignore[method-assign]
+        _rendezvous_handlers[name] = torchs_handler
+        _c10d.TCPStore.__init__ = torchs_init  # type: ignore[method-assign]
 
 
 def _await_server(host: str, port: int, timeout_s: float) -> None:
-    deadline, pause_s = time.monotonic() + timeout_s, _LOOK_S
+    """Wait until something accepts connections there. Raise torch's error at the timeout."""
+    deadline = time.monotonic() + timeout_s
+    pause_s = _LOOK_S
     while True:
         try:
-            socket.create_connection(
-                (host, port), max(_LOOK_S, deadline - time.monotonic())
-            ).close()
+            left_s = max(_LOOK_S, deadline - time.monotonic())
+            socket.create_connection((host, port), left_s).close()
             return
         except OSError as error:
             if time.monotonic() >= deadline:
@@ -331,25 +408,31 @@ def _await_server(host: str, port: int, timeout_s: float) -> None:
 
 
 def ports_of_stores(frame: FrameType | None) -> set[int]:
-    """Of the TCPStores that it may wait in: what its functions have in variables, and in attributes of `self`."""
+    """Return the ports of the TCPStores in which the thread with this stack may be waiting.
+
+    torch keeps no list of stores. So this looks at the local and global variables of each function
+    on the stack, and at the attributes of its `self`.
+    """
     ports = set()
     while frame is not None:
         variables = [*frame.f_locals.values(), *frame.f_globals.values()]
         variables += getattr(frame.f_locals.get("self"), "__dict__", {}).values()
-        # there it may be half made
-        for store in variables if frame.f_code.co_filename != __file__ else ():
-            while type(store) is _c10d.PrefixStore:
-                store = store.underlying_store
-            if type(store) is _c10d.TCPStore:
-                ports.add(store.port)
+        # A store in this file's own frames may be only half made.
+        if frame.f_code.co_filename != __file__:
+            for store in variables:
+                while type(store) is _c10d.PrefixStore:
+                    store = store.underlying_store
+                if type(store) is _c10d.TCPStore:
+                    ports.add(store.port)
         frame = frame.f_back
     return ports
 
 
 def reconnect_store(severed: OpenSocket, address: Address, timeout_s: float) -> None:
-    """Let the TCPStore that has this connection work again, with a new one: it remembers nothing of the old one.
+    """Give the TCPStore whose connection was severed a new one, under the same descriptor.
 
-    Raises OSError and RuntimeError where its server has gone.
+    That works because a store remembers nothing of its old connection. Raise OSError or
+    RuntimeError if its server has gone.
     """
     open_it = functools.partial(
         _c10d.TCPStore, *address, wait_for_workers=False, timeout=timedelta(seconds=timeout_s)
@@ -359,61 +442,54 @@ def reconnect_store(severed: OpenSocket, address: Address, timeout_s: float) -> 
         os.dup2(new.fd, severed.fd, inheritable=False)
 
 
-def keep_beyond_exit(group: TorchGloo | TorchNccl) -> None:
-    """Let no end of the interpreter free it: that joins its threads, and would wait for a stuck one."""
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
-
-
-def free_at_last(group: TorchGloo) -> None:
-    """Undo `keep_beyond_exit`."""
-    ctypes.pythonapi.Py_DecRef(ctypes.py_object(group))
+# ---- the backward pass
+#
+# `Variable._execution_engine.queue_callback`: there is no other way to run code when `backward()`
+# has computed everything but has not returned. torch's own FSDP uses it.
+#
+# `_current_graph_task_id` and `_current_autograd_node`: they tell whether a backward pass runs
+# within another one.
 
 
 def queue_backward_callback(callback: Callable[[], None]) -> None:
-    """Run `callback` once when the backward pass that is under way has computed every gradient, before it returns.
+    """Run `callback` once when the current backward pass has computed every gradient.
 
-    Only from within a backward pass (a hook); from elsewhere torch raises RuntimeError. What `callback` raises comes
-    out of `backward()`.
+    Call this from a hook within a backward pass. Anywhere else torch raises RuntimeError. The
+    callback runs before `backward()` returns, and what it raises comes out of `backward()`.
     """
     torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
-# Of the one that this thread is in, from within a hook; -1 elsewhere. A backward pass within another has its own.
+# In a hook this returns the id of the thread's backward pass, and anywhere else -1. A backward pass
+# within another one has an id of its own.
 backward_pass_id = torch._C._current_graph_task_id
 
 
 def enclosing_backward_node() -> "torch.autograd.graph.Node | None":
-    """In a callback of `queue_backward_callback`: the node of the pass around this one that has run it, if any.
+    """Return the node of an outer backward pass that has started the current one, if there is one.
 
-    There is one where activation checkpoints are reentrant: they call `backward()` within the backward pass.
+    Call this in a callback of `queue_backward_callback`. There is an outer pass when activation
+    checkpoints are reentrant, since they call `backward()` within the backward pass.
     """
     return torch._C._current_autograd_node()
 
 
-def default_store() -> Store:
-    """Of the script's own process group, which must be initialized."""
-    return torch.distributed.distributed_c10d._get_default_store()
-
-
-def checkpoint_place(file: str, offset: int, length: int) -> object:
-    """Return what torch.distributed.checkpoint's `.metadata` holds for these bytes of a file."""
-    filesystem = importlib.import_module("torch.distributed.checkpoint.filesystem")
-    return filesystem._StorageInfo(file, offset, length)
-
-
-def untraced(function: Callable[P, T]) -> Callable[P, T]:
-    """Keep torch.compile from looking into `function`: it would take a minute to find nothing."""
-    return _disable_dynamo(function)
-
-
-def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
-    """`target.copy_(source)` for each pair, in one call."""
-    if targets:
-        torch._foreach_copy_(list(targets), list(sources))
+# ---- modules
+#
+# `Module._parameters` and `_modules`: each step asks whether a model still has the same parameters,
+# and `parameters()` takes ten times as long to tell.
+#
+# `Module._load_from_state_dict` and `_load_state_dict_post_hooks`: `load_state_dict` looks through
+# all keys for each child of a module. With 10,000 children that takes half a minute, in which the
+# other groups wait for a joiner.
+#
+# FSDP1's `_handle`, with `uses_sharded_strategy`, `reshard`, `flat_param` and its `_local_shard`: a
+# joiner needs the local parts. FSDP1's `state_dict` gathers the whole model on every rank, or
+# refuses `use_orig_params`.
 
 
 def tables_of(module: torch.nn.Module) -> list[Mapping[str, object]]:
-    """Where `module`, and each one within it, keeps its parameters and its children: live, by name."""
+    """Return the live dicts in which `module` and its submodules keep parameters and children."""
     return [table for each in module.modules() for table in (each._parameters, each._modules)]
 
 
@@ -421,12 +497,10 @@ def load_module_state(module: torch.nn.Module, state: dict[str, Any]) -> None:
     """Do what `module.load_state_dict(state)` does, in linear time also for very many children."""
     parts = list(module.modules())
     is_wide = any(len(part._modules) > CHILDREN_MANY for part in parts)
-    has_own_way = getattr(
-        module.load_state_dict, "__func__", None
-    ) is not torch.nn.Module.load_state_dict or any(
-        part._load_state_dict_post_hooks for part in parts
-    )
-    if not is_wide or has_own_way:
+    loader = getattr(module.load_state_dict, "__func__", None)
+    has_own_loader = loader is not torch.nn.Module.load_state_dict
+    has_hooks = any(part._load_state_dict_post_hooks for part in parts)
+    if not is_wide or has_own_loader or has_hooks:
         module.load_state_dict(state)
         return
     metadata = getattr(state, "_metadata", {})
@@ -437,6 +511,7 @@ def load_module_state(module: torch.nn.Module, state: dict[str, Any]) -> None:
     def load(part: torch.nn.Module, own: dict[str, Any], prefix: str) -> None:
         about = metadata.get(prefix[:-1], {})
         part._load_from_state_dict(own, prefix, about, True, missing, unexpected, errors)
+        # One pass over the keys sorts them by child, where torch makes a pass for each child.
         by_child: dict[str, dict[str, Any]] = {}
         for key, value in own.items():
             name, dot, _ = key.removeprefix(prefix).partition(".")
@@ -456,14 +531,17 @@ def load_module_state(module: torch.nn.Module, state: dict[str, Any]) -> None:
 
 
 def flat_parameters(module: torch.nn.Module) -> list[Tensor]:
-    """Those that FSDP1 has made of the module's parameters: autograd sees these."""
+    """Return the flat parameters that FSDP1 has made of the module's. Autograd sees these."""
     return [handle.flat_param for handle in _flat_handles(module)]
 
 
 def flat_shards(module: torch.nn.Module) -> list[Tensor]:
-    """This rank's values of each. Nothing gathered is left beside them: they may be overwritten."""
+    """Return this rank's shard of each flat parameter.
+
+    Gathered copies are freed first, so the caller may overwrite the shards.
+    """
     for handle in _flat_handles(module):
-        # else never gathered yet
+        # A parameter without `_local_shard` has never been gathered.
         if handle.uses_sharded_strategy and hasattr(handle.flat_param, "_local_shard"):
             handle.reshard(True)
     return [flat.data for flat in flat_parameters(module)]
@@ -477,9 +555,40 @@ def _flat_handles(module: torch.nn.Module) -> list[Any]:
     return [part._handle for part in parts if part._handle is not None]
 
 
+# ---- single functions
+
+
+def checkpoint_place(file: str, offset: int, length: int) -> object:
+    """Return what torch.distributed.checkpoint's `.metadata` holds for these bytes of a file.
+
+    The class is private, but every reader of the format unpickles it to find a value.
+    """
+    filesystem = importlib.import_module("torch.distributed.checkpoint.filesystem")
+    return filesystem._StorageInfo(file, offset, length)
+
+
+def untraced(function: Callable[P, T]) -> Callable[P, T]:
+    """Keep torch.compile from looking into `function`: it would take a minute to find nothing.
+
+    The public `torch.compiler.disable` imports the compiler as soon as it decorates, which takes a
+    second. `_disable_dynamo` does so only at the first call.
+    """
+    return _disable_dynamo(function)
+
+
+def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    """Do `target.copy_(source)` for each pair, in one call.
+
+    Copying 300 gradients one by one takes twice as long. torch's optimizers use the same call.
+    """
+    if targets:
+        torch._foreach_copy_(list(targets), list(sources))
+
+
 def cpus_near_gpus(mode: str) -> list[list[int]]:
-    """For each GPU that is visible. `mode`: as `--numa-binding` has it."""
-    from torch.numa import binding  # older releases of torch have none
+    """Return for each visible GPU the CPUs that torchrun's `--numa-binding=mode` would choose."""
+    # Older releases of torch do not have this module.
+    from torch.numa import binding
 
     options = binding.NumaOptions(binding.AffinityMode(mode))
     near = binding._get_logical_cpus_to_bind_to
