@@ -1,8 +1,9 @@
-"""The connections between a replica group's leader and its followers. Each follower has one, which is never reopened.
+"""The connections between a replica group's leader and its followers.
 
-Frames are a length (4 bytes, big endian) and a MessagePack value of core/member/replica_events.py. First both ends
-prove (peer_auth.py) that they know the group's key: the job token and a secret that the leader published with its
-address.
+Each follower has one connection, which is never reopened. First both ends prove that they know the
+group's key (net/peer_auth.py). The key consists of the job token and a secret that the leader has
+published with its address. Then they send frames: a length (4 bytes, big endian) and a MessagePack
+value of core/member/replica_events.py.
 
 When a connection ends, the rank at its other end has ended. This is reported once.
 """
@@ -31,16 +32,20 @@ _MessageT = TypeVar("_MessageT")
 _encode = msgspec.msgpack.Encoder().encode
 RETRY_S = 0.05
 CLOSE_S = 5.0
-STALL_S = 2.0  # who takes nothing, or sends half a message, for so long is cut off
-LOOK_S = 0.2  # how often the leader looks whether it is closing, until all have come
+# A rank is cut off if it reads nothing for so long, or leaves a message half sent.
+STALL_S = 2.0
+# Until all followers have come, the leader's thread looks so often whether it is to end.
+LOOK_S = 0.2
 
 
 class Introduction(msgspec.Struct, frozen=True):
     """What a follower says when it connects."""
 
     rank: int
-    worker: str = ""  # the process, as its agent names it; "": no agent
-    release: str = ""  # of Everstep
+    # This is the agent's name for the follower's process. It is empty without an agent.
+    worker: str = ""
+    # This is the release of Everstep that the follower runs.
+    release: str = ""
 
 
 def frame(message: object) -> bytes:
@@ -49,7 +54,7 @@ def frame(message: object) -> bytes:
 
 
 def _receive(sock: socket.socket, decoder: "msgspec.msgpack.Decoder[_MessageT]") -> _MessageT:
-    """The next message of a socket that has something to read. Raises OSError and MsgspecError."""
+    """Read the next message from a readable socket. Raise OSError or MsgspecError."""
     (length,) = _LENGTH.unpack(_read(sock, _LENGTH.size))
     if length > FRAME_BYTES_MAX:
         raise ConnectionError(f"a frame of {length} bytes")
@@ -74,30 +79,34 @@ def _send(sock: socket.socket, encoded: bytes) -> None:
 
 
 def _cut(sock: socket.socket) -> None:
-    """The channel's thread sees the end of it."""
+    """Shut the connection down. The channel's thread then sees its end, and reports that."""
     with contextlib.suppress(OSError):
         sock.shutdown(socket.SHUT_RDWR)
 
 
 class _Channel(Generic[_MessageT]):
-    """What both ends have. Call `send` from any thread, and `close` from any but the channel's own."""
+    """What the leader's end and a follower's end have in common.
+
+    Any thread may call `send`. Any thread but the channel's own may call `close`.
+    """
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()  # guards the connections
-        self._socks: dict[int, socket.socket] = {}  # by the rank at the other end
+        # The lock guards the connections, which are listed by the rank at their other end.
+        self._lock = threading.Lock()
+        self._socks: dict[int, socket.socket] = {}
         self._is_closing = False
         self._thread: threading.Thread | None = None
         self._unguard: Callable[[], None] | None = None
 
     def send(self, message: _MessageT) -> None:
-        """To every rank that is connected."""
+        """Send the message to every rank that is connected."""
         encoded = frame(message)
         with self._lock:
             for sock in self._socks.values():
                 _send(sock, encoded)
 
     def close(self) -> None:
-        """Close all connections. What was sent still arrives. Idempotent."""
+        """Close all connections. What was sent still arrives. A second call does nothing."""
         self._is_closing = True
         with self._lock:
             for sock in self._socks.values():
@@ -114,7 +123,7 @@ class _Channel(Generic[_MessageT]):
         self._thread = thread
 
     def _fds(self) -> list[int]:
-        """For the fork guard; takes no lock."""
+        """List the sockets for the fork guard, without taking a lock."""
         return [fd for sock in tuple(self._socks.values()) if (fd := sock.fileno()) >= 0]
 
 
@@ -122,10 +131,10 @@ _to_follower: msgspec.msgpack.Decoder[ToFollower] = msgspec.msgpack.Decoder(ToFo
 
 
 class FollowerHandler(Protocol):
-    """The user of a follower's connection. Called on the channel's thread."""
+    """The user of a follower's connection. Its methods are called on the channel's thread."""
 
     def beat(self) -> tuple[RankBeat, float]:
-        """The next heartbeat, and after how many seconds to ask for another."""
+        """Return the next heartbeat, and after how many seconds to ask for another."""
         ...
 
     def on_leader(self, message: ToFollower) -> None: ...
@@ -134,7 +143,7 @@ class FollowerHandler(Protocol):
 
 
 class GroupClient(_Channel[ToLeader]):
-    """A follower's end."""
+    """A follower's connection to its leader."""
 
     def __init__(self, rank: int, handler: FollowerHandler, worker: str = "") -> None:
         super().__init__()
@@ -143,37 +152,44 @@ class GroupClient(_Channel[ToLeader]):
         self._handler = handler
 
     def connect(self, locate: Callable[[], tuple[str, int, bytes]], timeout_s: float) -> None:
-        """`locate` returns the leader's address and the group's key.
+        """Connect to the leader, and start the channel's thread.
 
-        Raises OSError if the leader does not come in time.
+        `locate` returns the leader's host and port, and the group's key. Raise OSError if the
+        leader does not come in time.
         """
         deadline = time.monotonic() + timeout_s
-        pause = threading.Event()
         while True:
             try:
-                host, port, key = locate()
-                about = msgspec.msgpack.encode(Introduction(self._rank, self._worker, __version__))
-                # a short attempt at least, and none without end: a new leader may be elsewhere
-                now = time.monotonic()
-                until = min(max(deadline, now + RETRY_S), now + HANDSHAKE_S)
-                badge = Badge(secret=key, purpose=PURPOSE, about=about)
-                sock = complete(Call((host, port), badge), until)
-                sock.settimeout(STALL_S)
+                sock = self._call(*locate(), deadline)
                 with self._lock:
                     self._socks[0] = sock
                 break
             except OSError:
                 if time.monotonic() + RETRY_S >= deadline:
                     raise
-                pause.wait(RETRY_S)
+                time.sleep(RETRY_S)
         self._start(self._run)
+
+    def _call(self, host: str, port: int, key: bytes, deadline: float) -> socket.socket:
+        about = msgspec.msgpack.encode(Introduction(self._rank, self._worker, __version__))
+        # A call gets a little time even at the deadline. It never gets much, because a new leader
+        # may listen elsewhere by now.
+        now = time.monotonic()
+        until = min(max(deadline, now + RETRY_S), now + HANDSHAKE_S)
+        badge = Badge(secret=key, purpose=PURPOSE, about=about)
+        sock = complete(Call((host, port), badge), until)
+        sock.settimeout(STALL_S)
+        return sock
 
     # ---- the channel's thread
 
     def _run(self) -> None:
-        sock, poll = self._socks[0], select.poll()
+        """Send heartbeats and pass on the leader's messages, until the connection ends."""
+        sock = self._socks[0]
+        poll = select.poll()
         poll.register(sock, select.POLLIN)
-        beat_at, detail = 0.0, ""
+        beat_at = 0.0
+        detail = ""
         try:
             while True:
                 now = time.monotonic()
@@ -196,7 +212,7 @@ _introductions = msgspec.msgpack.Decoder(Introduction)
 
 
 class LeaderHandler(Protocol):
-    """The user of the leader's connections. Called on the channel's thread."""
+    """The user of the leader's connections. Its methods are called on the channel's thread."""
 
     def on_rank(self, rank: int, message: ToLeader) -> None: ...
 
@@ -204,14 +220,15 @@ class LeaderHandler(Protocol):
 
 
 class GroupServer(_Channel[ToFollower]):
-    """The leader's end."""
+    """The leader's connections to all its followers."""
 
     def __init__(self, size: int, key: bytes, handler: LeaderHandler) -> None:
         super().__init__()
         self._size = size
         self._key = key
         self._handler = handler
-        self._gate: Gate | None = None  # until all have come
+        # The gate is open until all followers have come.
+        self._gate: Gate | None = None
         self._selector = selectors.DefaultSelector()
         self._workers: dict[int, str] = {}
         # The releases of Everstep that the followers run.
@@ -219,33 +236,33 @@ class GroupServer(_Channel[ToFollower]):
         self._complete = threading.Event()
 
     def listen(self, host: str, port: int = 0) -> str:
-        """Start to listen. Returns `host:port`."""
+        """Start to listen, and return `host:port`."""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, port), family=family, backlog=self._size)
         self._gate = Gate(listener, Badge(secret=self._key, purpose=PURPOSE), self._is_missing)
         self._selector.register(self._gate, selectors.EVENT_READ)
-        # before the thread starts, which closes it when all have come
+        # The address is read first, since the thread closes the listener when all have come.
         bound = listener.getsockname()
         self._start(self._run)
         return f"[{bound[0]}]:{bound[1]}" if family == socket.AF_INET6 else f"{bound[0]}:{bound[1]}"
 
     def wait_complete(self, timeout_s: float) -> list[int]:
-        """Wait for all followers. Returns the ranks that have not come in time."""
+        """Wait for all followers, and return the ranks that have not come in time."""
         self._complete.wait(timeout_s)
         return [rank for rank in range(1, self._size) if rank not in self._socks]
 
     def workers(self) -> tuple[str, ...]:
-        """The followers' processes, by rank, with the names that their agents use."""
+        """Return the names that the agents have for the followers' processes, by rank."""
         return tuple(self._workers.get(rank, "") for rank in range(1, self._size))
 
     # ---- the channel's thread
 
     def _run(self) -> None:
         while not self._is_closing and (self._gate is not None or self._socks):
-            next_s = self._gate.next_s() if self._gate is not None else None
-            ready = self._selector.select(
-                min(LOOK_S, next_s or LOOK_S) if self._gate is not None else None
-            )
+            wait_s = None
+            if self._gate is not None:
+                wait_s = min(LOOK_S, self._gate.next_s() or LOOK_S)
+            ready = self._selector.select(wait_s)
             if self._gate is not None:
                 self._admit(self._gate)
             for key, _ in ready:
@@ -271,6 +288,7 @@ class GroupServer(_Channel[ToFollower]):
             self._handler.on_rank(rank, message)
 
     def _is_missing(self, about: bytes) -> bool:
+        """Return whether the caller introduces itself as a follower that is not connected."""
         with contextlib.suppress(msgspec.MsgspecError):
             rank = _introductions.decode(about).rank
             return 0 < rank < self._size and rank not in self._socks

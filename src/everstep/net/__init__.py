@@ -1,1 +1,1 @@
-"""What all private connections need: a proof of the job token, and care for forked children."""
+"""All private connections need these: a proof of the job token, and care for forked children."""

@@ -1,13 +1,16 @@
-"""Forked children let go of the sockets they inherit, so that a peer sees at once when their parent dies.
+"""Makes forked children let go of inherited sockets, so that peers see their parent die at once.
 
-A DataLoader worker is a fork of the trainer. It inherits the sockets of the collectives, of the stores and of the
-link, and keeps them open after the trainer is SIGKILLed: no FIN goes out, and every peer waits for a deadline.
-So each owner of such descriptors says how to list them, and the child puts an inert descriptor in the place of each.
-Replaced, not closed: the child's copies of C++ objects still believe that the number is theirs, and a number set free
-would soon be somebody else's file.
+A DataLoader worker is a fork of the trainer. It inherits the sockets of the collectives, of the
+stores and of the link, and keeps them open after the trainer is SIGKILLed. Then no FIN goes out,
+and every peer waits for a deadline.
 
-Whatever thread of the parent looks at a socket through a duplicate at the instant of the fork, its child inherits the
-duplicate, too. It is known by its inode; so every descriptor of a guarded socket is replaced, not only the one named.
+So each owner of such descriptors says how to list them, and the child puts /dev/null in the place
+of each. It must not close them. Its copies of C++ objects still believe that the number is theirs,
+and a free number would soon be somebody else's file.
+
+A thread of the parent may be looking at a socket through a duplicate at the instant of the fork,
+and the child inherits that duplicate too. So the child replaces every descriptor that has the inode
+of a guarded socket, and not only the one that was listed.
 """
 
 import contextlib
@@ -15,19 +18,23 @@ import os
 import stat
 from collections.abc import Callable, Iterable
 
-# Single dict operations are atomic under the GIL: no lock, which a fork could copy while it is held.
+# No lock guards these, because a fork could copy it while it is held. Single operations on a dict
+# are atomic under the GIL.
 _guards: dict[object, Callable[[], Iterable[int]]] = {}
 _inert_fds: list[int] = []
 
 
 def guard(list_fds: Callable[[], Iterable[int]]) -> Callable[[], None]:
-    """Replace in every later forked child what `list_fds` names there; returns how to stop that (idempotent).
+    """Have every later forked child replace the descriptors that `list_fds` names there.
 
-    `list_fds` runs in the child, between fork and the child's first line: only the forking thread lives on, so it must
-    take no lock and wait for nothing. The guard keeps it alive, and with it the object that it is bound to.
+    Return a function that lifts the guard. It may be called more than once.
+
+    `list_fds` runs in the child, right after the fork. Only the forking thread lives on there, so
+    `list_fds` must take no lock and wait for nothing. The guard keeps it alive, and with it the
+    object that it is bound to.
     """
     if not _inert_fds:
-        # Opened beforehand: a child that has used up its descriptors could not open it any more.
+        # This is opened beforehand, since a child may have no descriptor left to open it with.
         _inert_fds.append(os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC))
     key = object()
     _guards[key] = list_fds
@@ -41,7 +48,7 @@ def guard(list_fds: Callable[[], Iterable[int]]) -> Callable[[], None]:
 def _replace_in_child() -> None:
     named: set[int] = set()
     for list_fds in tuple(_guards.values()):
-        # boundary: one owner's fault must not leave the others' sockets open
+        # One owner's fault must not leave the sockets of the others open.
         with contextlib.suppress(Exception):
             named.update(list_fds())
     for fd in named | _sharing_a_socket_with(named):
@@ -51,12 +58,14 @@ def _replace_in_child() -> None:
 
 
 def _sharing_a_socket_with(fds: set[int]) -> set[int]:
+    """Return all descriptors of this process that refer to the same socket as one of `fds`."""
     inodes = {inode for fd in fds if (inode := _socket_inode(fd)) is not None}
     if not inodes:
         return set()
     try:
         every = [int(name) for name in os.listdir("/proc/self/fd")]
-    except OSError:  # no /proc, or no descriptor left to list it with
+    except OSError:
+        # There is no /proc, or no descriptor is left to list it with.
         return set()
     return {fd for fd in every if _socket_inode(fd) in inodes}
 

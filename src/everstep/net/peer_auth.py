@@ -1,22 +1,24 @@
-"""Authenticates TCP connections between processes of a job: both ends prove that they know the job token.
+"""Authenticates the TCP connections of a job: both ends prove that they know the job token.
 
-    listener   nonce                    16 bytes
-    caller     length, nonce, mac, about
-    listener   mac, or zeros: refused   32 bytes
+The listener uses a `Gate`, and the caller a `Call`. Their handshake has three messages:
 
-Both MACs cover the purpose of the connection, `about` (which quorum, which member) and both nonces. So recorded traffic
-is useless on another connection, and a proof for one purpose or quorum does not count for another. The token is never
-sent. Without a token the secret is empty, which `config` allows for loopback only.
+    listener   its nonce                         16 bytes
+    caller     length, its nonce, MAC, about     the hello
+    listener   MAC, or zeros if it refuses       32 bytes
 
-Until a caller is authenticated the listener does not wait for it, and keeps at most 4 kB of what it sends. What follows
-is plain TCP: docs/lighthouse.md says what that means.
+Both MACs cover the purpose of the connection, `about` (which quorum, which member) and both nonces.
+So recorded traffic is useless on another connection, and a proof for one purpose or quorum does not
+count for another. The token is never sent. Without a token the secret is empty, which
+settings/config.py allows for loopback only.
+
+Until a caller is authenticated, the listener does not wait for it, and keeps at most 4 kB of what
+it sends. What follows the handshake is plain TCP: docs/lighthouse.md says what that means.
 """
 
 import contextlib
 import errno
 import hashlib
 import hmac
-import itertools
 import os
 import secrets
 import select
@@ -29,25 +31,36 @@ from dataclasses import dataclass, field
 NONCE_BYTES = 16
 MAC_BYTES = 32
 HELLO_BYTES_MAX = 4096
-HANDSHAKE_S = 5.0  # the whole of it, from the accepted connection on
-UNPROVEN_MAX = 64  # connections of a listener at a time
-# When as many are there and others wait, the oldest gives way after so long. Half as long for each that was silent,
-# down to the minimum, until one proves itself: a crowd of silent connections passes quickly, and members call again.
+# The whole handshake may take so long, counted from when the connection is accepted.
+HANDSHAKE_S = 5.0
+# A listener keeps at most so many connections whose callers have not proven themselves yet.
+UNPROVEN_MAX = 64
+# When that many are there and others wait, the oldest gives way after so long. The time is halved
+# with each one that gives way, down to the minimum, until a caller proves itself. So a crowd of
+# silent connections passes quickly. A member that was pushed out calls again.
 YIELD_S = 0.1
 YIELD_S_MIN = 0.005
-RETRY_S = 0.1  # when the process has no descriptors left
-CALLS_MAX = 16  # of a caller whose connection is closed before the listener has answered
+# The listener pauses so long when the process has no descriptors left.
+RETRY_S = 0.1
+
+# A caller calls so many times if its connection is closed before the listener has answered. Each
+# pause between two calls is longer than the last by CALL_AGAIN_S.
+CALLS_MAX = 16
 CALL_AGAIN_S = 0.02
-LOOK_S = 0.005  # how soon `complete` notices that it is no longer wanted
+# `complete` looks so often whether its connection is still wanted.
+LOOK_S = 0.005
+
 KEEPALIVE_IDLE_S = 5
 KEEPALIVE_INTERVAL_S = 2
 KEEPALIVE_PROBES = 3
-# Bytes that the other host has not acknowledged for so long: the path is gone.
+# The path counts as gone when the other host has not acknowledged sent bytes for so long.
 USER_TIMEOUT_MS = 10_000
 
 _LENGTH = struct.Struct(">H")
 _REFUSED = bytes(MAC_BYTES)
-_CALLER, _LISTENER = b"everstep caller", b"everstep listener"
+# Each side signs its own name too, so that neither can send the other's proof back.
+_CALLER = b"everstep caller"
+_LISTENER = b"everstep listener"
 
 
 class NotProven(ConnectionError):
@@ -56,7 +69,11 @@ class NotProven(ConnectionError):
 
 @dataclass(frozen=True, kw_only=True)
 class Badge:
-    """What a connection is for. Both ends must have the same; `about` is the caller's."""
+    """What an end of a connection proves.
+
+    Both ends must have the same `secret` and `purpose`. Only the caller sets `about`, which tells
+    the listener who calls and for what.
+    """
 
     secret: bytes = field(repr=False)
     purpose: str
@@ -67,21 +84,24 @@ class Badge:
 
 
 def sign(secret: bytes, *parts: bytes) -> bytes:
-    """HMAC-SHA256 over the parts. Each is length-prefixed: ("ab", "c") is not ("a", "bc")."""
+    """Return the HMAC-SHA256 of the parts.
+
+    Each part is prefixed with its length, so ("ab", "c") is not the same as ("a", "bc").
+    """
     message = b"".join(len(part).to_bytes(8, "little") + part for part in parts)
     return hmac.digest(secret, message, hashlib.sha256)
 
 
 def seal(secret: bytes, name: str, value: bytes) -> bytes:
-    """`value`, with a proof that a member of the job said it under this name.
+    """Return `value` with a proof that a member of the job said it under this name.
 
-    Others may pass it on, but not change it.
+    Others can pass it on, but they cannot change it.
     """
     return value + sign(secret, b"everstep sealed", name.encode(), value)
 
 
 def unseal(secret: bytes, name: str, sealed: bytes) -> bytes:
-    """The sealed value. Raises NotProven."""
+    """Return the sealed value. Raise NotProven if its proof is wrong."""
     value = sealed[:-MAC_BYTES]
     if not hmac.compare_digest(sealed, seal(secret, name, value)):
         raise NotProven(f"{name} was not said by a member of this job")
@@ -93,6 +113,8 @@ def unseal(secret: bytes, name: str, sealed: bytes) -> bytes:
 
 @dataclass(eq=False)
 class _Visitor:
+    """A connection whose caller has not proven itself yet."""
+
     sock: socket.socket
     since: float
     nonce: bytes
@@ -102,8 +124,8 @@ class _Visitor:
 class Gate:
     """A listener that lets only authenticated callers in. One thread uses it, and nothing blocks.
 
-    Call `admit` when `fileno()` is readable, or after `next_s()`. `welcomes` gets what an authenticated connection is
-    about, and may still refuse it. The gate owns `listener`.
+    Call `admit` when `fileno()` is readable, or after `next_s()`. `welcomes` gets an authenticated
+    caller's `about`, and may still refuse it. The gate owns `listener`.
     """
 
     def __init__(
@@ -115,9 +137,11 @@ class Gate:
         self._listener = listener
         self._badge = badge
         self._welcomes = welcomes
-        self._visitors: dict[int, _Visitor] = {}  # by descriptor, the oldest first
+        # The visitors are listed by descriptor, and the oldest comes first.
+        self._visitors: dict[int, _Visitor] = {}
         self._yield_s = YIELD_S
-        self._paused_until: float | None = None  # while there is no room for those who wait
+        # While there is no room for another visitor, nobody is accepted until this time.
+        self._paused_until: float | None = None
         self._epoll = select.epoll()
         listener.setblocking(False)
         self._epoll.register(listener, select.EPOLLIN)
@@ -126,19 +150,23 @@ class Gate:
         return self._epoll.fileno()
 
     def fds(self) -> list[int]:
-        """All of its sockets, for the fork guard."""
+        """List all of the gate's sockets, for the fork guard."""
         return [fd for fd in (self._listener.fileno(), *self._visitors) if fd >= 0]
 
     def next_s(self) -> float | None:
-        """After how many seconds to call `admit` even if nothing arrives; None: never."""
-        due = [] if self._paused_until is None else [self._paused_until]
-        due += [
-            oldest.since + HANDSHAKE_S for oldest in itertools.islice(self._visitors.values(), 1)
-        ]
+        """Return after how many seconds to call `admit` even if nothing arrives. None is never."""
+        due = []
+        if self._paused_until is not None:
+            due.append(self._paused_until)
+        if (oldest := self._oldest_visitor()) is not None:
+            due.append(oldest.since + HANDSHAKE_S)
         return max(0.0, min(due) - time.monotonic()) if due else None
 
     def admit(self) -> Iterator[tuple[socket.socket, bytes]]:
-        """Newly authenticated connections, which do not block, and what each is about. Take them all."""
+        """Yield each newly authenticated connection with its caller's `about`.
+
+        The sockets do not block. Iterate to the end, so that every visitor is served.
+        """
         now = time.monotonic()
         for visitor in tuple(self._visitors.values()):
             if now < visitor.since + HANDSHAKE_S:
@@ -157,18 +185,22 @@ class Gate:
         self._listener.close()
         self._epoll.close()
 
+    def _oldest_visitor(self) -> _Visitor | None:
+        return next(iter(self._visitors.values()), None)
+
     def _accept(self, now: float) -> None:
+        """Accept the connections that wait, as far as there is room for them."""
         pause_until = None
         for _ in range(UNPROVEN_MAX):
-            oldest = (
-                next(iter(self._visitors.values())) if len(self._visitors) >= UNPROVEN_MAX else None
-            )
+            # If the gate is full, its oldest visitor has to give way.
+            oldest = self._oldest_visitor() if len(self._visitors) >= UNPROVEN_MAX else None
             if oldest is not None and now < oldest.since + self._yield_s:
                 pause_until = oldest.since + self._yield_s
                 break
             try:
                 sock, _ = self._listener.accept()
-            except (BlockingIOError, ConnectionError):  # nobody waits, or has gone again
+            except (BlockingIOError, ConnectionError):
+                # Nobody waits, or the caller has gone again.
                 break
             except OSError:  # no descriptors left
                 pause_until = now + RETRY_S
@@ -177,6 +209,7 @@ class Gate:
                 self._dismiss(oldest)
                 self._yield_s = max(YIELD_S_MIN, self._yield_s / 2)
             self._greet(sock, now)
+        # During a pause the listener must not wake the gate's user.
         if (pause_until is None) != (self._paused_until is None):
             self._epoll.modify(self._listener, select.EPOLLIN if pause_until is None else 0)
         self._paused_until = pause_until
@@ -194,7 +227,10 @@ class Gate:
         self._epoll.register(sock, select.EPOLLIN)
 
     def _hear(self, visitor: _Visitor) -> bytes | None:
-        """What the connection is about, once its caller is authenticated. Disconnects callers that fail."""
+        """Read from a visitor, and return its `about` once it is authenticated.
+
+        A visitor that fails is disconnected.
+        """
         try:
             data = visitor.sock.recv(_LENGTH.size + HELLO_BYTES_MAX - len(visitor.received))
             visitor.received += data
@@ -213,7 +249,10 @@ class Gate:
         return about
 
     def _judge(self, visitor: _Visitor) -> bytes | None:
-        """None if more data must come. Raises NotProven."""
+        """Answer a complete hello and return its `about`, or None if more bytes must come.
+
+        Raise NotProven if the visitor is refused.
+        """
         hello = visitor.received[_LENGTH.size :]
         if len(visitor.received) < _LENGTH.size:
             return None
@@ -222,11 +261,9 @@ class Gate:
             raise NotProven("it does not speak this protocol")
         if len(hello) < length:
             return None
-        nonce, mac, about = (
-            hello[:NONCE_BYTES],
-            hello[NONCE_BYTES:][:MAC_BYTES],
-            hello[NONCE_BYTES + MAC_BYTES :],
-        )
+        nonce = hello[:NONCE_BYTES]
+        mac = hello[NONCE_BYTES : NONCE_BYTES + MAC_BYTES]
+        about = hello[NONCE_BYTES + MAC_BYTES :]
         expected = self._badge.prove(_CALLER, about, visitor.nonce, nonce)
         if not hmac.compare_digest(mac, expected) or not self._welcomes(about):
             visitor.sock.send(_REFUSED)
@@ -236,7 +273,8 @@ class Gate:
 
     def _dismiss(self, visitor: _Visitor) -> None:
         del self._visitors[visitor.sock.fileno()]
-        visitor.sock.close()  # which takes it out of epoll
+        # Closing the socket also takes it out of the epoll.
+        visitor.sock.close()
 
 
 # ---- the caller's side
@@ -245,21 +283,22 @@ class Gate:
 class Call:
     """A connection to a gate that is being made.
 
-    Call `advance` until it returns True, waiting for `events` in between.
-
-    `sock` does not block, and the user must close it in any case. If the gate closes the connection before it has
-    answered, it is crowded, and the connection is made again.
+    Call `advance` until it returns True, and wait for `events` in between. `sock` does not block,
+    and the user must close it in any case. A gate that closes the connection before it has answered
+    is crowded, so the connection is then made again.
     """
 
     def __init__(self, address: tuple[str, int], badge: Badge) -> None:
-        """Looks up the host name, which may block. Raises OSError."""
+        """Look up the host's name, which may block, and begin to connect. Raises OSError."""
         try:
             family, _, _, _, target = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
         except UnicodeError as error:
             raise OSError(f"{address[0]!r} is no name of a host") from error
-        self._family, self._target = family, target
+        self._family = family
+        self._target = target
         self._badge = badge
         self._calls = 0
+        # This says when to call again after the gate has hung up. It is 0 during a call.
         self._again_at = 0.0
         self._connect()
 
@@ -274,7 +313,10 @@ class Call:
         self.sock.close()
 
     def advance(self) -> bool:
-        """Whether both ends are authenticated. Raises OSError, or NotProven if one end is not."""
+        """Go on as far as possible without waiting. Return whether both ends are authenticated.
+
+        Raise OSError if the connection fails, and NotProven if one end has the wrong secret.
+        """
         if self._again_at:
             if time.monotonic() < self._again_at:
                 return False
@@ -294,6 +336,7 @@ class Call:
         self._calls += 1
         self._again_at = 0.0
         self._received = b""
+        # This is the proof that the listener must send. It is empty until our hello is sent.
         self._expected = b""
         self._is_connecting = True
         self.sock = socket.socket(self._family, socket.SOCK_STREAM)
@@ -312,10 +355,8 @@ class Call:
             self._is_connecting = False
         if not self._expected:
             self._read(NONCE_BYTES)
-            badge, theirs, mine = self._badge, self._received, secrets.token_bytes(NONCE_BYTES)
-            hello = mine + badge.prove(_CALLER, badge.about, theirs, mine) + badge.about
-            self.sock.send(_LENGTH.pack(len(hello)) + hello)  # it fits: nothing was sent before
-            self._expected, self._received = badge.prove(_LISTENER, badge.about, theirs, mine), b""
+            self._send_hello(listeners_nonce=self._received)
+            self._received = b""
         self._read(MAC_BYTES)
         if self._received == _REFUSED:
             raise NotProven(
@@ -325,8 +366,17 @@ class Call:
             raise NotProven("the other end did not prove that it knows the job token")
         return True
 
+    def _send_hello(self, listeners_nonce: bytes) -> None:
+        badge = self._badge
+        own_nonce = secrets.token_bytes(NONCE_BYTES)
+        proof = badge.prove(_CALLER, badge.about, listeners_nonce, own_nonce)
+        hello = own_nonce + proof + badge.about
+        # The socket takes all of it at once, since nothing was sent before.
+        self.sock.send(_LENGTH.pack(len(hello)) + hello)
+        self._expected = badge.prove(_LISTENER, badge.about, listeners_nonce, own_nonce)
+
     def _read(self, count: int) -> None:
-        """Raises BlockingIOError while there is less."""
+        """Read until `count` bytes are there. Raise BlockingIOError if they have not all come."""
         while len(self._received) < count:
             more = self.sock.recv(count - len(self._received))
             if not more:
@@ -339,9 +389,10 @@ class Call:
 def complete(
     call: Call, deadline: float, check: Callable[[], None] = lambda: None
 ) -> socket.socket:
-    """Wait for a call. Returns its connection, which does not block. Raises OSError, or TimeoutError at `deadline`.
+    """Wait until the call is authenticated, and return its socket, which does not block.
 
-    `check` is called every few milliseconds. It may raise an exception to end the wait.
+    Raise OSError if the call fails, and TimeoutError at `deadline`. `check` is called every few
+    milliseconds, and may raise an exception to end the wait.
     """
     try:
         while not call.advance():
@@ -356,8 +407,9 @@ def complete(
 
 
 def wait_for(these: Sequence[Call | Gate], timeout_s: float) -> bool:
-    """Wait until one of them has something to do. Returns False after the timeout."""
-    poll = select.poll()  # select() knows no descriptor above 1023
+    """Wait until one of these has something to do. Return False after the timeout."""
+    # select() would fail for descriptors above 1023.
+    poll = select.poll()
     for one in these:
         if one.fileno() >= 0:
             poll.register(one, one.events if isinstance(one, Call) else select.POLLIN)
@@ -365,13 +417,15 @@ def wait_for(these: Sequence[Call | Gate], timeout_s: float) -> bool:
 
 
 def tune(sock: socket.socket | None) -> int:
-    """Send small frames at once, and let the kernel notice a dead path. Returns the descriptor, -1 when it is gone.
+    """Have the kernel send small frames at once, and notice a dead path.
 
-    `sock` is what asyncio calls a transport's extra info "socket".
+    Return the socket's descriptor, or -1 if it is gone. `sock` may also be the extra info "socket"
+    of an asyncio transport.
     """
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return -1
-    with contextlib.suppress(OSError):  # the other end may have reset the connection already
+    # The other end may have reset the connection already.
+    with contextlib.suppress(OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
