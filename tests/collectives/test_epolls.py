@@ -3,7 +3,8 @@
 import select
 import socket
 
-from everstep.collectives.sockets import OpenSocket, leave_alone, open_sockets
+from everstep.collectives.gloo_epoll import leave_alone
+from everstep.collectives.sockets import OpenSocket, open_sockets
 
 
 def _opened(sock: socket.socket) -> OpenSocket:

@@ -23,7 +23,7 @@ from everstep.collectives.store import (
     connect_store,
     frame,
 )
-from everstep.collectives.votes import Meeting, Wires
+from everstep.collectives.wires import VotePort, Wires
 from everstep.core.types import (
     LocalProtocolError,
     Member,
@@ -151,7 +151,7 @@ def test_any_address_of_a_member_is_connected_or_a_lost_peer(fuzz: Fuzz) -> None
     @given(hosts, st.integers(0, 9))
     def holds(host: str, port: int) -> None:
         with wires(0) as one, pytest.raises(StepInterrupted):
-            one.connect([one.open("127.0.0.1"), Meeting(host, port, b"")])
+            one.connect([one.open("127.0.0.1"), VotePort(host, port, b"")])
 
     fuzz(holds)
 
@@ -169,7 +169,7 @@ def test_a_vote_of_any_bytes_is_a_vote_a_lost_peer_or_called_out_of_turn(fuzz: F
             taken = threads.submit(accept_proven, peer, "votes", own.secret)
             about = f"{one.membership.keys}1 to 0 round 0".encode()
             call = threads.submit(proven, (own.host, own.port), "votes", about, own.secret)
-            one.connect([own, Meeting("127.0.0.1", peer.getsockname()[1], own.secret)])
+            one.connect([own, VotePort("127.0.0.1", peer.getsockname()[1], own.secret)])
             with taken.result(DEADLINE_S), call.result(DEADLINE_S) as ahead:
                 ahead.sendall(said[:1000])
                 ahead.shutdown(socket.SHUT_WR)

@@ -4,4 +4,5 @@ import torch
 
 from everstep.settings.torch_version import check_torch
 
-check_torch(torch)  # before the first name that an unfit torch lacks
+# This comes before any module asks for a name that an unfit torch lacks.
+check_torch(torch)

@@ -1,10 +1,12 @@
-"""The reconfigurable process group over Gloo (CPU tensors).
+"""The reconfigurable process group over Gloo, for tensors on the CPU.
 
-Each quorum has a group of its own: built on a thread of its own, severed by its sockets, taken down without a trace.
+Each quorum has a Gloo group of its own. It is built on a helper thread, aborted by severing its
+sockets, and taken down without a trace. rebuilt.py describes these stages.
 
-Gloo's own abort does nothing, and torch names none of the sockets it opens. But each group listens on a port of its
-own; every connection of it is either accepted there or leads to where a peer listens, and the peers tell each other
-through the store. So the group's sockets are known exactly, whatever else the process opens at the same time.
+The sockets must be severed because Gloo's own abort does nothing, and they must be found because
+torch names none of them. Each group listens on a port of its own, and the members tell each other
+these ports through the store. Every connection of the group was either accepted at our port or
+leads to a peer's. So the group's sockets are known exactly, whatever else the process opens.
 """
 
 import contextlib
@@ -20,6 +22,7 @@ import msgspec
 from torch import Tensor
 
 from everstep.collectives import torch_private
+from everstep.collectives.gloo_epoll import leave_alone
 from everstep.collectives.process_group import Membership, ReduceOp, Work, nothing
 from everstep.collectives.rebuilt import QuorumGroup, RebuiltProcessGroup
 from everstep.collectives.sockets import (
@@ -32,51 +35,61 @@ from everstep.collectives.sockets import (
     has_peer_gone,
     is_open,
     knock,
-    leave_alone,
     open_recognised,
     open_sockets,
     route_to,
     sever,
 )
-from everstep.collectives.votes import Meeting, Wires
+from everstep.collectives.wires import VotePort, Wires
 from everstep.core.types import Address, host_and_port, joined
 from everstep.errors import ConfigError, PeerLost
 
-# A wait in C++ runs no Python signal handler, and a stuck one is only found out by looking: it comes up for air.
+# A wait in C++ returns to Python so often. Only there can a signal's handler run, and can a stuck
+# operation be noticed.
 WAIT_SLICE = timedelta(milliseconds=20)
-# Severing ends an operation in milliseconds, or it sleeps until its own timeout. It keeps its tensor, and the member
-# goes on without it.
+# A severed operation either ends within milliseconds, or sleeps until its own timeout. After so
+# long it is given up: it keeps its tensor, and the member goes on without it.
 GIVE_UP_AFTER_S = 0.05
-SETTLE_TIMEOUT_S = 1.0  # nobody waits while a group is taken down
-# How long a severed connection stays open for what peers still send into it, until they are told, too.
+# Taking a group down waits so long for its operations. Nobody waits for that thread.
+SETTLE_TIMEOUT_S = 1.0
+# A severed connection stays open so long, because peers send into it until they are told too.
 LINGER_S = 0.1
-# A member that has its result may leave; what it sent is on its way to the others for a moment longer.
+# A member that has its result may leave while what it sent is still on its way to the others. So a
+# closed connection counts as a loss only after this time.
 CLOSED_GRACE_S = 0.1
-# Gloo closes a connection that its peer has ended as soon as it has read what came before, or is never going to.
+# When a peer has ended a connection, Gloo closes it as soon as it has read what came before. If
+# Gloo has not done that after so long, it never will.
 GONE_GRACE_S = 0.5
 HELPER_NAME = "everstep-gloo"
 _OPTIONS = {op: torch_private.allreduce_options(op) for op in ReduceOp}
 
 
-class _Arrival(msgspec.Struct, frozen=True, array_like=True):
+class _Introduction(msgspec.Struct, frozen=True, array_like=True):
     """What a member tells the others when it comes to a new group."""
 
-    address: str  # where Gloo listens
-    gloo: bytes  # what Gloo itself tells
-    votes: Meeting
+    # Gloo listens at this `host:port`.
+    address: str
+    # Gloo itself wants the other ranks to have these bytes.
+    gloo: bytes
+    votes: VotePort
+    # The caller of `configure` has passed this.
     said: bytes
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(_Arrival).decode
+_decode = msgspec.msgpack.Decoder(_Introduction).decode
 
 
 class GlooWork:
-    """An operation of a GlooGroup, and what to do with one that Gloo itself has lost track of.
+    """An operation of a GlooGroup. It can be given up if Gloo has lost track of it.
 
-    When a connection ends, Gloo wakes whoever waits to send or to receive on it, but for two cases (seen with torch
-    2.13, pair.cc): a send whose bytes it has queued because the socket was full or just reset, and a receive of which
-    part has arrived. The thread of such an operation then sleeps until the operation's timeout; nothing can wake it.
+    When a connection ends, Gloo wakes whoever waits to send or to receive on it, except in two
+    cases (seen in pair.cc of torch 2.13):
+
+    - a send whose bytes Gloo has queued, because the socket was full or had just been reset;
+    - a receive of which a part has arrived.
+
+    The thread of such an operation sleeps until the operation's timeout, and nothing can wake it.
     """
 
     __slots__ = ("_failure", "_group", "_work")
@@ -84,8 +97,9 @@ class GlooWork:
     def __init__(self, group: "GlooGroup", work: torch_private.TorchWork) -> None:
         self._group = group
         self._work: torch_private.TorchWork | None = work
-        # Makes what `wait` raises. An exception kept here would keep its traceback, whose frames keep this object and
-        # the whole training step (the loss and its graph) until the garbage collector finds the cycle.
+        # This makes the exception that `wait` raises. A stored exception would keep its traceback,
+        # whose frames keep this object and the whole training step (the loss and its graph) until
+        # the garbage collector finds the cycle.
         self._failure: Callable[[], BaseException] | None = None
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
@@ -103,11 +117,11 @@ class GlooWork:
         return work is None or work.is_completed()
 
     def unended(self) -> torch_private.TorchWork | None:
-        """torch's part of it, as long as it still has the tensor."""
+        """Return torch's Work if it still has the tensor, and otherwise None."""
         return None if self.is_completed() else self._work
 
     def settle(self, deadline: float) -> bool:
-        """Wait, but do not raise; False when it has not ended by `deadline` (monotonic)."""
+        """Wait without raising. Return False if the operation has not ended by `deadline`."""
         work = self._work
         while work is not None and not self._has_ended(work, WAIT_SLICE):
             if time.monotonic() >= deadline:
@@ -115,15 +129,18 @@ class GlooWork:
         return True
 
     def _has_ended(self, work: torch_private.TorchWork, timeout: timedelta) -> bool:
-        """False when it has not in time: then its thread still has the tensor, and nothing is decided."""
+        """Wait up to `timeout`, and return whether the operation has ended, even with an error.
+
+        After False, Gloo's thread still has the tensor and nothing is decided.
+        """
         if _error_of(work, timeout) is not None:
             if not work.is_completed():
                 self._group.watch()
                 return False
-            # What the wait raised may have been that it ran out of time just before the end.
+            # The first wait may only have run out of time just before the end, so ask again.
             error = _error_of(work, WAIT_SLICE)
             if error is not None:
-                # now: the group is lost, whether or not anybody waits again
+                # Tell the group now, since it is lost whether or not anybody waits again.
                 self._group.lost_by(error)
                 self._failure = partial(self._group.lost_by, error)
         # torch's Work holds on to the tensor, and to the group's sockets.
@@ -133,7 +150,10 @@ class GlooWork:
 
 
 def _error_of(work: torch_private.TorchWork, timeout: timedelta) -> str | None:
-    """What waiting raises, as text: an exception would keep its frames, and they the Work, until garbage collection."""
+    """Wait for the operation, and return the text of the error, or None if there is none.
+
+    The exception itself would keep its frames, and with them the Work, until garbage collection.
+    """
     try:
         work.wait(timeout)
     except RuntimeError as error:
@@ -141,7 +161,8 @@ def _error_of(work: torch_private.TorchWork, timeout: timedelta) -> str | None:
     return None
 
 
-# Groups that cannot be freed yet: freeing one joins its threads, and one sleeps until its operation times out.
+# These groups cannot be freed yet. Freeing a group joins its threads, and one of those sleeps until
+# its operation times out.
 _parked: list[tuple[torch_private.TorchGloo, list[torch_private.TorchWork]]] = []
 
 
@@ -156,17 +177,19 @@ def free_parked() -> None:
 
 
 class Alone:
-    """Gloo for a group of one: the identity."""
+    """Stands in for torch's group when there is one member. Every operation is the identity."""
 
-    def allreduce(self, tensors: list[Tensor], opts: object) -> "_Ended":  # noqa: ARG002 - one value needs no op
+    def allreduce(self, tensors: list[Tensor], opts: object) -> "_Ended":  # noqa: ARG002
         return _Ended()
 
-    def broadcast(self, tensors: list[Tensor], opts: object) -> "_Ended":  # noqa: ARG002 - nobody else is there
+    def broadcast(self, tensors: list[Tensor], opts: object) -> "_Ended":  # noqa: ARG002
         return _Ended()
 
 
 class _Ended:
-    def wait(self, timeout: timedelta = timedelta(0)) -> bool:  # noqa: ARG002 - as torch's
+    """Stands in for a Work of torch's that has ended already."""
+
+    def wait(self, timeout: timedelta = timedelta(0)) -> bool:  # noqa: ARG002
         return True
 
     def is_completed(self) -> bool:
@@ -174,24 +197,28 @@ class _Ended:
 
 
 class GlooProcessGroup(RebuiltProcessGroup):
-    """Works with any number of members; with one, no socket is opened and every operation is the identity.
+    """The process group over Gloo. With one member it opens no socket.
 
-    `bind_host` is the local address on which to accept the peers' connections; None takes the one from which the store
-    is reached. `threads` run a group's operations; with one, operations run in the order they were issued.
+    `bind_host` is the local address on which it accepts the peers' connections. None takes the
+    address from which the store is reached. `threads` says how many threads run a group's
+    operations. With one thread they run in the order in which they were issued.
     """
 
     def __init__(self, *, bind_host: str | None = None, threads: int = 1) -> None:
         super().__init__(lambda membership: GlooGroup(membership, bind_host, threads), HELPER_NAME)
 
     def broadcast(self, tensor: Tensor, root: int) -> Work:
-        """Give every member what `tensor` (same size everywhere) holds at rank `root`. Raises as `allreduce`."""
+        """Give every member what `tensor` holds at rank `root`.
+
+        The tensor must have the same size everywhere. This raises as `allreduce` does.
+        """
         group = self._current
         assert isinstance(group, GlooGroup), "an operation before the first configure"
         return group.broadcast(tensor, root)
 
 
 class GlooGroup(QuorumGroup[GlooWork]):
-    """The group of one membership. `build` runs on a helper thread; `condemn` and `cut` may be called from any."""
+    """The Gloo group of one quorum, and the sockets that belong to it."""
 
     def __init__(self, membership: Membership, bind_host: str | None, threads: int) -> None:
         super().__init__(membership)
@@ -201,17 +228,24 @@ class GlooGroup(QuorumGroup[GlooWork]):
             self.wires = Wires(membership)
         self._gloo: torch_private.TorchGloo | None = None
         self._device: object = None
+
+        # The build finds these out: our listening socket and its address, each peer's rank by the
+        # address where it listens, and where each member accepts connections for votes.
         self._listening: OpenSocket | None = None
         self._listener: Address | None = None
-        self._peers: dict[Address, int] = {}  # where each peer listens
-        self._meetings: list[Meeting] = []  # where each member has its connections for votes
-        self._has_knocked = False
-        self._connections: list[OpenSocket] = []  # complete once built
-        self._cut_at: float | None = None
-        self._closed_at: float | None = None  # since when a connection is known to be closed
-        self._kept: list[socket.socket] = []  # what severing keeps open for a while
-        self._linger: threading.Timer | None = None
+        self._peers: dict[Address, int] = {}
+        self._vote_ports: list[VotePort] = []
+        # This list is complete once the group is built.
+        self._connections: list[OpenSocket] = []
+
+        # This says since when a connection is known to be closed.
+        self._closed_at: float | None = None
         self._cutting = threading.Lock()
+        self._cut_at: float | None = None
+        self._has_knocked = False
+        # Duplicates keep the severed connections open until the timer closes them.
+        self._duplicates: list[socket.socket] = []
+        self._linger: threading.Timer | None = None
 
     @property
     def is_usable(self) -> bool:
@@ -233,61 +267,68 @@ class GlooGroup(QuorumGroup[GlooWork]):
         return self._note(GlooWork(self, start(self._gloo)))
 
     def lost_by(self, error: str) -> BaseException:
-        """What an operation's error means; the first such is what every later operation raises."""
-        if "gloo/" not in error:  # not of the transport: a tensor that cannot be reduced, say
+        """Return the exception for an operation's error.
+
+        After an error of the transport the group is lost, and all later operations raise the same.
+        """
+        # Other errors are not the transport's. The tensor may be one that cannot be reduced.
+        if "gloo/" not in error:
             return RuntimeError(error)
         if self._failure is None:
             self._failure = self._translated(error)
         return self.failure()
 
     def cut(self, *, is_idle: bool = False) -> None:
-        """Sever a condemned group; one that is being built opens more sockets, so repeat until it has `ended`.
+        """Sever the sockets of a condemned group.
 
-        An idle one ends at once; otherwise peers get LINGER_S to be told, before their sends into it fail.
+        A group that is being built opens more sockets, so repeat this until the build has `ended`.
+        The connections of an idle group close at once. Otherwise they stay open for LINGER_S, so
+        that the peers can be told before their sends fail.
         """
         with self._cutting:
             self._cut_at = self._cut_at or time.monotonic()
             if self.wires is not None:
                 self.wires.sever()
             if self.ended.is_set():
-                self._kept += sever(self._connections)
+                self._duplicates += sever(self._connections)
             else:
-                self._kept += sever(find_sockets(self._is_connection))
+                self._duplicates += sever(find_sockets(self._is_connection))
                 if self._listener is not None and self._peers and not self._has_knocked:
                     self._has_knocked = True
                     knock(self._listener, self._peers.values())
             if self._client is not None:
                 self._client.sever()
             if is_idle:
-                self._let_go()
-            elif self._kept and self._linger is None:
-                linger = threading.Timer(LINGER_S, self._let_go)
+                self._close_duplicates()
+            elif self._duplicates and self._linger is None:
+                linger = threading.Timer(LINGER_S, self._close_duplicates)
                 linger.daemon = True
                 linger.name = HELPER_NAME
                 linger.start()
                 self._linger = linger
 
-    def _let_go(self) -> None:
-        while self._kept:
-            self._kept.pop().close()
+    def _close_duplicates(self) -> None:
+        while self._duplicates:
+            self._duplicates.pop().close()
 
     def watch(self) -> None:
-        """While an operation waits: a connection that Gloo has closed means that the group is lost, all of it.
+        """Give up the whole group if one of its connections has ended.
 
-        Gloo itself tells only the operations that wait on that very connection, and not always those.
+        Operations call this while they wait. Gloo itself tells only the operations that wait on
+        that very connection, and not always those.
         """
         if self.is_severed or self.wires is None:
             return
-        closed = next((c for c in self._connections if not is_open(c)), None)
-        grace_s = CLOSED_GRACE_S
-        if closed is None:
-            closed, grace_s = (
-                next((c for c in self._connections if has_peer_gone(c)), None),
-                GONE_GRACE_S,
-            )
+        if not all(map(is_open, self._connections)):
+            grace_s = CLOSED_GRACE_S
+        elif any(map(has_peer_gone, self._connections)):
+            grace_s = GONE_GRACE_S
+        else:
+            self._closed_at = None
+            return
         now = time.monotonic()
-        if closed is None or self._closed_at is None:
-            self._closed_at = None if closed is None else now
+        if self._closed_at is None:
+            self._closed_at = now
         elif now - self._closed_at >= grace_s:
             rank = self.wires.who_left()
             who = "a member" if rank is None else f"rank {rank}"
@@ -297,19 +338,22 @@ class GlooGroup(QuorumGroup[GlooWork]):
             self.cut()
 
     def fds(self) -> list[int]:
-        """Every socket of the group that is open now, the listener too."""
-        known = [self._listening] if self._listening is not None else []
-        known += self._connections if self.ended.is_set() else find_sockets(self._is_connection)
-        pythons = [kept.fileno() for kept in self._kept]
-        pythons += self.wires.fds() if self.wires is not None else []
+        """List every socket of the group that is open now, including the listener."""
+        gloo_sockets = [self._listening] if self._listening is not None else []
+        if self.ended.is_set():
+            gloo_sockets += self._connections
+        else:
+            gloo_sockets += find_sockets(self._is_connection)
+        fds = [opened.fd for opened in gloo_sockets if is_open(opened)]
+        fds += [duplicate.fileno() for duplicate in self._duplicates]
+        if self.wires is not None:
+            fds += self.wires.fds()
         if self._client is not None:
-            pythons.append(self._client.fileno())
-        return [opened.fd for opened in known if is_open(opened)] + [
-            fd for fd in pythons if fd >= 0
-        ]
+            fds.append(self._client.fileno())
+        return [fd for fd in fds if fd >= 0]
 
     def keep(self) -> None:
-        """In a forked child: never free torch's group, which would join threads that are the parent's alone."""
+        """Keep a forked child from freeing torch's group, which joins the parent's threads."""
         if self._gloo is not None:
             torch_private.keep_beyond_exit(self._gloo)
 
@@ -319,7 +363,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         return super().drain(deadline)
 
     def is_given_up(self) -> bool:
-        """Whether it was severed so long ago that what has not ended is not waited for any more."""
+        """Return whether the group was severed so long ago that nobody waits for its operations."""
         return (
             self.is_severed
             and self._cut_at is not None
@@ -327,7 +371,10 @@ class GlooGroup(QuorumGroup[GlooWork]):
         )
 
     def take_down(self) -> None:
-        """Free its threads and descriptors. Takes up to 20 ms, without the GIL; more while an operation is stuck."""
+        """Free the group's threads and descriptors.
+
+        That takes up to 20 ms without the GIL, and longer while an operation is stuck.
+        """
         self.condemn()
         if self._linger is None:
             self.cut(is_idle=not self._pending)
@@ -336,14 +383,16 @@ class GlooGroup(QuorumGroup[GlooWork]):
             linger = self._linger
         if linger is not None:
             linger.join()
-        self._let_go()
-        left = [work for pending in tuple(self._pending) if (work := pending.unended()) is not None]
-        if self._gloo is not None and left:
-            # Gloo's device thread would look at them without a pause until they are freed.
+        self._close_duplicates()
+        unended = (pending.unended() for pending in tuple(self._pending))
+        stuck = [work for work in unended if work is not None]
+        if self._gloo is not None and stuck:
+            # Gloo's device thread would poll the severed connections without a pause.
             leave_alone(connection for connection in self._connections if is_open(connection))
             torch_private.keep_beyond_exit(self._gloo)
-            _parked.append((self._gloo, left))
-        self._pending.clear()  # they and the group hold each other, and so sockets and a thread
+            _parked.append((self._gloo, stuck))
+        # The operations and the group refer to each other, which would keep sockets and a thread.
+        self._pending.clear()
         self._device = None
         self._gloo = None
         if self.wires is not None:
@@ -352,6 +401,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         free_parked()
 
     def _is_connection(self, ends: Ends) -> bool:
+        """Return whether a socket with these ends is one of this group's connections."""
         if ends.remote is None or self._listener is None:
             return False
         return ends.local[1] == self._listener[1] or ends.remote in self._peers
@@ -370,7 +420,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         gloo = torch_private.connect_gloo(me, self._threads, self._device, self._meet)
         self._connections = find_lasting(self._is_connection, among=open_sockets() - before)
         close_on_exec(self._connections)
-        self.wires.connect(self._meetings)
+        self.wires.connect(self._vote_ports)
         self._gloo = gloo
 
     def _listen(self, host: str) -> None:
@@ -390,26 +440,29 @@ class GlooGroup(QuorumGroup[GlooWork]):
         self._listener = ends.local
 
     def _meet(self, mine: bytes) -> list[bytes]:
-        """Wait until every member has come; what Gloo says of each. Nobody connects before `cut` could tell by whom."""
+        """Wait until every member has come, and return what Gloo has said on each.
+
+        Gloo connects only after this has returned. So `cut` knows the peers' addresses before there
+        is a connection to recognise by them.
+        """
         assert self._listener is not None
         assert self.wires is not None
-        own = _Arrival(
-            joined(self._listener), mine, self.wires.open(self._listener[0]), self.said[0]
-        )
+        vote_port = self.wires.open(self._listener[0])
+        own = _Introduction(joined(self._listener), mine, vote_port, self.said[0])
         members = list(map(_decode, self._gather("members", _encode(own))))
         self._peers = {
-            host_and_port(it.address): rank
-            for rank, it in enumerate(members)
+            host_and_port(member.address): rank
+            for rank, member in enumerate(members)
             if rank != self.membership.rank
         }
-        self._meetings, self.said = [it.votes for it in members], [it.said for it in members]
-        return [it.gloo for it in members]
+        self._vote_ports = [member.votes for member in members]
+        self.said = [member.said for member in members]
+        return [member.gloo for member in members]
 
     def _translated(self, error: str) -> PeerLost:
-        text = re.sub(r"^\[[^\]]*\.cc:\d+\] ", "", error.partition("\n")[0]).split(
-            ". This is typically"
-        )[0]
-        return PeerLost(
-            f"quorum {self.membership.quorum_id}: {text}",
-            self.wires.who_left() if self.wires else None,
-        )
+        # Keep the first line, without Gloo's place in its source and without its general advice.
+        text = error.partition("\n")[0]
+        text = re.sub(r"^\[[^\]]*\.cc:\d+\] ", "", text)
+        text = text.partition(". This is typically")[0]
+        peer = self.wires.who_left() if self.wires else None
+        return PeerLost(f"quorum {self.membership.quorum_id}: {text}", peer)

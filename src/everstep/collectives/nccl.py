@@ -1,18 +1,20 @@
-"""The reconfigurable process group over NCCL (CUDA tensors), and the one that serves CPU and CUDA tensors together.
+"""The reconfigurable process group over NCCL, and one that serves both CPU and CUDA tensors.
 
-NCCL waits in kernels on the GPU, and `ncclCommAbort` is their one way out. It may take some hundreds of milliseconds,
-so a helper thread calls it. Kernels then end with anything in their output: what had not ended before is not believed.
+NCCL waits in kernels on the GPU, and `ncclCommAbort` is the only way to end them. That call may
+take some hundreds of milliseconds, so a helper thread makes it. The kernels then end with anything
+in their output. So a result counts only if its operation had ended before the abort.
 
-What torch does about errors is made for jobs that end with their first failure:
+torch's handling of errors is made for jobs that end with their first failure:
 
-- its watchdog thread ends the process when a peer has died; with TORCH_NCCL_ASYNC_ERROR_HANDLING=0 it writes that to
-  the log instead.
-- a second thread ends the process when the first does not move: TORCH_NCCL_ENABLE_MONITORING=0.
-- debugging aids turn the first of these on again behind one's back; they are refused.
+- Its watchdog thread ends the process when a peer has died. With TORCH_NCCL_ASYNC_ERROR_HANDLING=0
+  it only writes that to the log.
+- A second thread, the monitor, ends the process when the watchdog does not move.
+  TORCH_NCCL_ENABLE_MONITORING=0 turns that off.
+- Some debugging aids silently turn the first of these on again, so they are refused.
 
-Torch reads these where it builds a group, from the environment alone. `config.manager_settings`
+torch reads these variables from the environment when it builds a group. `config.manager_settings`
 sets them for the groups that are built here. The monitor of a group that the script has made before
-would end the process, too, so `everstep run` turns it off in the environment of its workers.
+would end the process too, so `everstep run` turns it off in the environment of its workers.
 
 This has run on emulated GPUs only (docs/gpu.md).
 """
@@ -39,16 +41,19 @@ from everstep.collectives.process_group import (
     nothing,
 )
 from everstep.collectives.rebuilt import QuorumGroup, RebuiltProcessGroup
-from everstep.collectives.votes import Wires
+from everstep.collectives.wires import Wires
 from everstep.core.types import LocalProtocolError, QuorumId
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
 from everstep.settings.torch_version import release_of, warn_of_untried_nccl
 
 HELPER_NAME = "everstep-nccl"
 ABORT_TIMEOUT_S = 10.0
-ERROR_AFTER_S = 1.0  # what has ended for torch has ended on the GPU microseconds later, or never
-# Between two looks at the GPU. Blocking in CUDA instead could not be interrupted by an abort.
-_PAUSES_S = (*(30e-6,) * 20, *(100e-6,) * 50)
+# An operation that has ended for torch ends on the GPU microseconds later, or never. If it has not
+# after so long, NCCL has met an error.
+ERROR_AFTER_S = 1.0
+# These are the pauses between two looks at the GPU. An abort could not interrupt a wait that blocks
+# in CUDA.
+_PAUSES_S = (30e-6,) * 20 + (100e-6,) * 50
 _LONGEST_PAUSE_S = 500e-6
 _YES = ("1", "true", "t", "y", "yes")
 _REFUSED = {
@@ -58,15 +63,26 @@ _REFUSED = {
 }
 _DTYPES = frozenset(
     {
-        *(torch.bool, torch.uint8, torch.int8, torch.int32, torch.int64),
-        *(torch.float16, torch.bfloat16, torch.float32, torch.float64),
-        *(torch.complex32, torch.complex64, torch.complex128),
-        *(torch.float8_e4m3fn, torch.float8_e5m2),
+        torch.bool,
+        torch.uint8,
+        torch.int8,
+        torch.int32,
+        torch.int64,
+        torch.float16,
+        torch.bfloat16,
+        torch.float32,
+        torch.float64,
+        torch.complex32,
+        torch.complex64,
+        torch.complex128,
+        torch.float8_e4m3fn,
+        torch.float8_e5m2,
     }
 )
 # torch hands out 32 streams of each priority in turn. Scripts use priority 0 and FSDP uses -1.
 _STREAM_PRIORITY = -2
-# NCCL connects each algorithm at its first use, and chooses it by size. This is a full bucket's.
+# NCCL connects each algorithm at its first use, and chooses it by size. This is the size of a full
+# bucket.
 WARM_UP_BYTES = 25 << 20
 _OPTIONS = {op: torch_private.allreduce_options(op) for op in ReduceOp}
 
@@ -74,12 +90,14 @@ _log = logging.getLogger(__name__)
 
 
 class NcclProcessGroup(RebuiltProcessGroup):
-    """For tensors on `device`, this process's own GPU; a group of one is the identity, and needs no NCCL.
+    """The process group for tensors on `device`, this process's own GPU.
 
-    `environ` is the process's environment. `even_alone` builds a communicator for one member, too, which is how to try
-    NCCL on one GPU. Raises ConfigError where NCCL cannot work, or would end the process when a peer dies.
+    A group of one member needs no NCCL. `even_alone` builds a communicator for it anyway, which is
+    how to try NCCL on one GPU. `environ` is the process's environment. The constructor raises
+    ConfigError if NCCL cannot work, or would end the process when a peer dies.
 
-    `abort` returns at once as it must; what waits for an operation raises when no kernel writes to its tensor any more.
+    `abort` returns at once. A wait for an operation raises only when no kernel writes to its tensor
+    any more.
     """
 
     def __init__(
@@ -97,15 +115,16 @@ class NcclProcessGroup(RebuiltProcessGroup):
 
     @property
     def torch_group(self) -> object:
-        """Torch's own group of the current quorum, for operations that no abort has to judge."""
+        """torch's own group of the current quorum. An abort does not judge its operations."""
         assert isinstance(self._current, NcclGroup), "an operation before the first configure"
         return self._current.torch_group
 
 
 class ProcessGroupByDevice(ReconfigurableProcessGroup):
-    """CUDA tensors travel over `cuda`, all others over `cpu`: what the members tell each other is on the CPU.
+    """Sends CUDA tensors over the group `cuda`, and all others over the group `cpu`.
 
-    Operations of the one are not ordered with those of the other.
+    What the members tell each other is on the CPU. Operations of the one group are not ordered with
+    those of the other.
     """
 
     def __init__(self, cpu: ReconfigurableProcessGroup, cuda: ReconfigurableProcessGroup) -> None:
@@ -114,7 +133,7 @@ class ProcessGroupByDevice(ReconfigurableProcessGroup):
 
     def configure(self, membership: Membership, said: bytes = b"") -> list[bytes]:
         everybodys = self._cpu.configure(membership, said)
-        # now: its call to connect may not be interrupted, so all should be there
+        # NCCL comes second. Its connecting cannot be interrupted, so all members should be there.
         self._cuda.configure(membership)
         return everybodys
 
@@ -146,16 +165,17 @@ class ProcessGroupByDevice(ReconfigurableProcessGroup):
 
 
 def check_nccl(device: torch.device, environ: Mapping[str, str]) -> None:
-    """Raise ConfigError, saying what to do, unless NCCL works here and leaves the process alone."""
+    """Raise ConfigError with a remedy, unless NCCL works here and leaves the process alone."""
     if not torch.distributed.is_nccl_available():
         raise ConfigError(
-            f"nccl was asked for, and this torch ({torch.__version__}) was built without it: install a CUDA build of "
-            "torch, or use gloo"
+            f"nccl was asked for, and this torch ({torch.__version__}) was built without it: "
+            "install a CUDA build of torch, or use gloo"
         )
     if device.type != "cuda" or not torch.cuda.is_available():
         what = "no GPU can be used here" if device.type == "cuda" else f"{device} is no GPU"
         raise ConfigError(
-            f"nccl was asked for, but {what}: check nvidia-smi and CUDA_VISIBLE_DEVICES, or use gloo"
+            f"nccl was asked for, but {what}: "
+            "check nvidia-smi and CUDA_VISIBLE_DEVICES, or use gloo"
         )
     check_environment(environ)
     warn_of_untried_nccl(torch.__version__)
@@ -163,7 +183,10 @@ def check_nccl(device: torch.device, environ: Mapping[str, str]) -> None:
 
 
 def _warn_of_monitor(environ: Mapping[str, str]) -> None:
-    """Up to torch 2.14 an error in any NCCL group alarms the monitor of the process's first one."""
+    """Warn if the script has made an NCCL group whose monitor is on.
+
+    Up to torch 2.14, an error in any NCCL group alarms the monitor of the process's first one.
+    """
     is_on = environ.get("TORCH_NCCL_ENABLE_MONITORING", "1").lower() in _YES
     has_group = (
         torch.distributed.is_initialized() and "nccl" in torch.distributed.get_backend_config()
@@ -176,11 +199,12 @@ def _warn_of_monitor(environ: Mapping[str, str]) -> None:
 
 
 def check_environment(environ: Mapping[str, str]) -> None:
-    """Raise ConfigError for debugging aids that let torch's watchdog end the process when a peer dies."""
+    """Raise ConfigError for debugging aids with which a peer's death ends this process."""
     for name, values in _REFUSED.items():
         if environ.get(name, "").lower() in values:
             raise ConfigError(
-                f"{name}={environ[name]} makes torch end this process, or wait for ever, when a peer dies: unset it"
+                f"{name}={environ[name]} makes torch end this process, or wait for ever, "
+                "when a peer dies: unset it"
             )
 
 
@@ -197,7 +221,8 @@ def _check_tensor(tensor: Tensor, device: torch.device) -> None:
         )
     if tensor.dtype not in _DTYPES:
         raise ConfigError(
-            f"NCCL cannot reduce {tensor.dtype}: convert the tensor, to int32 or float32 for example"
+            f"NCCL cannot reduce {tensor.dtype}: "
+            "convert the tensor, to int32 or float32 for example"
         )
     if tensor.layout is not torch.strided or not tensor.is_contiguous():
         raise ConfigError("NCCL reduces dense, contiguous tensors only: make this one so")
@@ -221,10 +246,10 @@ def end_on_gpu(work: torch_private.TorchWork, stream: torch.cuda.Stream) -> Call
 
 @dataclass(frozen=True, kw_only=True)
 class Gpu:
-    """`device` is this process's own GPU. `even_alone`: a communicator for one member, too, not the identity.
+    """This process's own GPU, and the functions that use it.
 
-    `new_nccl(rank, size, timeout_s)` is torch's; tests without a GPU hand in stand-ins for the three
-    functions.
+    With `even_alone`, a single member gets a communicator too. Tests without a GPU pass stand-ins
+    for the three functions.
     """
 
     device: torch.device
@@ -237,7 +262,11 @@ class Gpu:
 
 
 class NcclWork:
-    """`wait` returns when the GPU has finished it: a vote is a promise that the reductions have completed."""
+    """An operation of an NcclGroup.
+
+    `wait` returns only when the GPU has finished it, because a vote promises that the reductions
+    have completed.
+    """
 
     def __init__(
         self, group: "NcclGroup", work: torch_private.TorchWork, has_ended: Callable[[], bool]
@@ -245,9 +274,11 @@ class NcclWork:
         self._group = group
         self._work: torch_private.TorchWork | None = work  # holds the tensor
         self._has_ended = has_ended
-        # It was seen to have ended before the abort began. An abort ends kernels, too.
+        # An abort ends kernels too. So the result is sound only if the operation was seen to have
+        # ended before the abort began.
         self._is_sound = False
-        self._said_at = 0.0
+        # This says when torch first called the operation completed while the GPU did not.
+        self._completed_for_torch_at = 0.0
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
         if not self.settle(time.monotonic() + self._group.membership.timeout_s, meanwhile):
@@ -258,7 +289,10 @@ class NcclWork:
             raise self._group.failure()
 
     def settle(self, deadline: float, meanwhile: Callable[[], object] = nothing) -> bool:
-        """Wait, but do not raise by itself; False when it has not ended by `deadline` (monotonic)."""
+        """Wait, and return False if the operation has not ended by `deadline`.
+
+        It raises only what `meanwhile` raises.
+        """
         for pause_s in itertools.chain(_PAUSES_S, itertools.repeat(_LONGEST_PAUSE_S)):
             if self.is_completed():
                 return True
@@ -270,10 +304,11 @@ class NcclWork:
         raise AssertionError("the pauses have no end")
 
     def is_completed(self) -> bool:
-        group, work = self._group, self._work
+        group = self._group
+        work = self._work
         if work is None:
             return True
-        # The order matters: the GPU is asked after the first look at the group, before the second.
+        # The order matters: first `is_aborted` is read, then the GPU is asked, then `is_severed`.
         was_aborted = group.is_aborted.is_set()
         if self._has_ended():
             if not group.is_severed:
@@ -282,34 +317,37 @@ class NcclWork:
                 self._work = None
                 group.forget(self)
                 return True
-        # to torch; so it says of an error, and the kernel waits on
+        # torch also calls an operation completed after an error, while its kernel goes on waiting.
         if not group.is_severed and work.is_completed():
-            self._said_at = self._said_at or time.monotonic()
-            if time.monotonic() > self._said_at + ERROR_AFTER_S:
+            self._completed_for_torch_at = self._completed_for_torch_at or time.monotonic()
+            if time.monotonic() > self._completed_for_torch_at + ERROR_AFTER_S:
                 group.lose("NCCL has met an error, which torch has written to its log")
         return False
 
     def judge(self) -> None:
-        """Note whether it has ended. Its communicator is about to be aborted."""
+        """Note whether the operation has ended, just before its communicator is aborted."""
         if self._has_ended():
             self._is_sound = True
 
 
 class NcclGroup(QuorumGroup[NcclWork]):
-    """A QuorumGroup (rebuilt.py): one communicator."""
+    """The NCCL communicator of one quorum."""
 
     def __init__(self, membership: Membership, gpu: Gpu) -> None:
         super().__init__(membership)
-        # the communicator, and of each operation it is known whether it is sound
+        # This is set when the communicator is aborted and each operation has been judged.
         self.is_aborted = threading.Event()
-        self.ends_by = math.inf  # once severed: what has not ended until then will not
+        # Once the group is severed, an operation that has not ended by this time never will.
+        self.ends_by = math.inf
         self._gpu = gpu
         self._nccl: torch_private.TorchNccl | Alone | None = None
         self._is_connected = False
-        # The events behind its operations lie here. An aborted group's would hold up the next one's.
+        # The events behind the operations lie on this stream. Each group has its own, because the
+        # events of an aborted group would hold up those of the next.
         self._stream: torch.cuda.Stream | None = None
         self._aborting = threading.Lock()
-        self._telling: threading.Thread | None = None  # the others the communicator's id
+        # On rank 0 this thread tells the other ranks the communicator's id.
+        self._telling: threading.Thread | None = None
 
     @property
     def is_usable(self) -> bool:
@@ -343,7 +381,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         self.cut()
 
     def _translated(self, error: str) -> PeerLost:
-        """NCCL does not say which peer it was."""
+        """Return PeerLost. NCCL names no peer, so it is known only in a group of two."""
         me = self.membership
         return PeerLost(
             f"quorum {me.quorum_id}: {' '.join(error.split())[:500]}",
@@ -363,11 +401,13 @@ class NcclGroup(QuorumGroup[NcclWork]):
                 return
             for work in tuple(self._pending):
                 work.judge()
-            began_at, nccl = time.monotonic(), self._nccl
+            began_at = time.monotonic()
+            nccl = self._nccl
             if nccl is not None and not isinstance(nccl, Alone):
                 try:
                     nccl.abort()
-                except RuntimeError as error:  # torch's own deadline for it, or the GPU is gone
+                except RuntimeError as error:
+                    # torch's own deadline for the abort has passed, or the GPU is gone.
                     _log.warning(
                         "quorum %s: NCCL's abort failed: %s", self.membership.quorum_id, error
                     )
@@ -381,7 +421,10 @@ class NcclGroup(QuorumGroup[NcclWork]):
         return super().drain(deadline) or self.give_up()
 
     def give_up(self) -> NoReturn:
-        """Not here: a kernel that does not end keeps the GPU, and what else the script would run on it, waiting."""
+        """Raise, because an operation on a GPU cannot be given up.
+
+        A kernel that does not end keeps the GPU waiting, and all that the script would run there.
+        """
         raise LocalProtocolError(
             "an operation of an aborted quorum still holds its tensor; only a restart frees it"
         )
@@ -393,12 +436,17 @@ class NcclGroup(QuorumGroup[NcclWork]):
         if self._nccl is not None:
             self.is_aborted.wait(ABORT_TIMEOUT_S)
             super().drain(time.monotonic() + ABORT_TIMEOUT_S)
-            last, self._nccl = [self._nccl], None
-            # Freeing it joins torch's watchdog, which after an error sleeps for a minute before it looks up.
+            # Another thread drops the last reference. Freeing the group joins torch's watchdog,
+            # which sleeps for a minute after an error.
+            last = [self._nccl]
+            self._nccl = None
             threading.Thread(target=last.clear, name=HELPER_NAME, daemon=True).start()
 
     def fds(self) -> list[int]:
-        """NCCL does not tell which sockets are its own; a forked child keeps them open until it ends."""
+        """List only the connection to the store.
+
+        NCCL does not tell which sockets are its own, so a forked child keeps those open.
+        """
         fd = -1 if self._client is None else self._client.fileno()
         return [] if fd < 0 else [fd]
 
@@ -407,20 +455,25 @@ class NcclGroup(QuorumGroup[NcclWork]):
             torch_private.keep_beyond_exit(self._nccl)
 
     def _build(self) -> None:
-        """Connecting may block, uninterruptibly, while a member that was there a moment ago does not answer NCCL.
+        """Make the communicator, and check it with a first reduction.
 
-        This helper thread then stays behind: for `timeout_s`, or TORCH_NCCL_NONBLOCKING_TIMEOUT before torch 2.15.
+        Connecting may block, and cannot be interrupted, if a member that was there a moment ago
+        does not answer NCCL. This helper thread then stays behind for `timeout_s`, or before torch
+        2.15 for TORCH_NCCL_NONBLOCKING_TIMEOUT.
         """
-        me, gpu = self.membership, self._gpu
+        me = self.membership
+        gpu = self._gpu
         if me.size == 1 and not gpu.even_alone:
-            self._nccl, self._is_connected = Alone(), True
+            self._nccl = Alone()
+            self._is_connected = True
             return
         self._stream = gpu.new_stream(gpu.device)
         nccl, store = gpu.new_nccl(me.rank, me.size, me.timeout_s)
         self._nccl = nccl
         if me.size > 1:
             self._meet_at_store()
-        if me.size > 1 and me.rank == 0:  # it makes the id while it connects
+        if me.size > 1 and me.rank == 0:
+            # Rank 0 makes the id while it connects, so another thread has to pass it on.
             telling = threading.Thread(
                 target=self._tell_id, args=(store,), name=HELPER_NAME, daemon=True
             )

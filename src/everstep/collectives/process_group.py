@@ -1,7 +1,16 @@
-"""A process group that can be rebuilt for each quorum, and cut off at any moment from any thread.
+"""The interface of a process group that is rebuilt for each quorum, and can be aborted at any time.
 
-configure(q1) ─ operations ─ configure(q2) ─ operations, the first a barrier ─ release_previous() ─ ...
-                    │ abort(up_to=q1), from the link's thread: whatever waits raises StepInterrupted within milliseconds
+The training thread uses it in this order:
+
+    configure(quorum 1)
+    operations
+    configure(quorum 2)
+    operations, of which the first is a barrier
+    release_previous()
+    ...
+
+Meanwhile the link's thread may call `abort(up_to=quorum 1)`. Whatever waits on that quorum's group
+then raises StepInterrupted within milliseconds.
 """
 
 import enum
@@ -15,7 +24,7 @@ from torch import Tensor
 from everstep.core.types import LocalProtocolError, QuorumId
 
 if TYPE_CHECKING:
-    from everstep.collectives.votes import Wires
+    from everstep.collectives.wires import Wires
 
 
 class ReduceOp(enum.Enum):
@@ -28,19 +37,19 @@ class ReduceOp(enum.Enum):
 
 @dataclass(frozen=True, kw_only=True)
 class Membership:
-    """This member's position in a quorum, and where the members meet.
-
-    `store` is the `host:port` of a store (store.py) that one of the members hosts. `timeout_s` limits building the
-    group and each operation. It is long, because others find out that a member died and call `abort`.
-    """
+    """This member's position in a quorum, and where the members meet."""
 
     quorum_id: QuorumId
     rank: int
     size: int
-    store: str = ""  # not needed for size 1
+    # This is the `host:port` of a store (store.py) that a member hosts. A group of one needs none.
+    store: str = ""
+    # This limits the building of the group, and each operation. It can be long, because other parts
+    # of Everstep notice a member's death and call `abort`.
     timeout_s: float = 1800.0
-    prefix: str = ""  # keeps several groups of one quorum apart in one store
-    # the job's: members prove to each other that they know it
+    # This keeps several groups of one quorum apart in one store.
+    prefix: str = ""
+    # The members prove to each other that they know this job token.
     token: bytes = field(default=b"", repr=False)
 
     def __post_init__(self) -> None:
@@ -51,83 +60,102 @@ class Membership:
 
     @property
     def keys(self) -> str:
-        """The prefix of all keys that the quorum's members use in the store. No other quorum ever has it."""
+        """The prefix of all keys that this group uses in the store. No other quorum ever has it."""
         return f"{self.quorum_id}/{self.prefix}/"
 
 
 def nothing() -> None:
-    """To do."""
+    """Do nothing. This is the default for callbacks such as `meanwhile`."""
 
 
 class Work(Protocol):
-    """A running operation. Its tensor belongs to the operation until `wait` has returned or raised."""
+    """A running operation. It owns its tensor until `wait` has returned or raised."""
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
-        """Block until the operation ended here; raises StepInterrupted or, naming a peer, PeerLost.
+        """Block until the operation has ended on this member.
 
-        When it has returned or raised, the operation's thread is done with the tensor: nothing writes to it any more.
-        Unless `is_completed` still says no after an error: then the operation was given up, and the tensor with it; use
-        another. After an error its content is undefined. What had completed before the group was aborted returns.
+        Raise StepInterrupted if the group was aborted, or PeerLost, which names a peer. An
+        operation that had completed before the abort returns as usual.
 
-        `meanwhile` is called every few milliseconds while it lasts long, and may raise to give it up.
+        Afterwards nothing writes to the tensor any more, and after an error its content is
+        undefined. There is one exception: if `is_completed` still says no after an error, the
+        operation was given up together with its tensor. Use another tensor then.
+
+        During a long wait `meanwhile` is called every few milliseconds. It may raise to end the
+        wait.
         """
 
     def is_completed(self) -> bool:
-        """It has ended, with or without an error: `wait` will not block, and nothing writes to the tensor any more."""
+        """Return whether the operation has ended, with or without an error.
+
+        If so, `wait` will not block, and nothing writes to the tensor any more.
+        """
 
 
 class ReconfigurableProcessGroup(ABC):
-    """One thread configures, operates and closes it. Any thread may call `abort` at any time."""
+    """A process group whose members change from quorum to quorum.
+
+    One thread configures, uses and closes it. Any thread may call `abort` at any time.
+    """
 
     @abstractmethod
     def configure(self, membership: Membership, said: bytes = b"") -> list[bytes]:
-        """Build the group for that quorum; blocks until all its members are connected.
+        """Build the group for that quorum, and block until all its members are connected.
 
-        Returns what every member has `said`, by rank. All of them have left the group before, then.
+        Return what every member has passed as `said`, by rank. By then all members have left the
+        previous group. Unless it was aborted, that group stays open until `release_previous`.
 
-        Raises StepInterrupted when aborted (also beforehand: see `abort`), PeerLost when the store or a member is
-        gone, LocalProtocolError when the quorum id does not grow. The group before it, unless aborted, stays open until
-        `release_previous`. Operations of aborted groups have ended, and no longer touch their tensors, when it returns,
-        or have been given up (see `Work.wait`); LocalProtocolError where that is impossible.
+        When this returns, the operations of aborted groups have ended or have been given up (see
+        `Work.wait`). It raises:
+
+        - StepInterrupted if the quorum is aborted, or was beforehand (see `abort`).
+        - PeerLost if the store or a member is gone.
+        - LocalProtocolError if the quorum id does not grow, or if an aborted operation can be
+          neither ended nor given up.
         """
 
-    def warm_up(self) -> None:  # noqa: B027 - most groups have made all connections already
+    def warm_up(self) -> None:  # noqa: B027
         """Make the connections that the first large reduction would make.
 
-        All members call it after `configure`, or none. It raises as an operation does.
+        Most groups have made them all already. Either all members call this after `configure`, or
+        none does. It raises as an operation does.
         """
 
     @abstractmethod
     def abort(self, up_to: QuorumId) -> None:
-        """Abort every group whose quorum id is <= `up_to`, whether being built, current or previous. Never blocks.
+        """Abort every group whose quorum id is at most `up_to`. This never blocks.
 
-        Whatever waits on one raises StepInterrupted within milliseconds. So does any later operation on it, and any
-        later `configure` with such an id.
+        It reaches the current group, previous ones, and one that is being built. Whatever waits on
+        such a group raises StepInterrupted within milliseconds. So does any later operation on it,
+        and any later `configure` with such an id.
         """
 
     @abstractmethod
     def release_previous(self) -> None:
-        """Close the groups before the current one. Call it when every member has used the current one."""
+        """Close the earlier groups. Call this when every member has used the current one."""
 
     @abstractmethod
     def allreduce(
         self, tensor: Tensor, op: ReduceOp = ReduceOp.SUM, what: str | None = "a reduction"
     ) -> Work:
-        """Combine `tensor` (dense, contiguous) over all members, in place. Members issue in the same order and shape.
+        """Combine a dense, contiguous tensor over all members, in place.
 
-        `what` it is, which must be the same on every member; None where the one before has said so for this one, too.
-        Raises StepInterrupted or PeerLost at once when the group is already lost.
+        All members must issue the same operations in the same order, with the same shapes. `what`
+        names the operation, and must be the same on every member. Pass None if the name of the
+        operation before has covered this one too.
+
+        If the group is lost already, this raises StepInterrupted or PeerLost at once.
         """
 
     @property
     def wires(self) -> "Wires":
-        """The current group's connections for small exchanges. Raises StepInterrupted when they are severed."""
+        """The current group's connections for votes. Raises StepInterrupted if they are severed."""
         raise LocalProtocolError("this group has none")
 
     @property
     @abstractmethod
     def membership(self) -> Membership | None:
-        """The current group's; None before the first."""
+        """The current group's membership, or None before the first `configure`."""
 
     @property
     def quorum_id(self) -> QuorumId | None:
@@ -143,7 +171,7 @@ class ReconfigurableProcessGroup(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Abort and free everything. Later calls raise StepInterrupted. Idempotent."""
+        """Abort and free everything. Later operations raise StepInterrupted. It may be repeated."""
 
     def __enter__(self) -> "ReconfigurableProcessGroup":
         return self

@@ -1,7 +1,14 @@
-"""What the process groups over Gloo and NCCL have in common: one group per quorum, of which the latest is current.
+"""What the process groups over Gloo and NCCL share: there is one group for each quorum.
 
-A `QuorumGroup` is one transport's group for one quorum. `RebuiltProcessGroup` builds them on helper threads, replaces
-the current one, and frees those that are lost or released.
+A `QuorumGroup` is one backend's group for one quorum. `RebuiltProcessGroup` builds such groups on
+helper threads, makes the latest one current, and frees those that are lost or released.
+
+A group ends in up to four stages:
+
+    condemn      no more operations start
+    cut          the operations under way are made to fail
+    drain        the caller waits until they no longer touch their tensors
+    take_down    the group's threads and descriptors are freed
 """
 
 import ctypes
@@ -22,45 +29,58 @@ from everstep.collectives.process_group import (
     Work,
 )
 from everstep.collectives.store import MEMBERS_MAX, StoreClient, connect_store
-from everstep.collectives.votes import Wires
+from everstep.collectives.wires import Wires
 from everstep.core.types import LocalProtocolError, QuorumId, host_and_port
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
 from everstep.net import fork_guard
 
-# Severing ends an operation, or a build, in milliseconds; these are for a machine that is out of breath.
+# Severing ends an operation or a build within milliseconds. These limits are for a machine that is
+# overloaded.
 DRAIN_TIMEOUT_S = 10.0
 UNWIND_TIMEOUT_S = 0.05
 CLOSE_TIMEOUT_S = 10.0
+# A build that has not ended so long after its own timeout is condemned from outside.
 BUILD_GRACE_S = 15.0
 _CUT_INTERVAL_S = 0.001
-PENDING_MAX = 256  # operations that nobody has waited for
+# When nobody has waited for so many operations, the completed ones are forgotten.
+PENDING_MAX = 256
 
 _log = logging.getLogger(__name__)
-_one_trims = threading.Lock()
+_trimming = threading.Lock()
 
 
 class Operation(Work, Protocol):
-    """As its group sees it."""
+    """An operation as its group sees it."""
 
-    def settle(self, deadline: float, /) -> bool: ...
+    def settle(self, deadline: float, /) -> bool:
+        """Wait without raising. Return False if the operation has not ended by `deadline`."""
 
 
 WorkT = TypeVar("WorkT", bound=Operation)
 
 
 class QuorumGroup(ABC, Generic[WorkT]):
-    """The group of one quorum. `build` and `take_down` run on helper threads. Call `condemn` and `cut` from any."""
+    """The group of one quorum.
+
+    `build` and `take_down` run on helper threads. Any thread may call `condemn` and `cut`.
+    """
 
     def __init__(self, membership: Membership) -> None:
         self.membership = membership
-        self.said = [b""]  # by every member; once built
+        # Once the group is built, this holds what every member has said. Before, only our own.
+        self.said = [b""]
         self.wires: Wires | None = None
-        self.changed = threading.Event()  # condemned, or the build ended
-        self.ended = threading.Event()  # the build ended, one way or the other
+        # This is set when the group is condemned or its build has ended.
+        self.changed = threading.Event()
+        # This is set when the build has ended, with or without success.
+        self.ended = threading.Event()
         self.is_severed = False
-        self._failure: BaseException | None = None  # why it is of no use, once it is not
-        self._pending: set[WorkT] = set()  # issued, and not known to have ended
-        self._client: StoreClient | None = None  # while it is being built
+        # Once the group is of no more use, this says why.
+        self._failure: BaseException | None = None
+        # These operations were issued, and are not known to have ended.
+        self._pending: set[WorkT] = set()
+        # This connection to the store is open while the group is being built.
+        self._client: StoreClient | None = None
 
     @property
     @abstractmethod
@@ -70,9 +90,10 @@ class QuorumGroup(ABC, Generic[WorkT]):
     def allreduce(self, tensor: Tensor, op: ReduceOp) -> WorkT: ...
 
     def failure(self) -> BaseException:
-        """Why the group cannot be used.
+        """Return the exception that says why the group cannot be used.
 
-        A new exception each time: one that is raised twice keeps the first one's frames alive.
+        It is a new one each time, because an exception that is raised twice keeps the frames of the
+        first time alive.
         """
         failure = self._failure
         if isinstance(failure, PeerLost):
@@ -84,7 +105,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
         return failure
 
     def condemn(self, failure: StepInterrupted | None = None) -> None:
-        """Start no more operations, and stop building at the next step. Returns at once; `cut` does the rest."""
+        """Start no more operations, and stop a build at its next stage. `cut` does the rest."""
         if not self.is_severed:
             if self._failure is None:
                 self._failure = failure or StepInterrupted(
@@ -95,47 +116,52 @@ class QuorumGroup(ABC, Generic[WorkT]):
 
     @abstractmethod
     def cut(self) -> None:
-        """Abort a condemned group without waiting. While it is being built, repeat this until it has `ended`."""
+        """Make a condemned group's operations fail, without waiting for them.
+
+        While the group is being built, repeat this until the build has `ended`.
+        """
 
     def drain(self, deadline: float) -> bool:
-        """Wait until no operation of an aborted group can touch its tensor. Returns False after `deadline`.
+        """Wait until no operation of an aborted group can touch its tensor.
 
-        Then the operations are given up with their tensors; where that is impossible it raises LocalProtocolError.
+        Return False if that is not so by `deadline`. The remaining operations are then given up
+        with their tensors. A backend that cannot give them up raises LocalProtocolError instead.
         """
         return all(work.settle(deadline) for work in tuple(self._pending))
 
     @abstractmethod
     def take_down(self) -> None:
-        """Abort it, and free its threads and descriptors."""
+        """Abort the group, and free its threads and descriptors."""
 
     @abstractmethod
     def fds(self) -> list[int]:
-        """Descriptors that a forked child must release. Takes no lock."""
+        """List the descriptors that a forked child must release, without taking a lock."""
 
     @abstractmethod
     def keep(self) -> None:
-        """In a forked child: never free what would wait for threads that only the parent has."""
+        """Keep a forked child from freeing what would wait for threads that only the parent has."""
 
     def forget(self, work: WorkT) -> None:
         self._pending.discard(work)
 
     def _note(self, work: WorkT) -> WorkT:
-        if len(self._pending) >= PENDING_MAX:  # somebody does not wait for his operations
+        """Remember an operation until it is known to have ended."""
+        if len(self._pending) >= PENDING_MAX:
             self._pending = {other for other in self._pending if not other.is_completed()}
         self._pending.add(work)
         return work
 
     def build(self) -> None:
-        """Connect to every member. Then either `is_usable` is true, or `failure()` says why not."""
+        """Connect to every member. Afterwards `is_usable` is true, or `failure()` says why not."""
         try:
             self._build()
         except StepInterrupted as error:
             self._failure = self._failure or error
-        except RuntimeError as error:  # torch's, whatever went wrong
+        except RuntimeError as error:
+            # torch raises this type, whatever went wrong.
             self._failure = self._failure or self._translated(str(error))
-        except (
-            BaseException
-        ) as error:  # boundary: it is for the thread that called configure, not for this one
+        except BaseException as error:
+            # This is the helper thread's boundary. The thread that called `configure` raises it.
             self._failure = self._failure or error
         self.ended.set()
         self.changed.set()
@@ -144,13 +170,13 @@ class QuorumGroup(ABC, Generic[WorkT]):
     def _build(self) -> None: ...
 
     def after_build(self) -> None:
-        """The rest of the work once the group is usable, or has failed. Nobody waits for it."""
+        """Do what is left once the group is usable or has failed. Nobody waits for this."""
         if self._client is not None:
             self._client.close()
 
     @abstractmethod
     def _translated(self, error: str) -> PeerLost:
-        """The exception that one of torch's errors means."""
+        """Return the exception that the text of one of torch's errors stands for."""
 
     def _meet_at_store(self) -> None:
         me = self.membership
@@ -159,8 +185,9 @@ class QuorumGroup(ABC, Generic[WorkT]):
         )
 
     def _gather(self, what: str, mine: bytes) -> list[bytes]:
-        """Exchange a value through the store. Returns every member's, by rank."""
-        me, client = self.membership, self._client
+        """Exchange a value through the store, and return every member's by rank."""
+        me = self.membership
+        client = self._client
         self._raise_if_severed()
         assert client is not None
         try:
@@ -175,20 +202,22 @@ class QuorumGroup(ABC, Generic[WorkT]):
 
 
 class RebuiltProcessGroup(ReconfigurableProcessGroup):
-    """`make` creates the group of a membership without building it. `helper_name` names the threads that build."""
+    """Keeps one `QuorumGroup` for each quorum, and sends operations to the current one."""
 
     def __init__(self, make: Callable[[Membership], QuorumGroup[Any]], helper_name: str) -> None:
+        """`make` creates a membership's group unbuilt. `helper_name` names the helper threads."""
         self._make = make
         self._helper_name = helper_name
-        # Guards the fields below for an instant at a time: `abort` must never wait.
+        # This guards the fields below. It is held only for an instant, as `abort` must never wait.
         self._lock = threading.Lock()
+        # These are the highest quorum ids that have been aborted, and that have been configured.
         self._aborted: QuorumId | None = None
         self._newest: QuorumId | None = None
         self._is_closed = False
         self._building: QuorumGroup[Any] | None = None
         self._current: QuorumGroup[Any] | None = None
         self._previous: list[QuorumGroup[Any]] = []
-        # Only the owner thread's:
+        # Only the thread that configures the group uses these.
         self._helpers: list[threading.Thread] = []
         self._lift_guard: Callable[[], None] | None = None
         self._pid = os.getpid()
@@ -196,8 +225,8 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
     def configure(self, membership: Membership, said: bytes = b"") -> list[bytes]:
         if membership.size > MEMBERS_MAX:
             raise ConfigError(
-                f"{membership.size} replica groups are more than the {MEMBERS_MAX} that can train together: let each "
-                "have more GPUs"
+                f"{membership.size} replica groups are more than the {MEMBERS_MAX} that can train "
+                "together: let each have more GPUs"
             )
         started_at = time.monotonic()
         group = self._make(membership)
@@ -211,7 +240,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         try:
             self._start(lambda: build_aside(group))
             await_build(group)
-        except BaseException:  # an interrupt from the keyboard, say
+        except BaseException:  # KeyboardInterrupt, for example
             group.condemn()
             group.cut()
             raise
@@ -240,7 +269,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
             for group in severed:
                 group.condemn()
         for group in severed:
-            # one that is being built is cut by the thread that waits for it
+            # A group that is being built is cut by the thread that waits for it.
             if group.ended.is_set():
                 group.cut()
 
@@ -250,7 +279,12 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         if released:
             self._start(lambda: _take_down(released))
 
-    def allreduce(self, tensor: Tensor, op: ReduceOp = ReduceOp.SUM, what: str | None = "") -> Work:  # noqa: ARG002
+    def allreduce(
+        self,
+        tensor: Tensor,
+        op: ReduceOp = ReduceOp.SUM,
+        what: str | None = "",  # noqa: ARG002
+    ) -> Work:
         group = self._current
         if group is None:
             raise LocalProtocolError("an operation before the first configure")
@@ -270,7 +304,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         return None if self._current is None else self._current.membership
 
     def close(self) -> None:
-        # a forked child: the threads are not here, and taking it down waits for them
+        # A forked child does not have the group's threads, and would wait for them for ever.
         if os.getpid() != self._pid:
             return
         with self._lock:
@@ -285,6 +319,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
             self._lift_guard()
 
     def _admit(self, quorum_id: QuorumId) -> None:
+        """Raise unless a group may be built for this quorum. The caller holds the lock."""
         if self._is_closed:
             raise StepInterrupted("the process group is closed")
         if self._aborted is not None and quorum_id <= self._aborted:
@@ -293,7 +328,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
             raise LocalProtocolError(f"quorum {quorum_id} does not follow {self._newest}")
 
     def _admit_built(self, group: QuorumGroup[Any]) -> list[QuorumGroup[Any]]:
-        """Make it the current group if it is usable. Returns the aborted groups that it replaces."""
+        """Make the group current if it is usable. Return the aborted groups that it replaces."""
         with self._lock:
             self._building = None
             if not group.is_usable:
@@ -317,7 +352,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
 
 
 def build_aside(group: QuorumGroup[Any]) -> None:
-    """Runs on a helper thread: builds the group, and does the rest that nobody waits for."""
+    """Build the group, and then do what nobody waits for. This runs on a helper thread."""
     group.build()
     if group.is_usable:
         group.after_build()
@@ -328,9 +363,11 @@ def build_aside(group: QuorumGroup[Any]) -> None:
 def await_build(group: QuorumGroup[Any]) -> None:
     """Wait until the group is built, has failed or is condemned.
 
-    If condemned, cut what it opens until it ends or seems stuck.
+    A condemned build may still open sockets. So it is cut again and again, until it ends or seems
+    to be stuck.
     """
-    # The build has its own deadline, which says more; this one is for what cannot be given a deadline.
+    # The build's own deadline gives a better message. This one covers the calls that cannot be
+    # given a deadline.
     if not group.changed.wait(group.membership.timeout_s + BUILD_GRACE_S):
         group.condemn(PeerLost(f"quorum {group.membership.quorum_id} was not built in time"))
     deadline = time.monotonic() + UNWIND_TIMEOUT_S
@@ -352,15 +389,15 @@ def _take_down(groups: list[QuorumGroup[Any]]) -> None:
 
 
 def give_back() -> None:
-    """Return free memory to the system, if the C library can (glibc). Takes about a millisecond, without the GIL.
+    """Return free memory to the system, if the C library can (glibc).
 
-    Each reconfiguration frees megabytes (buffers, snapshots, a broken step's graph) between blocks that stay in use,
-    and glibc keeps them. Without this a member that had survived a hundred failures had grown by 40 MiB, all of it
-    free.
+    Each reconfiguration frees megabytes (buffers, snapshots, a broken step's graph) between blocks
+    that stay in use, and glibc keeps them. Without this call, a member grows by 40 MiB of free
+    memory in a hundred failures. The call takes about a millisecond, without the GIL.
     """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    if trim is not None and _one_trims.acquire(blocking=False):
+    if trim is not None and _trimming.acquire(blocking=False):
         try:
             trim(ctypes.c_size_t(0))
         finally:
-            _one_trims.release()
+            _trimming.release()

@@ -1,6 +1,7 @@
-"""`python -m everstep.collectives.self_test`: all GPUs of this machine, or two processes, reduce a tensor together.
+"""Lets all GPUs of this machine, or two processes without GPUs, reduce a tensor together.
 
-`everstep doctor` runs it. It uses torch alone: what fails here fails in every job.
+`everstep doctor` runs it as `python -m everstep.collectives.self_test`. It uses torch alone, so
+what fails here fails in every job.
 """
 
 import sys
@@ -29,10 +30,12 @@ def reduce(rank: int, size: int, file: str, backend: str) -> None:
 
 def main() -> None:
     check_torch(torch)
-    size = torch.cuda.device_count() if dist.is_nccl_available() else 0
-    backend, size = ("nccl", size) if size else ("gloo", 2)
+    gpus = torch.cuda.device_count() if dist.is_nccl_available() else 0
+    backend = "nccl" if gpus else "gloo"
+    size = gpus or 2
     with tempfile.TemporaryDirectory(prefix="everstep-") as folder:
-        spawn(reduce, (size, f"{folder}/store", backend), nprocs=size)  # type: ignore[no-untyped-call]
+        arguments = (size, f"{folder}/store", backend)
+        spawn(reduce, arguments, nprocs=size)  # type: ignore[no-untyped-call]
     sys.stdout.write(f"torch {torch.__version__}: {size} processes reduce over {backend}\n")
 
 

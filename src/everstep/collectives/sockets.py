@@ -1,14 +1,13 @@
-"""This process's TCP sockets, found through /proc, and how to sever some of them (Linux).
+"""Finds this process's TCP sockets through /proc, and severs some of them. It needs Linux.
 
-torch hands out no descriptor of what it opens. A socket is therefore recognised by its two ends, and remembered by
-number and inode: a number alone may name another file by the time it is used. Nothing here keeps a duplicate: it
-would hold back the FIN by which a peer learns that this process died.
+torch hands out no descriptor of what it opens. So a socket is recognised by its two ends. It is
+remembered by number and inode, because the number alone may name another file by the time it is
+used. Nothing here keeps a duplicate of a socket: that would hold back the FIN by which a peer
+learns that this process has died.
 """
 
 import contextlib
-import ctypes
 import os
-import select
 import socket
 import struct
 import threading
@@ -22,16 +21,19 @@ from everstep.core.types import Address
 
 _Opened = TypeVar("_Opened")
 
-TCP_CLOSE, TCP_CLOSE_WAIT = 7, 8  # linux/tcp_states.h
+# These numbers come from linux/tcp_states.h.
+TCP_CLOSE = 7
+TCP_CLOSE_WAIT = 8
+# `open_recognised` opens its socket at most so many times.
 ATTEMPTS_MAX = 20
+# `find_lasting` looks at most so many times, with this pause, whether duplicates have gone.
 LOOKS_MAX = 200
 LOOK_PAUSE_S = 0.001
-_EPOLL_CTL_MOD = 3  # linux/eventpoll.h
-_libc = ctypes.CDLL(None, use_errno=True)
+_KNOCK_TIMEOUT_S = 0.05
 
 
 class OpenSocket(msgspec.Struct, frozen=True):
-    """A socket by descriptor number and inode; both together name it for as long as it is open."""
+    """A socket's descriptor and inode. Together they name it for as long as it is open."""
 
     fd: int
     inode: int
@@ -46,14 +48,17 @@ class Ends(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def open_sockets() -> set[OpenSocket]:
-    """Every socket that this process has open now."""
+    """Return every socket that this process has open now."""
     return set(_each_socket())
 
 
 def find_sockets(
     matches: Callable[[Ends], bool], among: Iterable[OpenSocket] | None = None
 ) -> list[OpenSocket]:
-    """The TCP sockets (of `among`, else of the process) whose ends match. Takes no lock: fit for a forked child."""
+    """Return the TCP sockets whose ends match, out of `among` or else out of the whole process.
+
+    This takes no lock, so a forked child may call it.
+    """
     found = []
     for candidate in _each_socket() if among is None else among:
         ends = ends_of(candidate)
@@ -63,9 +68,10 @@ def find_sockets(
 
 
 def find_lasting(matches: Callable[[Ends], bool], among: Iterable[OpenSocket]) -> list[OpenSocket]:
-    """As `find_sockets`, without the duplicates through which another thread looks at some of them at that instant.
+    """Do as `find_sockets`, but leave out short-lived duplicates.
 
-    A duplicate taken for a connection would seem to be closed a moment later.
+    Another thread may be looking at a socket through a duplicate at this instant. If that duplicate
+    were taken for a connection, the connection would seem to be closed a moment later.
     """
     found = find_sockets(matches, among)
     for _ in range(LOOKS_MAX):
@@ -77,7 +83,7 @@ def find_lasting(matches: Callable[[Ends], bool], among: Iterable[OpenSocket]) -
 
 
 def ends_of(opened: OpenSocket) -> Ends | None:
-    """None when it is gone, or is no TCP socket."""
+    """Return the socket's two ends, or None if it is gone or is no TCP socket."""
     sock = _duplicate(opened)
     if sock is None:
         return None
@@ -102,11 +108,13 @@ def is_open(opened: OpenSocket) -> bool:
 
 
 def sever(sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> list[socket.socket]:
-    """End the receiving side, or `how`, of each that is open and connected; whoever waits on it wakes at once.
+    """Shut down each connected socket, so that whoever waits on it wakes at once.
 
-    Listening sockets are left alone: Gloo's accept loop ends the process when its listener is shut down. The sending
-    side stays open, as does the whole connection while the caller keeps the returned duplicates: a peer that has not
-    been told yet may still send into it. Were it reset instead, Gloo there could lose track of that very send.
+    By default only the receiving side is shut down. Return duplicates, which keep the connections
+    open for as long as the caller keeps them. A peer that has not been told yet may still send. If
+    its connection were reset, its Gloo could lose track of that send.
+
+    Listening sockets are left alone, because Gloo ends the process when its listener is shut down.
     """
     severed = []
     for opened in sockets:
@@ -116,24 +124,30 @@ def sever(sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> list[sock
                 sock.getpeername()
                 sock.shutdown(how)
                 severed.append(sock)
-            except OSError:  # listening, or the peer has reset it
+            except OSError:
+                # The socket listens, or the peer has reset it.
                 sock.close()
     return severed
 
 
 def knock(listener: Address, ranks: Iterable[int]) -> None:
-    """Answer for peers that never connect to a Gloo group: it waits for them without a socket that could be cut.
+    """Connect to our own Gloo listener in the name of peers that will never come.
 
-    The connecting side introduces itself by the number of the pair it belongs to, which is its rank. Our call is taken
-    for the peer's and ends at once, which Gloo takes for the death of the peer.
+    Gloo waits for those peers without a socket that could be cut. A peer introduces itself by the
+    number of its pair, which is its rank. So Gloo takes our connection for the peer's, and takes
+    its immediate end for the peer's death.
     """
     for rank in ranks:
-        with contextlib.suppress(OSError), socket.create_connection(listener, timeout=0.05) as call:
-            call.sendall(struct.pack("=q", rank))
+        with contextlib.suppress(OSError):
+            with socket.create_connection(listener, timeout=_KNOCK_TIMEOUT_S) as call:
+                call.sendall(struct.pack("=q", rank))
 
 
 def has_peer_gone(opened: OpenSocket) -> bool:
-    """Whether the far end has closed or reset it, as the kernel knows; who reads it here may not have come to that."""
+    """Return whether the far end has closed or reset the connection.
+
+    This asks the kernel, since the socket's reader in this process may not have got that far.
+    """
     sock = _duplicate(opened)
     if sock is None:
         return True
@@ -148,13 +162,14 @@ def has_peer_gone(opened: OpenSocket) -> bool:
 def open_recognised(
     open_it: Callable[[], _Opened], matches: Callable[[Ends], bool]
 ) -> tuple[_Opened, OpenSocket]:
-    """What `open_it` opens without saying which socket, and that socket: new, and matching.
+    """Call `open_it`, which opens a socket without saying which. Return its result and that socket.
 
-    So may be what another thread opens at that instant; when more than one is new, nobody can tell whose they are:
-    open once more. Raises OSError when that happens ATTEMPTS_MAX times in a row.
+    The socket is the one that is new and `matches`. Another thread may open a matching socket at
+    the same instant. Then nobody can tell which is ours, and `open_it` is called again. Raise
+    OSError if that happens ATTEMPTS_MAX times in a row.
     """
     for _ in range(ATTEMPTS_MAX):
-        with _turn:
+        with _opening:
             before = open_sockets()
             opened = open_it()
             found = find_sockets(matches, among=open_sockets() - before)
@@ -166,14 +181,14 @@ def open_recognised(
 
 
 def close_on_exec(sockets: Iterable[OpenSocket]) -> None:
-    """Keep them from programs that this process starts; torch and Gloo leave them inheritable."""
+    """Keep the sockets from programs that this process starts. torch leaves them inheritable."""
     for opened in sockets:
         with contextlib.suppress(OSError):
             os.set_inheritable(opened.fd, False)
 
 
 def route_to(address: Address) -> str:
-    """The numeric local address from which this host reaches `address`; nothing is sent."""
+    """Return the numeric local address from which this host reaches `address`. Nothing is sent."""
     family, kind, protocol, _, target = socket.getaddrinfo(*address, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, kind, protocol) as probe:
         probe.connect(target)
@@ -187,19 +202,20 @@ def _each_socket() -> Iterator[OpenSocket]:
         except OSError:  # closed since it was listed
             continue
         if target.startswith("socket:["):
-            yield OpenSocket(int(name), int(target[8:-1]))
+            inode = target.removeprefix("socket:[").removesuffix("]")
+            yield OpenSocket(int(name), int(inode))
 
 
 def _duplicate(opened: OpenSocket) -> socket.socket | None:
-    """A duplicate for the caller to close at once; None unless it still is that very TCP socket."""
+    """Return a duplicate for the caller to close, or None unless it is still that TCP socket."""
     try:
         fd = os.dup(opened.fd)
     except OSError:
         return None
     try:
         if os.fstat(fd).st_ino == opened.inode:
-            # SOCK_NONBLOCK is for Python's eyes: without it socket.setdefaulttimeout() of the user's would make
-            # Python change the blocking mode of the socket, which the duplicate shares with the original.
+            # SOCK_NONBLOCK only informs Python. Without it, a script's `setdefaulttimeout()` would
+            # make Python change the blocking mode, which the duplicate shares with the original.
             sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=fd)
             fd = -1
             if sock.proto == socket.IPPROTO_TCP:
@@ -214,74 +230,18 @@ def _duplicate(opened: OpenSocket) -> socket.socket | None:
 
 
 def _numeric(name: tuple[str, int] | tuple[str, int, int, int]) -> Address:
-    # An IPv4 peer of a socket that serves both families is written as IPv6; the rest of us says IPv4.
+    # A socket that serves both families writes an IPv4 peer as IPv6. Everstep writes it as IPv4.
     return name[0].removeprefix("::ffff:"), name[1]
 
 
-# One opening at a time, so that our own threads never confuse each other.
-_turn = threading.Lock()
+# Only one thread at a time opens a socket to be recognised, so that ours never confuse each other.
+_opening = threading.Lock()
 
 
-def _renew_turn() -> None:
-    """In a forked child, where the thread that may have held it is not."""
-    global _turn
-    _turn = threading.Lock()
+def _renew_lock() -> None:
+    """Give a forked child a new lock, since the thread that may have held it is not there."""
+    global _opening
+    _opening = threading.Lock()
 
 
-os.register_at_fork(after_in_child=_renew_turn)
-
-
-# ---- somebody else's epoll: Gloo's, where Gloo reads a connection no more
-
-_GLOO_EVENTS = select.EPOLLIN | select.EPOLLERR | select.EPOLLHUP
-
-
-class _Event(ctypes.Structure):
-    """struct epoll_event (linux/eventpoll.h), packed on x86-64 alone."""
-
-    _pack_ = 1 if os.uname().machine == "x86_64" else 0
-    _fields_ = (("events", ctypes.c_uint32), ("data", ctypes.c_uint64))
-
-
-class _Entry(msgspec.Struct, frozen=True):
-    epoll_fd: int
-    opened: OpenSocket
-    events: int
-    data: int  # the owner's, to be kept as it is
-
-
-def leave_alone(sockets: Iterable[OpenSocket]) -> None:
-    """No epoll of this process reports these any more, but for one last time that they were closed or reset.
-
-    Epoll reports what can be read again at each call, so Gloo's thread would never sleep. Gloo stays the owner: the
-    entry remains, without its events, since Gloo ends the process when it cannot remove an entry that it has made.
-    """
-    wanted = set(sockets)
-    for entry in tuple(_entries()):
-        if entry.opened in wanted:
-            event = _Event(select.EPOLLONESHOT, entry.data)
-            # Fails when its owner has removed it since it was listed: then there is nothing to do.
-            _libc.epoll_ctl(entry.epoll_fd, _EPOLL_CTL_MOD, entry.opened.fd, ctypes.byref(event))
-
-
-def watched_by_gloo() -> list[OpenSocket]:
-    """Listening sockets and connections of every Gloo group of this process, whoever has made it.
-
-    Gloo's entries bear the address of an object and these events (loop.cc); libuv's, and Python's, a descriptor.
-    """
-    return [e.opened for e in _entries() if e.events == _GLOO_EVENTS and e.data != e.opened.fd]
-
-
-def _entries() -> Iterator[_Entry]:
-    """What each epoll of this process waits for: a line `tfd: 12 events: 19 data: 5639 pos:0 ino:723d4e sdev:9`."""
-    for name in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError):  # closed since it was listed
-            if os.readlink(f"/proc/self/fd/{name}") != "anon_inode:[eventpoll]":
-                continue
-            with open(f"/proc/self/fdinfo/{name}") as info:
-                lines = [line for line in info if line.startswith("tfd:")]
-            for line in lines:
-                words = line.replace(":", " ").split()
-                said = dict(zip(words[::2], words[1::2], strict=False))
-                opened = OpenSocket(int(said["tfd"]), int(said["ino"], 16))
-                yield _Entry(int(name), opened, int(said["events"], 16), int(said["data"], 16))
+os.register_at_fork(after_in_child=_renew_lock)

@@ -1,17 +1,20 @@
-"""A meeting place for a quorum's members before they have a group: each brings some bytes and gets everybody's.
+"""The store where a quorum's members meet before they have a group.
 
-torch's TCPStore does not serve here. For each connection to one, both ends ask the DNS for the other's name (torch
-2.13). That takes 5 s whenever an answer is lost, and the server answers nobody meanwhile. And aborting a wait on it
-prints pages of warnings. Building a group needs no more of a store than one gather, in one round trip.
+Each member brings some bytes, and gets everybody's. Building a group needs no more than that one
+gather, in one round trip.
 
-A member first proves that it knows the job token (peer_auth.py), for one prefix of keys. Then both sides send frames: a
-length (4 bytes, big endian) and a MessagePack value.
+torch's TCPStore does not serve here. For each connection to it, both ends ask the DNS for the
+other's name (torch 2.13). That takes 5 s whenever an answer is lost, and the server answers nobody
+meanwhile. Also, aborting a wait on it prints pages of warnings.
 
-    member   Bring(key, rank, size, value)    once per key
+A member first proves that it knows the job token (net/peer_auth.py), for one prefix of keys. Then
+both sides send frames: a length (4 bytes, big endian) and a MessagePack value.
+
+    member   Bring(key, rank, size, value)    once for each key
     store    Gathered(values)                 when all `size` members have brought theirs
-             Left(rank)                       a member that had brought its value left before that
+             Left(rank)                       if a member that had brought its value left before
     member   AskMissing(key)
-    store    Missing(ranks)                   who has not brought anything yet
+    store    Missing(ranks)                   the ranks that have not brought anything yet
 """
 
 import contextlib
@@ -34,9 +37,11 @@ MEMBERS_MAX = 4096
 CONNECTIONS_MAX = 4 * MEMBERS_MAX
 REQUEST_BYTES_MAX = 256 * 1024
 REPLY_BYTES_MAX = 256 * 1024 * 1024
-HELD_BYTES_MAX = REPLY_BYTES_MAX  # what all members together have brought, and is not given out yet
+# This limits what all members together have brought, and the store has not given out yet.
+HELD_BYTES_MAX = REPLY_BYTES_MAX
 MEETINGS_MAX = 1024  # open at once
-ENDED_KEPT = 256  # whose `Left` is still told to those who come late
+# The store remembers so many broken meetings, to tell members that come late who has left.
+ENDED_KEPT = 256
 CLOSE_TIMEOUT_S = 5.0
 LENGTH = struct.Struct(">I")
 PURPOSE = "store"
@@ -80,13 +85,14 @@ def frame(message: Request | Reply) -> bytes:
 
 
 class HostedStore:
-    """A store in this process: one listening address, and one thread that sleeps while nobody meets."""
+    """A store in this process. It has one address, and a thread that sleeps while nobody meets."""
 
     def __init__(self, bind_host: str = "127.0.0.1", token: bytes = b"") -> None:
-        """Listen on a free port. Raises OSError when `bind_host` is not an address of this host."""
+        """Listen on a free port. Raise OSError if `bind_host` is not an address of this host."""
         family = socket.getaddrinfo(bind_host, 0, type=socket.SOCK_STREAM)[0][0]
         listener = socket.create_server((bind_host, 0), family=family, backlog=MEMBERS_MAX)
-        self.address = joined(listener.getsockname()[:2])  # for `Membership.store`
+        # Members pass this as `Membership.store`.
+        self.address = joined(listener.getsockname()[:2])
         self._wake, wake = socket.socketpair()
         server = _Server(Gate(listener, Badge(secret=token, purpose=PURPOSE)), wake)
         self._lift_guard = fork_guard.guard(server.fds)
@@ -94,7 +100,7 @@ class HostedStore:
         self._thread.start()
 
     def close(self) -> None:
-        """Stop serving. Members that are still meeting there fail. Idempotent."""
+        """Stop serving, so that members that are still meeting here fail. It may be repeated."""
         self._wake.close()
         self._thread.join(CLOSE_TIMEOUT_S)
         self._lift_guard()
@@ -110,28 +116,34 @@ class _Member(msgspec.Struct, eq=False):
     """One connection."""
 
     sock: socket.socket
-    keys: str  # how all its keys begin
+    # All keys that this member uses must begin with this.
+    keys: str
     received: bytearray = msgspec.field(default_factory=bytearray)
-    # one copy for all members of a meeting
+    # These are views, so all members of a meeting share one copy of its reply.
     unsent: deque[memoryview] = msgspec.field(default_factory=deque)
-    meetings: set[str] = set()  # where it is awaited that the others come
+    # The member waits for the others under these keys.
+    meetings: set[str] = set()
 
 
 class _Meeting(msgspec.Struct):
+    """The gather under one key: the values and connections of those who have come, by rank."""
+
     size: int
     values: dict[int, bytes] = {}
     members: dict[int, _Member] = {}
 
 
 class _Server:
-    """The state of the store's thread. Only `fds` is for others, namely a forked child."""
+    """The state of the store's thread. Only `fds` is for others, namely for a forked child."""
 
     def __init__(self, gate: Gate, wake: socket.socket) -> None:
         self._gate = gate
         self._wake = wake
-        self._members: dict[int, _Member] = {}  # by descriptor
+        # The members are listed by descriptor.
+        self._members: dict[int, _Member] = {}
         self._meetings: dict[str, _Meeting] = {}
-        self._ended: OrderedDict[str, int] = OrderedDict()  # key -> the rank that left
+        # For the key of each broken meeting, this has the rank that left.
+        self._ended: OrderedDict[str, int] = OrderedDict()
         self._held_bytes = 0
         self._selector = selectors.DefaultSelector()
 
@@ -284,30 +296,30 @@ class _Server:
 
 
 class _Illegal(Exception):
-    """The protocol does not allow this request: disconnect the member."""
+    """The protocol does not allow this request, so the member is disconnected."""
 
 
 _replies: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
 
 
 class StoreClient:
-    """A member's connection. One thread at a time uses it; `sever` may be called from any.
+    """A member's connection to a store. One thread at a time uses it, but any may call `sever`.
 
-    The values, such as the addresses where Gloo listens, are sealed with the job token. So the store can pass them on,
-    but not change them.
+    The values, such as the addresses where Gloo listens, are sealed with the job token. So the
+    store can pass them on, but cannot change them.
     """
 
     def __init__(self, sock: socket.socket, token: bytes = b"") -> None:
         self._sock = sock
         self._token = token
-        # held for an instant: a descriptor that was closed may be another's by now
+        # The lock keeps `sever` from using a closed descriptor, which may be another file's by now.
         self._lock = threading.Lock()
         self._is_closed = False
 
     def gather(self, key: str, rank: int, size: int, value: bytes, timeout_s: float) -> list[bytes]:
-        """Bring `value`, and wait for everybody's, in rank order.
+        """Bring `value`, wait for the other members, and return all values by rank.
 
-        Raises PeerLost with the rank that left or did not come.
+        Raise PeerLost with the rank that left or did not come.
         """
         deadline = time.monotonic() + timeout_s
         try:
@@ -319,12 +331,18 @@ class StoreClient:
             raise PeerLost(f"ranks {missing} did not come within {timeout_s:g} s", peer) from None
 
     def bring(self, key: str, rank: int, size: int, value: bytes, timeout_s: float) -> None:
-        """The first half of `gather`: it does not wait for the others. Raises TimeoutError, PeerLost."""
+        """Do the first half of `gather`: send the value, without waiting for the others.
+
+        This may raise TimeoutError or PeerLost.
+        """
         sealed = seal(self._token, f"{key} {rank}/{size}", value)
         self._send(Bring(key, rank, size, sealed), time.monotonic() + timeout_s)
 
     def take(self, key: str, size: int, timeout_s: float) -> list[bytes]:
-        """The second half; `fileno()` is readable when it need not wait. Raises TimeoutError, PeerLost."""
+        """Do the second half of `gather`: wait for all values.
+
+        `fileno()` is readable when this need not wait. It may raise TimeoutError or PeerLost.
+        """
         reply = self._receive(time.monotonic() + timeout_s)
         if isinstance(reply, Left):
             raise PeerLost(f"rank {reply.rank} left while the group was being built", reply.rank)
@@ -346,16 +364,17 @@ class StoreClient:
                     self._sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """Call it only while no thread uses the connection. Idempotent."""
+        """Close the connection, which no thread may be using. A second call does nothing."""
         with self._lock:
             self._is_closed = True
             self._sock.close()
 
     def fileno(self) -> int:
-        """-1 once it is closed."""
+        """Return the connection's descriptor, or -1 once it is closed."""
         return self._sock.fileno()
 
     def _ask_missing(self, key: str) -> list[int]:
+        """Return the ranks that have not come, or none if the store does not say."""
         deadline = time.monotonic() + MISSING_TIMEOUT_S
         try:
             self._send(AskMissing(key), deadline)
@@ -401,9 +420,10 @@ class StoreClient:
 def connect_store(
     address: Address, is_severed: Callable[[], bool], *, token: bytes = b"", keys: str = ""
 ) -> StoreClient:
-    """Connect. Raises StepInterrupted soon after `is_severed`, and PeerLost if the job has no store there.
+    """Connect to the store, for keys that begin with `keys`.
 
-    `keys` is the prefix of all keys of this client.
+    Raise StepInterrupted soon after `is_severed` returns True, and PeerLost if the job has no store
+    at that address.
     """
 
     def check() -> None:

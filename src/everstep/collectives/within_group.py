@@ -17,7 +17,8 @@ from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.nccl import NcclProcessGroup
 from everstep.collectives.process_group import Membership, ReduceOp, Work, nothing
 from everstep.collectives.torch_private import allreduce_options, broadcast_options
-from everstep.collectives.votes import CONTENT_MAX, Ended, ProcessGroupWithVotes
+from everstep.collectives.votes import Ended, ProcessGroupWithVotes
+from everstep.collectives.wires import CONTENT_MAX
 
 
 class WithinGroup:
@@ -41,7 +42,7 @@ class WithinGroup:
         self.on_cpu.configure(self._membership)
 
     def allreduce(self, tensor: Tensor, op: ReduceOp, what: str) -> Work:
-        """Combine the ranks' tensors. The ranks compare `what` it is, where it is on the CPU."""
+        """Combine the ranks' tensors. On the CPU they also compare `what`, the operation's name."""
         if tensor.is_cuda:
             return _OnStream(self._on_gpu(tensor).allreduce([tensor], allreduce_options(op)))
         return self.on_cpu.allreduce(tensor, op, what)
@@ -74,7 +75,7 @@ class WithinGroup:
         return self._gloo.broadcast(tensor, 0)
 
     def abort(self) -> None:
-        """End whatever waits on the CPU. Never blocks."""
+        """End whatever waits on the CPU. This never blocks."""
         self.on_cpu.abort(self._membership.quorum_id)
 
     def close(self) -> None:

@@ -1,0 +1,84 @@
+"""Looks into the epolls of this process, to find Gloo's sockets and to quieten them (Linux).
+
+Each Gloo device has a thread that waits for its sockets in an epoll. torch gives no access to that
+epoll, but /proc lists what it waits for.
+"""
+
+import contextlib
+import ctypes
+import os
+import select
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from everstep.collectives.sockets import OpenSocket
+
+_EPOLL_CTL_MOD = 3  # linux/eventpoll.h
+_GLOO_EVENTS = select.EPOLLIN | select.EPOLLERR | select.EPOLLHUP
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+class _Event(ctypes.Structure):
+    """This is `struct epoll_event` of linux/eventpoll.h, which is packed on x86-64 alone."""
+
+    _pack_ = 1 if os.uname().machine == "x86_64" else 0
+    _fields_ = (("events", ctypes.c_uint32), ("data", ctypes.c_uint64))
+
+
+class _Entry(msgspec.Struct, frozen=True):
+    """One socket that an epoll waits for."""
+
+    epoll_fd: int
+    opened: OpenSocket
+    events: int
+    # The epoll's owner has attached this value, and it must stay as it is.
+    data: int
+
+
+def leave_alone(sockets: Iterable[OpenSocket]) -> None:
+    """Stop every epoll of this process from reporting these sockets.
+
+    Each is reported one last time when it is closed or reset. An epoll reports a readable socket at
+    every call, so Gloo's thread would never sleep beside a connection that it no longer reads.
+
+    The entry stays in the epoll without its events, because Gloo ends the process when it cannot
+    remove an entry that it has made.
+    """
+    wanted = set(sockets)
+    for entry in tuple(_entries()):
+        if entry.opened in wanted:
+            event = _Event(select.EPOLLONESHOT, entry.data)
+            # This fails if the owner has removed the entry meanwhile. Then there is nothing to do.
+            _libc.epoll_ctl(entry.epoll_fd, _EPOLL_CTL_MOD, entry.opened.fd, ctypes.byref(event))
+
+
+def watched_by_gloo() -> list[OpenSocket]:
+    """Return the listeners and connections of every Gloo group here, whoever has made it.
+
+    Gloo's entries have these events, and the address of an object as their data (loop.cc). The
+    entries of libuv and of Python have the descriptor as their data.
+    """
+    return [
+        entry.opened
+        for entry in _entries()
+        if entry.events == _GLOO_EVENTS and entry.data != entry.opened.fd
+    ]
+
+
+def _entries() -> Iterator[_Entry]:
+    """Yield what each epoll of this process waits for.
+
+    /proc has a line for each entry: `tfd: 12 events: 19 data: 5639 pos:0 ino:723d4e sdev:9`.
+    """
+    for name in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError):  # closed since it was listed
+            if os.readlink(f"/proc/self/fd/{name}") != "anon_inode:[eventpoll]":
+                continue
+            with open(f"/proc/self/fdinfo/{name}") as info:
+                lines = [line for line in info if line.startswith("tfd:")]
+            for line in lines:
+                words = line.replace(":", " ").split()
+                fields = dict(zip(words[::2], words[1::2], strict=False))
+                opened = OpenSocket(int(fields["tfd"]), int(fields["ino"], 16))
+                yield _Entry(int(name), opened, int(fields["events"], 16), int(fields["data"], 16))

@@ -1,0 +1,305 @@
+"""Direct connections between members, over which they find the smallest of their numbers.
+
+Every step's vote uses them, because Gloo is slow for so little. Gloo passes an operation between
+threads three times on each member, and on busy cores each pass may wait for a tick of the
+scheduler. A one-element allreduce took 0.3 ms in the median and 1 ms on average. Two processes that
+exchanged 24 bytes on their own threads took 0.045 ms.
+
+A minimum does not change when a number is counted twice, so dissemination works. In round k each
+member sends what it has to the member 2**k ranks after it. After ceil(log2 n) rounds everybody has
+everything. The pattern is the dissemination barrier of Hensgen, Finkel and Manber (1988).
+"""
+
+import contextlib
+import secrets
+import select
+import socket
+import struct
+import time
+import zlib
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from everstep.collectives.process_group import (
+    Membership,
+)
+from everstep.core.types import LocalProtocolError
+from everstep.errors import OperationsDiffer, PeerLost, StepInterrupted
+from everstep.net.peer_auth import Badge, Call, Gate, wait_for
+
+CONNECT_TIMEOUT_S = 10.0
+# `who_left` waits so long, since the kernel closes a dead process's connections one by one.
+_LEAVES_WITHIN_MS = 10
+# Connecting looks so often whether the wires have been severed.
+_LOOK_S = 0.005
+_BACKLOG = 1024
+_PURPOSE = "votes"
+
+# A frame consists of 64-bit numbers and some content:
+#
+#     stamp, -stamp, seven numbers of the caller's, the length of the content, the content
+#
+# The stamp says which operation this is. Its upper half counts the operations, and its lower half
+# is a checksum of the operation's name. The minimum of -stamp gives the highest stamp, so all
+# members see whether the stamps differ. Unused numbers are zero: every frame has the same size, so
+# that members at different operations can still read each other's.
+_NUMBERS = 7
+_FRAME = struct.Struct(f"<{2 + _NUMBERS + 1}q")
+_STAMP = struct.Struct("<q")
+_COUNT_SHIFT = 32
+# All members together may bring so many bytes of content. A socket takes more than that while
+# nobody reads from it, so a send never waits.
+CONTENT_MAX = 1 << 14
+
+
+class VotePort(msgspec.Struct, frozen=True, array_like=True):
+    """The port where a member accepts connections for votes, and the secret for its callers."""
+
+    host: str = ""
+    port: int = 0
+    secret: bytes = b""
+
+
+class Wires:
+    """One member's connections for the votes of one quorum.
+
+    In round k it sends to `ahead[k]`, and receives from `behind[k]`. One thread at a time uses the
+    connections, but any may `sever` them.
+    """
+
+    def __init__(self, membership: Membership) -> None:
+        self.membership = membership
+        self.rounds = (membership.size - 1).bit_length()
+        self.ahead: list[socket.socket] = []
+        self.behind: list[socket.socket | None] = [None] * self.rounds
+        self.is_severed = False
+        # This counts the exchanges, and the reductions that began without one (see votes.py).
+        self.operations = 0
+        self._own_port = VotePort()
+        # This holds whatever is open between `open` and the end of `connect`.
+        self._connecting: list[socket.socket | Gate | Call] = []
+
+    def rank_ahead(self, round_: int) -> int:
+        return (self.membership.rank + (1 << round_)) % self.membership.size
+
+    def rank_behind(self, round_: int) -> int:
+        return (self.membership.rank - (1 << round_)) % self.membership.size
+
+    def fds(self) -> list[int]:
+        """List the descriptors that a forked child must release, without taking a lock."""
+        fds = []
+        for one in (*self._connecting, *self.ahead, *self.behind):
+            if isinstance(one, Gate):
+                fds += one.fds()
+            elif one is not None:
+                fds.append(one.fileno())
+        return [fd for fd in fds if fd >= 0]
+
+    def sever(self) -> None:
+        """Make every wait on the connections fail.
+
+        The sockets are shut down and not closed. Their owner may be using them, and the number of a
+        closed socket may be reused.
+        """
+        self.is_severed = True
+        for sock in (*self.ahead, *self.behind):
+            if sock is not None:
+                with contextlib.suppress(OSError):
+                    sock.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        for one in (*self._connecting, *self.ahead, *self.behind):
+            if one is not None:
+                one.close()
+
+    def who_left(self) -> int | None:
+        """Return the rank of a directly connected member whose process has ended, or None."""
+        ranks = {sock.fileno(): self.rank_ahead(k) for k, sock in enumerate(self.ahead)}
+        ranks |= {
+            sock.fileno(): self.rank_behind(k)
+            for k, sock in enumerate(self.behind)
+            if sock is not None
+        }
+        poll = select.poll()
+        for fd in ranks.keys() - {-1}:
+            poll.register(fd, select.POLLRDHUP)
+        return next((ranks[fd] for fd, _ in poll.poll(_LEAVES_WITHIN_MS)), None)
+
+    def check(self) -> None:
+        """Raise StepInterrupted if the wires have been severed."""
+        if self.is_severed:
+            raise StepInterrupted(f"quorum {self.membership.quorum_id} was aborted")
+
+    def open(self, host: str) -> VotePort:
+        """Listen on a free port. Tell the other members what this returns, and then `connect`."""
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        listener = socket.create_server((host, 0), family=family, backlog=_BACKLOG)
+        self._connecting = [listener]
+        self._own_port = VotePort(host, listener.getsockname()[1], secrets.token_bytes(16))
+        return self._own_port
+
+    def connect(self, members: Sequence[VotePort]) -> None:
+        """Make all connections at once: each member calls some others, and is called by some.
+
+        `members` has what `open` has returned on each rank. This may raise StepInterrupted or
+        PeerLost.
+        """
+        (listener,) = self._connecting
+        assert isinstance(listener, socket.socket)
+        me = self.membership
+        expected = {
+            _name_of_connection(me, self.rank_behind(k), me.rank, k): k for k in range(self.rounds)
+        }
+        badge = Badge(secret=me.token + self._own_port.secret, purpose=_PURPOSE)
+        gate = Gate(listener, badge, expected.__contains__)
+        calls: dict[int, Call] = {}
+        deadline = time.monotonic() + CONNECT_TIMEOUT_S
+        self._connecting = [gate]
+        try:
+            for round_ in range(self.rounds):
+                calls[round_] = self._call(round_, members[self.rank_ahead(round_)])
+            waiting = dict(calls)
+            self._connecting += calls.values()
+            while waiting or None in self.behind:
+                wait_for([gate, *waiting.values()], _LOOK_S)
+                self.check()
+                for sock, about in gate.admit():
+                    _tune(sock, me.timeout_s)
+                    self.behind[expected.pop(about)] = sock
+                waiting = {
+                    k: call for k, call in waiting.items() if not self._is_connected(k, call)
+                }
+                if time.monotonic() >= deadline:
+                    raise self._not_connected(waiting)
+        finally:
+            gate.close()
+        self.ahead = [calls[round_].sock for round_ in range(self.rounds)]
+        self._connecting = []
+        for sock in self.ahead:
+            _tune(sock, me.timeout_s)
+
+    def _not_connected(self, unanswered_rounds: Iterable[int]) -> PeerLost:
+        """Return the error that names whom we could not reach, and who has not called us."""
+        missing = [self.rank_ahead(k) for k in unanswered_rounds]
+        missing += [self.rank_behind(k) for k, sock in enumerate(self.behind) if sock is None]
+        return PeerLost(
+            f"ranks {sorted(set(missing))} did not connect for votes in time", missing[0]
+        )
+
+    def _call(self, round_: int, called: VotePort) -> Call:
+        me = self.membership
+        peer = self.rank_ahead(round_)
+        about = _name_of_connection(me, me.rank, peer, round_)
+        badge = Badge(secret=me.token + called.secret, purpose=_PURPOSE, about=about)
+        try:
+            return Call((called.host, called.port), badge)
+        except OSError as error:
+            raise PeerLost(f"cannot connect to rank {peer} for votes: {error}", peer) from None
+
+    def _is_connected(self, round_: int, call: Call) -> bool:
+        try:
+            return call.advance()
+        except OSError as error:
+            self.check()
+            peer = self.rank_ahead(round_)
+            raise PeerLost(f"cannot connect to rank {peer} for votes: {error}", peer) from None
+
+    def exchange(
+        self, what: str, numbers: Sequence[int], content: bytes = b"", *, is_patient: bool = False
+    ) -> tuple[list[int], bytes]:
+        """Return the minimum over all members of each of the `numbers`, and everybody's content.
+
+        All members bring the same amount of content. In the result this rank's comes first, then
+        that of the rank before it, and so on. With `is_patient` there is no timeout: the wait ends
+        only when a member is lost or the wires are severed.
+
+        This may raise StepInterrupted or PeerLost. It raises OperationsDiffer on all members,
+        unless all are at the same operation and give it the same name, `what`.
+        """
+        self.operations += 1
+        stamp = self.operations << _COUNT_SHIFT | zlib.crc32(what.encode())
+        padding = [0] * (_NUMBERS - len(numbers))
+        least = [stamp, -stamp, *numbers, *padding]
+        bytes_per_member = len(content)
+        for round_ in range(self.rounds):
+            # The receiver has the content of 2**round_ members already, and gets only what it
+            # lacks.
+            members_lacking = self.membership.size - (1 << round_)
+            self._send(round_, least, content[: bytes_per_member * members_lacking])
+            theirs, more = self._receive(round_, is_patient=is_patient)
+            least = list(map(min, least, theirs))
+            content += more
+        lowest_stamp = least[0]
+        highest_stamp = -least[1]
+        self.operations = highest_stamp >> _COUNT_SHIFT
+        if lowest_stamp != highest_stamp:
+            raise OperationsDiffer(what)
+        return least[2 : 2 + len(numbers)], content
+
+    def is_asked(self, operation: int) -> bool:
+        """Return whether another member waits in an exchange, and has not begun this operation."""
+        for sock in self.behind:
+            assert sock is not None
+            with contextlib.suppress(OSError):  # nothing has come
+                head = sock.recv(_STAMP.size, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+                if len(head) == _STAMP.size:
+                    (stamp,) = _STAMP.unpack(head)
+                    if stamp >> _COUNT_SHIFT <= operation:
+                        return True
+        return False
+
+    def _send(self, round_: int, numbers: list[int], content: bytes) -> None:
+        try:
+            self.ahead[round_].sendall(_FRAME.pack(*numbers, len(content)) + content)
+        except OSError as error:
+            raise self._lost(self.rank_ahead(round_), error) from None
+
+    def _receive(self, round_: int, *, is_patient: bool) -> tuple[list[int], bytes]:
+        *numbers, length = _FRAME.unpack(self._read(round_, _FRAME.size, is_patient))
+        if not 0 <= length <= CONTENT_MAX:
+            raise LocalProtocolError(
+                f"rank {self.rank_behind(round_)} sends {length} bytes with a vote"
+            )
+        return numbers, self._read(round_, length, is_patient)
+
+    def _read(self, round_: int, length: int, is_patient: bool) -> bytes:
+        sock = self.behind[round_]
+        peer = self.rank_behind(round_)
+        assert sock is not None
+        found = b""
+        while len(found) < length:
+            try:
+                part = sock.recv(length - len(found))
+            except BlockingIOError as error:
+                # The kernel's timeout has run out (see `_tune`).
+                if not is_patient:
+                    raise self._lost(peer, error) from None
+                self.check()
+                continue
+            except OSError as error:
+                raise self._lost(peer, error) from None
+            if not part:
+                raise self._lost(peer, ConnectionResetError("closed by peer"))
+            found += part
+        return found
+
+    def _lost(self, peer: int, error: OSError) -> StepInterrupted:
+        """Return the error for a failed connection, or raise if it failed by our own `sever`."""
+        self.check()
+        return PeerLost(
+            f"quorum {self.membership.quorum_id}: the vote's connection failed: {error}", peer
+        )
+
+
+def _name_of_connection(membership: Membership, caller: int, called: int, round_: int) -> bytes:
+    return f"{membership.keys}{caller} to {called} round {round_}".encode()
+
+
+def _tune(sock: socket.socket, timeout_s: float) -> None:
+    """Make the socket block with the kernel's timeout. Python's would poll before each call."""
+    sock.setblocking(True)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    seconds = struct.pack("ll", int(timeout_s), 0)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, seconds)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, seconds)
