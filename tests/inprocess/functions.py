@@ -17,7 +17,7 @@ from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined
 
 import everstep as es
 from everstep.inprocess.interrupt import fail_function
-from everstep.inprocess.restartable import OBJECTS_MAX
+from everstep.inprocess.leftovers import OBJECTS_MAX
 
 Say = Callable[..., None]
 LONG_S = 1000.0

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.inprocess.restartable import OBJECTS_MAX
+from everstep.inprocess.leftovers import OBJECTS_MAX
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
 from tests.inprocess import functions

@@ -1,1 +1,1 @@
-"""A training function that is ended and called again within its process: `everstep.restartable`."""
+"""`everstep.restartable` ends a training function and calls it again within its process."""

@@ -1,8 +1,15 @@
-"""Ends a function that runs on the main thread, wherever it is, from other threads.
+"""Lets other threads end a function that runs on the main thread, wherever that function is.
 
-Python code ends by an exception, which a signal's handler raises in it. The signal also wakes `time.sleep`, a lock, or
-a read. A collective hears no signal: its connections are cut, and it fails by itself. What neither ends, within a
-limit, ends the process: faulthandler writes every thread's stack, from a thread in C that needs no GIL.
+A watching thread uses three means:
+
+- It sends a signal, whose handler raises `Interrupted` in the function. The signal also wakes
+  `time.sleep`, a lock or a read.
+- It cuts connections (connections.py), because a collective hears no signal. The collective then
+  fails by itself.
+- If the function has still not ended within a limit, the whole process ends. faulthandler does
+  that, and writes every thread's stack first. Its thread runs in C and needs no GIL.
+
+While nothing is to be ended, the same thread looks whether the function hangs.
 """
 
 import _thread
@@ -10,54 +17,61 @@ import contextlib
 import faulthandler
 import logging
 import signal
-import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from types import FrameType
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from everstep.collectives import torch_private
-from everstep.collectives.sockets import (
-    Ends,
-    OpenSocket,
-    ends_of,
-    find_sockets,
-    knock,
-    open_sockets,
-    sever,
-    watched_by_gloo,
-)
 from everstep.core.hangs.stacks import own_line, waits_for_others
-from everstep.core.types import Address
 from everstep.errors import ConfigError
+from everstep.inprocess.connections import Connections
 from everstep.monitor.beats import attach, here
 from everstep.monitor.error_file import handled_error
 from everstep.monitor.page import W_ASKED, W_BEAT, W_ENDS_MS
 
 SIGNAL = signal.SIGRTMIN + 7
-AGAIN_S = 0.2  # for a function that has caught the exception, or waits for something new
-CONNECT_S = 5.0  # to a store
-CUT_ALL_S = 1.0  # from then on every connection that the function has opened is cut
-LOOKS = 20  # for a hang, within its limit
-LOOK_S = 1.0  # at most between two: the agent may say that it hangs
-# of its limit for a rank in a collective: the one that it waits for is to be named
-WAITING_SHARE = 1.15
+# The signal and the cuts are repeated so often, because the function may have caught the exception
+# or may wait for something new.
+REPEAT_S = 0.2
+# If the function has not ended after so long, its waits for stores and for peers are cut too.
+CUT_STORES_AFTER_S = REPEAT_S / 2
+# After so long, every connection that the function has opened is cut.
+CUT_ALL_AFTER_S = 1.0
+# The watching thread looks for a hang so many times within the hang's limit.
+LOOKS_PER_LIMIT = 20
+# It looks at least so often, because the agent may say at any time that the function hangs.
+LOOK_S = 1.0
+# A rank that waits in a collective gets this multiple of the limit. So the rank that it waits for
+# reaches its limit first, and is named as the one that hangs.
+WAITING_FACTOR = 1.15
 
 _log = logging.getLogger("everstep.restartable")
 _Result = TypeVar("_Result")
 
 
 class Interrupted(BaseException):
-    """Raised in the function, to end it. Not an Exception: code that handles its own errors lets it pass."""
+    """This is raised in the function to end it.
+
+    It is not an Exception, so that code which handles its own errors lets it pass.
+    """
+
+
+class _Position(NamedTuple):
+    """The place in the code where the main thread is."""
+
+    # This is its stack, in faulthandler's format.
+    stack: str
+    # This names the script's own line for a message, such as " at train.py:48". It may be empty.
+    at_line: str
 
 
 class Interrupter:
-    """`call`, `atomic`, `settle` and `finish` are for the main thread, the rest for any.
+    """Calls a function on the main thread, and ends it when it is told to or the function hangs.
 
-    hang_s: how long the function may make no progress; None: for ever. limit_s: how long ending it may take.
-    `on_failure` hears of a hang, on another thread. `abort` is called once for each call that ends early, on any.
+    `call`, `atomic`, `settle` and `finish` are for the main thread. Any thread may call the others.
     """
 
     def __init__(
@@ -68,29 +82,39 @@ class Interrupter:
         on_failure: Callable[[str], None],
         abort: Callable[[], None],
     ) -> None:
+        """Set the limits and the callbacks.
+
+        - `hang_s` is how long the function may make no progress. None means for ever.
+        - `limit_s` is how long ending the function may take.
+        - `on_failure` is told of a failure that the function cannot report itself, such as a hang.
+          It runs on another thread.
+        - `abort` is called once for each call that ends early, on any thread.
+        """
         self._hang_s = hang_s
         self._limit_s = limit_s
         self._on_failure = on_failure
         self._abort = abort
-        self.store_port = 0
-        self.world_size = 1
-        self.ends: list[Callable[[BaseException], object]] = []  # of what the function has begun
+        self.connections = Connections()
+        # These callbacks end what the function has begun, if it ends without a result.
+        self.early_end_callbacks: list[Callable[[BaseException], object]] = []
+
+        # This wakes the watching thread when one of the next three fields changes.
         self._changed = threading.Condition()
-        self._why = ""  # it is to end
-        self._is_inside = False  # the function runs
+        # This says why the function is to end. It is empty while the function may run on.
+        self._end_reason = ""
+        self._is_running = False
         self._is_closed = False
-        self._is_aborted = False
+
+        # Whoever cuts or signals holds this lock, and so does the function in an atomic block.
         self._atomic = threading.RLock()
         self._atomic_depth = 0
-        # what the function was handling when it was told to end
-        self._handled: BaseException | None = None
-        self._begun_at = self._alive_at = 0.0
-        self._sockets_before: set[OpenSocket] = set()
-        self._cut: list[socket.socket] = []
-        self._severed: set[int] = set()  # inodes: a duplicate is the same connection
-        self._knocked: set[int] = set()
-        # made before the call, and severed: the next needs them
-        self._kept_stores: dict[OpenSocket, Address] = {}
+        self._has_called_abort = False
+        # This is the exception that the function was handling when it was told to end.
+        self._handled_before_end: BaseException | None = None
+
+        # These say when the call began, and when the main thread last ran the signal's handler.
+        self._begun_at = 0.0
+        self._alive_at = 0.0
         self._thread = threading.Thread(
             target=self._watch, name="everstep-restartable", daemon=True
         )
@@ -100,12 +124,14 @@ class Interrupter:
             raise ConfigError(
                 "call a restartable function on the main thread: only there a signal can end it"
             )
-        if _running:
+        if _active:
             raise ConfigError(
-                "a restartable function was called within another one: make only the outer restartable"
+                "a restartable function was called within another one: "
+                "make only the outer restartable"
             )
-        _running.append(self)
+        _active.append(self)
         signal.signal(SIGNAL, self._on_signal)
+        # Tell the agent that this process can end its function, and how long that may take.
         attach()
         here.words[W_ENDS_MS] = int(self._limit_s * 1e3)
         self._thread.start()
@@ -116,53 +142,62 @@ class Interrupter:
             self._is_closed = True
             self._changed.notify_all()
         self._thread.join()
-        self._let_go()
+        self.connections.close_severed()
         faulthandler.cancel_dump_traceback_later()
         here.words[W_ENDS_MS] = 0
-        _be_watched()
+        _let_agent_watch_again()
         signal.signal(SIGNAL, signal.SIG_DFL)
-        _running.clear()
+        _active.clear()
 
-    # ---- what ends it
+    # ---- asking for the function's end
 
     def renew(self) -> None:
-        """What has ended the last attempt does not end the next. On the thread that hears of both, in their order."""
+        """Forget why the last attempt ended, so that the reason does not end the next one.
+
+        Call it on the thread that hears of both attempts, so that their order is kept.
+        """
         with self._changed:
-            self._why = ""
+            self._end_reason = ""
 
     def interrupt(self, why: str) -> None:
-        """End the function; also one that begins only now."""
+        """End the function, even if it is only about to begin."""
         with self._changed:
-            self._why = self._why or why
+            self._end_reason = self._end_reason or why
             self._changed.notify_all()
 
     def fail(self, why: str) -> bool:
-        """The function has failed, and does not know it. False where none runs."""
+        """End a function that has failed without knowing it. Return False if none is running."""
         with self._changed:
-            if not self._is_inside:
+            if not self._is_running:
                 return False
-            if not self._why:
-                self._on_failure(why)  # before its connections are cut, and others fail for that
+            # The cause is reported first. Other ranks fail too as soon as the connections are cut.
+            if not self._end_reason:
+                self._on_failure(why)
             self.interrupt(why)
             return True
 
     # ---- the main thread
 
     def call(self, function: Callable[[], _Result]) -> _Result:
-        """What it returns or raises; Interrupted where it was ended, whatever it made of that."""
-        self._let_go()  # all ranks have left their last call
-        self._is_aborted = False
-        _be_watched()
-        self._sockets_before = open_sockets()
+        """Call the function, and pass on what it returns or raises.
+
+        If it was told to end, this raises Interrupted, whatever the function has made of that.
+        """
+        # All ranks have left their last call by now.
+        self.connections.close_severed()
+        self._has_called_abort = False
+        _let_agent_watch_again()
+        self.connections.note_open_sockets()
         self._begun_at = self._alive_at = time.monotonic()
         try:
             with self._changed:
-                self._is_inside = True
+                self._is_running = True
                 self._changed.notify_all()
-            self._limit_silence()
+            self._renew_process_deadline()
             result = function()
             self._leave()
-        except KeyboardInterrupt:  # meant for the process, whatever else has ended the function
+        except KeyboardInterrupt:
+            # Ctrl-C is meant for the whole process, whatever else has ended the function.
             with contextlib.suppress(Interrupted):
                 self._leave()
             raise
@@ -172,115 +207,103 @@ class Interrupter:
         return result
 
     def _leave(self) -> None:
-        self._is_inside = False  # first: no lock while the signal may still raise
-        here.say_over(True)  # it will wait for the others
+        """Note that the function has ended. Raise Interrupted if it was told to."""
+        # This comes first, because no lock may be taken while the signal's handler can still raise.
+        self._is_running = False
+        # This rank will wait for the others now, and the agent must not take that for a hang.
+        here.say_over(True)
         with self._changed:
             self._changed.notify_all()
             faulthandler.cancel_dump_traceback_later()
-            if self._why:
-                raise Interrupted(self._why)
+            if self._end_reason:
+                raise Interrupted(self._end_reason)
 
     @contextlib.contextmanager
     def atomic(self) -> Iterator[None]:
-        """The function is not ended within the block, but right after it."""
+        """Put off the function's end until right after the block."""
         with self._atomic:
             self._atomic_depth += 1
             try:
                 yield
             finally:
                 self._atomic_depth -= 1
-        self._raise_if_ended()
+        self._raise_if_due()
 
     def settle(self) -> None:
-        """The function has ended early: let go of it, and of its connections. Then `finish` within `limit_s`."""
+        """Let go of a function that has ended early, and of its connections.
+
+        The process ends unless `finish` follows within `limit_s`.
+        """
         _end_process_after(self._limit_s)
         with self._atomic:
-            # its frames hold whatever the function had, such as a store at a port
-            self._handled = None
-            self.cut()
-            while self._kept_stores:
-                opened, address = self._kept_stores.popitem()
-                try:
-                    torch_private.reconnect_store(opened, address, CONNECT_S)
-                except (OSError, RuntimeError) as error:
-                    _log.warning(
-                        "a store that was made before the call cannot be used any more: %s", error
-                    )
-
-    def cut(self, *, meeting: bool = False, all_new: bool = False) -> None:
-        """Let every collective of this process fail; `meeting`: and what waits for peers to make a process group."""
-        with self._atomic:  # the interrupter's thread may be about to do the same
-            torch_private.abort_nccl_groups()
-            of_gloo = watched_by_gloo()
-            self.sever(of_gloo)
-            if meeting:
-                with self._changed:  # as in `_where`
-                    of_script = torch_private.ports_of_stores(_main_frame()) - {self.store_port}
-                kept = find_sockets(_is_to(of_script), self._sockets_before)
-                self._kept_stores |= {
-                    one: ends.remote for one in kept if (ends := ends_of(one)) and ends.remote
-                }
-                # Both ways: a reply that comes soon is still read from one that is severed, and it would seem to work.
-                self.sever([*kept, *find_sockets(_is_to({self.store_port}))], socket.SHUT_RDWR)
-                for opened in of_gloo:
-                    ends = ends_of(opened)
-                    if ends is not None and ends.is_listening and opened.inode not in self._knocked:
-                        self._knocked.add(opened.inode)
-                        knock(ends.local, range(self.world_size))
-            if all_new:
-                new = open_sockets() - self._sockets_before
-                self.sever(find_sockets(lambda ends: not ends.is_listening, new))
-            if not self._is_aborted:
-                self._is_aborted = True
-                self._abort()
-
-    def sever(self, sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> None:
-        """Until the next `call` the process keeps duplicates: a peer that has not left yet may still send into them.
-
-        Were they closed, Gloo there could lose track of that very send, and wait for its end for ever.
-        """
-        new = [opened for opened in sockets if opened.inode not in self._severed]
-        self._severed |= {opened.inode for opened in new}
-        self._cut += sever(new, how)
+            # The exception's frames hold whatever the function had, such as a store at a port.
+            self._handled_before_end = None
+            self._cut()
+            self.connections.reconnect_stores()
 
     def finish(self) -> None:
-        """Nothing of the function is left."""
+        """Note that nothing of the function is left, and call off the end of the process."""
         here.words[W_ASKED] = 0
         faulthandler.cancel_dump_traceback_later()
-        self._severed.clear()
-        self._knocked.clear()
-
-    def _let_go(self) -> None:
-        while self._cut:
-            self._cut.pop().close()
-
-    def _limit_silence(self) -> None:
-        """A call in C that keeps the GIL stops every thread of Python, so nobody here could find that it hangs."""
-        with self._changed:  # `_leave` takes it to end the limit
-            if self._is_inside and self._hang_s is not None:
-                _end_process_after(self._hang_s + self._limit_s)
+        self.connections.forget_cuts()
 
     def _on_signal(self, _number: int, _frame: object) -> None:
         self._alive_at = time.monotonic()
-        self._raise_if_ended()
+        self._raise_if_due()
 
-    def _raise_if_ended(self) -> None:
-        if not self._must_end() or self._atomic_depth or self._cleans_up(sys.exc_info()[1]):
+    def _raise_if_due(self) -> None:
+        """Raise Interrupted if the function is to end, and this is a safe place for that."""
+        if not self._must_end() or self._atomic_depth or self._is_cleaning_up(sys.exc_info()[1]):
             return
-        if not _imports():
-            raise Interrupted(self._why)
+        if not _is_importing():
+            raise Interrupted(self._end_reason)
 
-    # ---- its own thread
+    # ---- both threads
 
     def _must_end(self) -> bool:
-        return self._is_inside and bool(self._why)
+        return self._is_running and bool(self._end_reason)
 
-    def _cleans_up(self, handled: BaseException | None) -> bool:
-        """The function is at its `except` and `finally` blocks: let it, within the limit."""
-        return handled is not None and handled is not self._handled
+    def _is_cleaning_up(self, handled: BaseException | None) -> bool:
+        """Return whether the function handles an exception that came after it was told to end.
+
+        It is then in its `except` and `finally` blocks, which may run until the limit.
+        """
+        return handled is not None and handled is not self._handled_before_end
+
+    def _cut(self, *, stores_too: bool = False, all_new: bool = False) -> None:
+        """Let every collective of this process fail. The caller holds `_atomic`.
+
+        `stores_too` adds whatever waits for peers to make a process group. `all_new` adds every
+        connection that the function has opened.
+        """
+        gloo_sockets = self.connections.cut_collectives()
+        if stores_too:
+            # The lock keeps the function from leaving while its frames are held here.
+            with self._changed:
+                ports_in_use = torch_private.ports_of_stores(_main_frame())
+            self.connections.cut_stores(ports_in_use)
+            self.connections.cut_waits_for_peers(gloo_sockets)
+        if all_new:
+            self.connections.cut_all_new()
+        if not self._has_called_abort:
+            self._has_called_abort = True
+            self._abort()
+
+    def _renew_process_deadline(self) -> None:
+        """Have the process end unless this is called again in time.
+
+        A call in C that keeps the GIL stops every thread of Python, so the watching thread could
+        not notice that hang.
+        """
+        # `_leave` takes the same lock to cancel the deadline.
+        with self._changed:
+            if self._is_running and self._hang_s is not None:
+                _end_process_after(self._hang_s + self._limit_s)
+
+    # ---- the watching thread
 
     def _watch(self) -> None:
-        look_s = LOOK_S if self._hang_s is None else min(LOOK_S, self._hang_s / LOOKS)
+        look_s = LOOK_S if self._hang_s is None else min(LOOK_S, self._hang_s / LOOKS_PER_LIMIT)
         while True:
             with self._changed:
                 is_due = self._changed.wait_for(lambda: self._is_closed or self._must_end(), look_s)
@@ -289,77 +312,95 @@ class Interrupter:
                 if is_due:
                     _end_process_after(self._limit_s)
             if is_due:
-                self._end()
-            elif self._is_inside:
-                self._look()
+                self._end_function()
+            elif self._is_running:
+                self._look_for_hang()
 
-    def _look(self) -> None:
-        """Whether the function hangs: in its heartbeats, where it sends some, else in one call that does not return."""
+    def _look_for_hang(self) -> None:
+        """Let the function fail if it hangs.
+
+        A function that sends heartbeats hangs when they stop. Any other function hangs when a
+        single call does not return to Python.
+        """
         if here.words[W_ASKED]:
-            self.fail(f"it hangs{self._where()[1]}, as its agent says")
+            self.fail(f"it hangs{self._position().at_line}, as its agent says")
         if self._hang_s is None:
             return
-        self._limit_silence()
-        # It has the handler run once the main thread is in Python, and interrupts nothing.
+        self._renew_process_deadline()
+        # This sends no real signal, so it wakes no wait. The handler runs as soon as the main
+        # thread is in Python, and notes the time.
         _thread.interrupt_main(SIGNAL)  # type: ignore[arg-type]  # any number will do
         beat_at = here.words[W_BEAT] / 1e9
-        since = beat_at if beat_at > self._begun_at else self._alive_at
-        stack, where = self._where()
-        limit_s = self._hang_s * (WAITING_SHARE if waits_for_others(stack) else 1.0)
-        if time.monotonic() - since >= limit_s:
-            self.fail(f"it hangs{where}: no progress for {self._hang_s:g} s")
+        progress_at = beat_at if beat_at > self._begun_at else self._alive_at
+        position = self._position()
+        limit_s = self._hang_s
+        if waits_for_others(position.stack):
+            limit_s *= WAITING_FACTOR
+        if time.monotonic() - progress_at >= limit_s:
+            self.fail(f"it hangs{position.at_line}: no progress for {self._hang_s:g} s")
 
-    def _where(self) -> tuple[str, str]:
-        """The main thread's stack, as faulthandler writes it; and " at train.py:48", the user's own line, or ""."""
-        lines = []
-        with self._changed:  # `_leave` takes it: nobody holds the function's frames when it is over
+    def _position(self) -> _Position:
+        """Return where the main thread is now."""
+        calls = []
+        # `_leave` takes the same lock, so nobody holds the function's frames once it has ended.
+        with self._changed:
             frame = _main_frame()
             while frame is not None:
-                lines.append((frame.f_code.co_filename, str(frame.f_lineno), frame.f_code.co_name))
+                calls.append((frame.f_code.co_filename, str(frame.f_lineno), frame.f_code.co_name))
                 frame = frame.f_back
-        where = own_line([(file, line) for file, line, _ in lines])
-        stack = "\n".join(f'  File "{file}", line {line} in {name}' for file, line, name in lines)
-        return stack, f" at {where}" if where else ""
+        where = own_line([(file, line) for file, line, _ in calls])
+        stack = "\n".join(f'  File "{file}", line {line} in {name}' for file, line, name in calls)
+        return _Position(stack, f" at {where}" if where else "")
 
-    def _end(self) -> None:
-        begun = time.monotonic()
+    def _end_function(self) -> None:
+        """Cut and signal until the function has ended. Cut more the longer that takes."""
+        began_at = time.monotonic()
         with self._atomic:
             if not self._must_end():
                 return
-            self._handled = handled_error()
-        _log.info("ended%s: %s", self._where()[1], self._why)
+            self._handled_before_end = handled_error()
+        _log.info("ended%s: %s", self._position().at_line, self._end_reason)
         while True:
             with self._atomic:
                 if not self._must_end():
                     return
-                waits = not self._cleans_up(handled_error())
-                took_s = time.monotonic() - begun
-                self.cut(
-                    meeting=waits and took_s > AGAIN_S / 2, all_new=waits and took_s > CUT_ALL_S
+                is_stuck = not self._is_cleaning_up(handled_error())
+                took_s = time.monotonic() - began_at
+                self._cut(
+                    stores_too=is_stuck and took_s > CUT_STORES_AFTER_S,
+                    all_new=is_stuck and took_s > CUT_ALL_AFTER_S,
                 )
                 signal.pthread_kill(threading.main_thread().ident or 0, SIGNAL)
             with self._changed:
-                self._changed.wait_for(lambda: not self._must_end(), AGAIN_S)
+                self._changed.wait_for(lambda: not self._must_end(), REPEAT_S)
 
 
-_running: list[Interrupter] = []  # one at most
+# This holds the interrupter that is in use, if there is one.
+_active: list[Interrupter] = []
 
 
 def fail_function(why: str) -> bool:
-    """End the restartable function of this process, and let it be called again. False where none runs. Any thread."""
-    return any(interrupter.fail(why) for interrupter in _running)
+    """End this process's restartable function, so that it is called again.
+
+    Return False if none is running. Any thread may call this.
+    """
+    return any(interrupter.fail(why) for interrupter in _active)
 
 
 def at_early_end(end: Callable[[BaseException], object]) -> None:
-    """Call `end` when the restartable function that runs here has ended without a result. Main thread."""
-    for interrupter in _running:
-        interrupter.ends.append(end)
+    """Have `end` called if the running restartable function ends without a result.
+
+    Only the main thread may call this.
+    """
+    for interrupter in _active:
+        interrupter.early_end_callbacks.append(end)
 
 
-def _imports() -> bool:
-    """Whether the function imports a module: a package that is left half there fails in each later attempt.
+def _is_importing() -> bool:
+    """Return whether the function is in the middle of an import.
 
-    torch imports its compiler only when the first optimizer is made, for one.
+    A package that is left half imported would fail in every later attempt. Imports can come late:
+    torch imports its compiler only when the first optimizer is made, for example.
     """
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code is not Interrupter.call.__code__:
@@ -370,19 +411,18 @@ def _imports() -> bool:
 
 
 def _end_process_after(limit_s: float) -> None:
-    """With its stacks in the log, unless it is called again before, or cancelled. No thread needs the GIL for that."""
+    """Have faulthandler write all stacks to the log and end the process. That needs no GIL.
+
+    A later call replaces the deadline, and `cancel_dump_traceback_later` removes it.
+    """
     faulthandler.dump_traceback_later(limit_s, exit=True, file=2)
 
 
-def _be_watched() -> None:
-    """From now on: the wait for others was no hang."""
+def _let_agent_watch_again() -> None:
+    """Let the agent watch for hangs from now on. The wait for other ranks until now was no hang."""
     here.say_over(False)
     if here.words[W_BEAT]:
         here.words[W_BEAT] = time.monotonic_ns()
-
-
-def _is_to(ports: set[int]) -> Callable[[Ends], bool]:
-    return lambda ends: ends.remote is not None and ends.remote[1] in ports
 
 
 def _main_frame() -> FrameType | None:

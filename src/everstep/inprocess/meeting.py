@@ -1,7 +1,10 @@
-"""Where the ranks of a restartable function meet: a process that rank 0 starts, until the last of them leaves.
+"""Connects the ranks of a restartable function to a server that begins and ends its attempts.
 
-It has no torch, since it is this file alone: rank 0 may die or hang, and the others go on. A rank proves that it knows
-the secret (peer_auth.py), and from then on each side sends one JSON object a line (core/restarts/attempts.py).
+Rank 0 starts the server, which runs until the last rank has left. The server is a process of its
+own, so the others can go on when rank 0 dies or hangs. It runs this file alone, without torch.
+
+A rank first proves that it knows the secret (net/peer_auth.py). From then on each side sends one
+JSON object a line. core/restarts/attempts.py has the messages and the rules.
 """
 
 import contextlib
@@ -25,14 +28,22 @@ from everstep.settings.config import GroupSettings, is_loopback, job_token
 from everstep.settings.worker_environment import master_address
 
 PURPOSE = "restartable"
-FIRST_WITHIN_S = 60.0  # the rank that has started the server connects at once
+# The server ends if no rank has connected after so long. The rank that starts it connects at once.
+FIRST_WITHIN_S = 60.0
 LINE_BYTES_MAX = 1 << 16
+_BACKLOG = 4096
+_LOOK_S = 1.0
 
 Hear = Callable[[ToRank], None]
 
+# This numbers the calls of restartable functions. It is the same on every rank.
+_calls = itertools.count()
+# These are the servers that this process has started. Each ends by itself, and is reaped later.
+_servers: list["subprocess.Popen[bytes]"] = []
+
 
 class OneRank:
-    """The meeting of a world of one: no server, no connection. `hear` is called within `send`."""
+    """Stands in for the server in a world of one rank. It calls `hear` within `send`."""
 
     host = "127.0.0.1"
 
@@ -49,7 +60,7 @@ class OneRank:
 
 
 class Link:
-    """To the server. `hear` is called on the link's own thread."""
+    """A rank's connection to the server. It calls `hear` on a thread of its own."""
 
     def __init__(self, sock: socket.socket, host: str, hear: Hear) -> None:
         self.host = host
@@ -61,7 +72,8 @@ class Link:
         self._thread.start()
 
     def send(self, message: FromRank) -> None:
-        with contextlib.suppress(OSError):  # the listening thread says so
+        # The listening thread reports a lost connection.
+        with contextlib.suppress(OSError):
             self._sock.sendall(msgspec.json.encode(message) + b"\n")
 
     def close(self) -> None:
@@ -77,23 +89,26 @@ class Link:
         self._hear(Over("this rank has lost its connection to the others"))
 
 
-Meeting = OneRank | Link  # `host`: where the other ranks reach this process
+# Both have `host`, the address at which the other ranks reach this process.
+Meeting = OneRank | Link
 
 
 def meet(group: GroupSettings, terms: Terms, hear: Hear) -> tuple[Meeting, object]:
-    """This rank's connection to all others, and what must be kept until the first attempt begins.
+    """Connect this rank to the server, which rank 0 starts.
 
-    Raises OSError, and torch's errors, where ranks do not come in time.
+    Return the connection, and the launcher's store, which the caller must keep until the first
+    attempt begins. Raise OSError or one of torch's errors if ranks do not come in time.
     """
     if group.size == 1:
         return OneRank(hear), None
-    from torch.distributed import rendezvous  # type: ignore[attr-defined]  # torch's stubs do not export it
+    # The server's process must not import torch. torch's stubs do not export this name.
+    from torch.distributed import rendezvous  # type: ignore[attr-defined]
 
     store, _, _ = next(rendezvous("env://", timeout=timedelta(seconds=terms.join_timeout_s)))
     deadline = time.monotonic() + terms.join_timeout_s
     address = master_address()
     key = f"everstep/restartable/{next(_calls)}"
-    # it is there where rank 0's process was started again
+    # If rank 0's process has been started again, the key and the server are there already.
     if group.rank == 0 and not store.check([key]):
         store.set(key, json.dumps(_start_server(address, terms)))
     port, nonce = json.loads(store.get(key))
@@ -101,21 +116,27 @@ def meet(group: GroupSettings, terms: Terms, hear: Hear) -> tuple[Meeting, objec
     sock = complete(Call((address, port), badge), deadline)
     sock.setblocking(True)
     tune(sock)
-    own, servers = sock.getsockname()[0], sock.getpeername()[0]
-    return Link(sock, address if own == servers else own, hear), store
+    own_host = sock.getsockname()[0]
+    is_on_servers_host = own_host == sock.getpeername()[0]
+    return Link(sock, address if is_on_servers_host else own_host, hear), store
 
 
 def _start_server(address: str, terms: Terms) -> tuple[int, str]:
-    """Its port, and a nonce without which nobody is let in; nor without the job token, where there is one."""
+    """Start the server's process, and return its port and a nonce.
+
+    The server lets in only callers that know the nonce, and the job token if there is one.
+    """
     nonce = secrets.token_hex(16)
     with listen(address) as listener:
         server = subprocess.Popen(
             [sys.executable, "-m", "everstep.inprocess.meeting", str(listener.fileno())],
             stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,  # an agent waits for the end of its workers' output
+            # The server must not inherit this rank's output, since the agent waits for its end.
+            stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             pass_fds=[listener.fileno()],
-            start_new_session=True,  # it outlives this rank, and Ctrl-C
+            # The server outlives this rank, and Ctrl-C does not reach it.
+            start_new_session=True,
         )
         assert server.stdin is not None
         with server.stdin as stdin:
@@ -128,53 +149,58 @@ def _secret(nonce: str) -> bytes:
     return nonce.encode() + (job_token() or b"")
 
 
-_calls = itertools.count()  # of restartable functions: the same on every rank
-# of this process. Each ends by itself, and is to be reaped then
-_servers: list["subprocess.Popen[bytes]"] = []
-
-
 def listen(address: str) -> socket.socket:
-    """On a free port: on loopback where this `address` of ours is, else on all interfaces, as torch's stores."""
+    """Listen on a free port, for ranks that reach this host at `address`.
+
+    If that is a loopback address, listen there alone. Otherwise listen on all interfaces, as
+    torch's stores do.
+    """
     if is_loopback(address):
-        return socket.create_server(
-            (address, 0), family=socket.getaddrinfo(address, 0)[0][0], backlog=4096
-        )
+        family = socket.getaddrinfo(address, 0)[0][0]
+        return socket.create_server((address, 0), family=family, backlog=_BACKLOG)
     if socket.has_dualstack_ipv6():
         return socket.create_server(
-            ("", 0), family=socket.AF_INET6, dualstack_ipv6=True, backlog=4096
+            ("", 0), family=socket.AF_INET6, dualstack_ipv6=True, backlog=_BACKLOG
         )
-    return socket.create_server(("", 0), backlog=4096)
+    return socket.create_server(("", 0), backlog=_BACKLOG)
 
 
 # ---- in the server's process
 
 
 class _Server:
+    """Passes the ranks' messages to the rules of attempts.py, and sends out their answers."""
+
     def __init__(self, listener: socket.socket, terms: Terms, secret: str) -> None:
         self._gate = Gate(
             listener, Badge(secret=bytes.fromhex(secret), purpose=PURPOSE), bytes.isdigit
         )
         self._attempts = Attempts(terms, time.monotonic())
         self._ranks: dict[int, socket.socket] = {}
-        self._heard: dict[int, bytes] = {}  # of each, the beginning of a line
+        # For each rank that has ever connected, this holds the beginning of its next line.
+        self._heard: dict[int, bytes] = {}
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._gate, selectors.EVENT_READ)
 
     def serve(self) -> None:
         began_at = time.monotonic()
         while self._ranks or (not self._heard and time.monotonic() < began_at + FIRST_WITHIN_S):
-            deadline, gate_s = self._attempts.next_deadline(), self._gate.next_s()
-            waits = [1.0, *([gate_s] if gate_s is not None else [])]
-            waits += [max(0.0, deadline - time.monotonic())] if deadline is not None else []
+            waits = [_LOOK_S]
+            if (gate_s := self._gate.next_s()) is not None:
+                waits.append(gate_s)
+            if (deadline := self._attempts.next_deadline()) is not None:
+                waits.append(max(0.0, deadline - time.monotonic()))
             for key, _ in self._selector.select(min(waits)):
                 if key.data is not None and self._ranks.get(key.data) is key.fileobj:
                     self._hear(key.data)
             for sock, about in self._gate.admit():
-                # its process was started again, before the end of the old one was seen
-                self._lose(int(about))
+                rank = int(about)
+                # The rank's process may have been started again before its end was seen here.
+                self._lose(rank)
                 tune(sock)
-                self._ranks[int(about)], self._heard[int(about)] = sock, b""
-                self._selector.register(sock, selectors.EVENT_READ, int(about))
+                self._ranks[rank] = sock
+                self._heard[rank] = b""
+                self._selector.register(sock, selectors.EVENT_READ, rank)
             now = time.monotonic()
             self._send(self._attempts.tick(now))
             for rank in self._attempts.late(now):
@@ -206,11 +232,12 @@ class _Server:
 
     def _send(self, messages: list[Send]) -> None:
         for rank, message in messages:
-            with contextlib.suppress(KeyError, OSError):  # it has gone, which is heard soon
+            # If the rank has gone, the end of its connection is read soon.
+            with contextlib.suppress(KeyError, OSError):
                 self._ranks[rank].send(msgspec.json.encode(message) + b"\n")
 
 
 if __name__ == "__main__":
-    # not an argument: others read those
-    _said = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[Terms, str])
-    _Server(socket.socket(fileno=int(sys.argv[1])), *_said).serve()
+    # The secret comes through stdin, because other users can read a process's arguments.
+    _terms, _hex_secret = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[Terms, str])
+    _Server(socket.socket(fileno=int(sys.argv[1])), _terms, _hex_secret).serve()

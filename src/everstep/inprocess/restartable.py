@@ -1,7 +1,8 @@
-"""`everstep.restartable`: a training function that is called again, in the same processes, when it fails on any rank.
+"""`everstep.restartable` calls a training function again when it fails on any rank.
 
-The idea is that of `inprocess.Wrapper` in NVIDIA's resiliency extension. attempts.py has the rules by which ranks
-begin and end together, interrupt.py how a function is ended.
+The processes stay the same. The idea is that of `inprocess.Wrapper` in NVIDIA's resiliency
+extension. core/restarts/attempts.py has the rules by which ranks begin and end together, and
+interrupt.py ends a function. In this folder an *attempt* is one call of the function on all ranks.
 """
 
 import contextlib
@@ -21,7 +22,9 @@ from typing import TypeVar, cast
 
 import torch
 import torch.distributed as dist
-from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]  # torch's stubs do not export them
+
+# torch's stubs do not export these.
+from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]
 
 from everstep.collectives import torch_private
 from everstep.core.hangs.stacks import OURS, own_line
@@ -40,7 +43,9 @@ from everstep.core.restarts.attempts import (
 )
 from everstep.core.types import host_and_port, joined
 from everstep.errors import ConfigError, NotRestarted
-from everstep.inprocess.interrupt import CONNECT_S, Interrupted, Interrupter
+from everstep.inprocess import leftovers
+from everstep.inprocess.connections import CONNECT_S
+from everstep.inprocess.interrupt import Interrupted, Interrupter
 from everstep.inprocess.meeting import Meeting, listen, meet
 from everstep.monitor.beats import here
 from everstep.monitor.error_file import is_failure
@@ -51,10 +56,12 @@ _log = logging.getLogger("everstep.restartable")
 _Result = TypeVar("_Result")
 _Message = TypeVar("_Message")
 
+# This is the rank of a process that takes no part in an attempt.
 SPARE = -1
-OBJECTS_MAX = 10_000  # as many take some milliseconds to look through
-GROUPS_MAX = 1_000_000  # that an attempt makes
-# the server gives a rank so much longer than the rank itself, which says more of its end
+# Each attempt has so many numbers for the process groups that it makes.
+GROUPS_MAX = 1_000_000
+# The server gives a rank so much longer to end its function than the rank gives itself. The rank's
+# own limit should strike first, because it says more about the cause.
 LATE_S = 5.0
 
 
@@ -62,9 +69,14 @@ LATE_S = 5.0
 class Attempt:
     """One call of a restartable function on this rank.
 
-    number: 0 for the first. rank, world_size: as in RANK and WORLD_SIZE; a spare has rank -1, and does not call the
-    function. first_rank: the rank that this process was started with. why: what ended the last attempt.
-    error: what this rank's function has raised, for `finalize` and `health_check`.
+    - `number` counts the attempts from 0.
+    - `rank` and `world_size` are the values of RANK and WORLD_SIZE. A spare has rank -1, and does
+      not call the function.
+    - `first_rank` is the rank that this process was started with.
+    - `why` says what ended the last attempt.
+    - `error` is what this rank's function has raised. It is set for `finalize` and `health_check`.
+    - `with attempt.atomic():` keeps the function from being ended within the block, so that a file
+      is written whole, for example.
     """
 
     number: int = 0
@@ -76,7 +88,6 @@ class Attempt:
     atomic: Callable[[], contextlib.AbstractContextManager[None]] = dataclasses.field(
         default=contextlib.nullcontext, repr=False
     )
-    """`with attempt.atomic():` the function is not ended within this block: a file is written whole, say."""
 
 
 Hook = Callable[[Attempt], object]
@@ -87,30 +98,35 @@ def _nothing(_: Attempt) -> None:
 
 
 @dataclasses.dataclass(frozen=True)
-class restartable:  # noqa: N801  # it is used as a function
-    """`@restartable()`: call the function again, on every rank, when it raises or hangs on one, or a rank is lost.
+class restartable:  # noqa: N801  # used like a function
+    """`@restartable()` calls the function again on every rank when it fails on one.
 
-    Imports, compiled code and whatever was made before the call stay. Every rank calls the function, on the main thread
-    and without a process group: each attempt makes its own, by a plain `init_process_group`. A parameter named
+    It fails when it raises or hangs, or when a rank is lost. Imports, compiled code and whatever
+    was made before the call stay. Every rank calls the function on the main thread, and without a
+    process group: each attempt makes its own by a plain `init_process_group`. A parameter named
     `attempt` gets the `Attempt`. When all ranks have returned, each returns its own result.
 
-    When no restart is left, the rank that failed raises what its function has raised, the others NotRestarted.
-    KeyboardInterrupt, SystemExit, ConfigError and NotRestarted are no reasons to try again: that rank leaves, and the
-    others go on without it.
+    When no restart is left, the rank that failed raises what its function has raised, and the
+    others raise NotRestarted. KeyboardInterrupt, SystemExit, ConfigError and NotRestarted are no
+    reasons to try again: that rank leaves, and the others go on without it.
 
-    - `max_restarts`: attempts after the first; None: any number. `min_ranks`: an attempt waits for so many ranks.
-    - `hang_timeout_s`: how long the function may go without a heartbeat (`everstep.heartbeat()`), if it sends some,
-      else without returning from one call; None: for ever.
-    - `end_timeout_s`: how long a function that is told to end may clean up, and what follows it may take; then its
-      process ends instead. `join_timeout_s`: how long ranks wait for each other.
+    - `max_restarts`: how many attempts may follow the first. None means any number.
+    - `min_ranks`: an attempt waits for so many ranks.
+    - `hang_timeout_s`: how long the function may go without a heartbeat (`everstep.heartbeat()`).
+      If it sends none, this is how long a single call within it may take. None means for ever.
+    - `end_timeout_s`: how long a function that is told to end may clean up, and how long the work
+      after that may take. If either takes longer, the process ends.
+    - `join_timeout_s`: how long ranks wait for each other.
+    - `rank_assignment`: a function that gets the ranks that are here, by the numbers that they were
+      started with. It returns those that take part, in their new order, and must return the same on
+      every rank. The others are spares.
 
-    Hooks get the `Attempt`.
+    These hooks get the `Attempt`:
 
-    - `initialize`: before each call of the function. `completion`: after the last one.
-    - `abort`: as soon as the function is to end, mostly on another thread: let it return.
-    - `finalize`: after a call that has failed. `health_check`: after that; if it raises, this rank leaves.
-    - `rank_assignment`: gets the ranks that are here, by the numbers that they were started with, and returns those
-      that take part, in their new order; the same on every rank. The others are spares.
+    - `initialize` runs before each call of the function, and `completion` after the last one.
+    - `abort` runs as soon as the function is to end, mostly on another thread. It must return.
+    - `finalize` runs after a call that has failed.
+    - `health_check` runs after `finalize`. If it raises, this rank leaves.
     """
 
     max_restarts: int | None = 10
@@ -138,17 +154,17 @@ class restartable:  # noqa: N801  # it is used as a function
             check_duration("hang_timeout_s", self.hang_timeout_s)
 
     def __call__(self, function: Callable[..., _Result]) -> Callable[..., _Result]:
-        names = [*inspect.signature(function).parameters]
-        place = names.index("attempt") if "attempt" in names else None
+        names = list(inspect.signature(function).parameters)
+        position = names.index("attempt") if "attempt" in names else None
 
         @functools.wraps(function)
         def call(*args: object, **kwargs: object) -> _Result:
             def once(attempt: Attempt) -> _Result:
-                if place is None:
+                if position is None:
                     return function(*args, **kwargs)
-                if len(args) < place:
+                if len(args) < position:
                     return function(*args, **kwargs, attempt=attempt)
-                return function(*args[:place], attempt, *args[place:], **kwargs)
+                return function(*args[:position], attempt, *args[position:], **kwargs)
 
             return cast(_Result, _Run(self, once).run())
 
@@ -156,7 +172,10 @@ class restartable:  # noqa: N801  # it is used as a function
 
 
 class _Run:
-    """One call of a restartable function, with all its attempts. `_hear` and `_call_abort` are for any thread."""
+    """One call of a restartable function, with all its attempts.
+
+    It belongs to the main thread. Only `_send`, `_hear` and `_call_abort` also run on others.
+    """
 
     def __init__(self, options: restartable, function: Callable[[Attempt], object]) -> None:
         self._options = options
@@ -165,13 +184,21 @@ class _Run:
         self._attempt = Attempt(first_rank=self._group.rank)
         self._inbox: queue.SimpleQueue[ToRank] = queue.SimpleQueue()
         self._meeting: Meeting | None = None
+
+        # The process groups of the attempts meet at this store. Before the first attempt, the field
+        # keeps the launcher's store alive.
         self._store: object = None
-        self._store_at = ("", 0)  # for the process groups of the attempts
+        self._store_at = ("", 0)
         self._hosts_store = False
-        self._groups_met = 0  # made in this attempt with our store: the same on all ranks
-        self._error: BaseException | None = None  # of this rank's function, in the last attempt
+        # This counts the attempt's `init_process_group` calls that have used the store. It is the
+        # same on all ranks.
+        self._store_uses = 0
+
+        # These say what this rank's function raised in the last attempt, and when that ended.
+        self._error: BaseException | None = None
         self._ended_at = 0.0
-        self._threads = set(threading.enumerate())
+        # No warning names these threads: they were there before the call, or have been named once.
+        self._known_threads = set(threading.enumerate())
         self._interrupter = Interrupter(
             hang_s=options.hang_timeout_s,
             limit_s=options.end_timeout_s,
@@ -180,10 +207,11 @@ class _Run:
         )
 
     def run(self) -> object:
-        """None on a rank that is a spare in the last attempt."""
+        """Return the function's result, or None if this rank is a spare in the last attempt."""
         if dist.is_initialized():
             raise ConfigError(
-                "a restartable function makes its own process groups: call it before init_process_group"
+                "a restartable function makes its own process groups: "
+                "call it before init_process_group"
             )
         options = self._options
         terms = Terms(
@@ -197,11 +225,12 @@ class _Run:
             self._meeting, self._store = meet(self._group, terms, self._hear)
             stack.enter_context(contextlib.closing(self._meeting))
             stack.enter_context(restored_rank())
-            stack.enter_context(torch_private.meets_by(self._meet))
+            stack.enter_context(torch_private.meets_by(self._store_for_process_group))
+            # The collections between attempts need not look through what exists already.
             stack.callback(gc.unfreeze)
             gc.freeze()
             while True:
-                is_over, result = self._try()
+                is_over, result = self._make_attempt()
                 if is_over:
                     return result
                 try:
@@ -210,48 +239,49 @@ class _Run:
                     self._show_error(logging.ERROR)
                     raise
 
-    def _try(self) -> tuple[bool, object]:
-        """One attempt: whether it was the last, and what the function has returned."""
+    def _make_attempt(self) -> tuple[bool, object]:
+        """Make one attempt. Return whether it was the last, and what the function has returned."""
         self._send(Ready())
         begin = self._receive(Begin)
-        self._explain(begin)
-        result, leaves, self._error = None, None, None
+        self._explain_restart(begin)
+        self._error = None
+        result = None
+        clean_exit = None
         try:
             result = self._interrupter.call(functools.partial(self._take_part, begin))
         except Interrupted:
             return False, None
-        except (
-            BaseException
-        ) as error:  # boundary: what is no failure of the attempt is raised again
-            if not isinstance(error, SystemExit) or is_failure(error):
+        except BaseException as error:
+            # This is the boundary to the script's code. `sys.exit(0)` counts as a return, and is
+            # raised again when all ranks have finished.
+            if is_failure(error):
                 self._send(Failed(_described(error)))
-                if isinstance(error, ConfigError | NotRestarted) or not isinstance(
-                    error, Exception
-                ):
+                if not _is_worth_a_restart(error):
                     raise
                 self._error = error
                 return False, None
-            leaves = error
+            clean_exit = error
         self._send(Finished())
         if isinstance(self._receive(Over, End), End):
             return False, None
         self._options.completion(self._attempt)
-        if leaves is not None:
-            raise leaves
+        if clean_exit is not None:
+            raise clean_exit
         return True, result
 
-    def _explain(self, begin: Begin) -> None:
-        """Say why there is another attempt, or raise why there is none."""
+    def _explain_restart(self, begin: Begin) -> None:
+        """Log why there is another attempt, or raise if no restart is left."""
         if not begin.attempt:
             return
-        limit, ranks = self._options.max_restarts, self._group.size
+        limit = self._options.max_restarts
+        ranks = self._group.size
         cause = f"rank {begin.culprit}: {begin.why}" if ranks > 1 else begin.why
         is_culprit = begin.culprit == self._group.rank
         if limit is not None and begin.attempt > limit:
             if is_culprit and self._error is not None:
                 raise self._error
             raise NotRestarted(f"no restart is left of {limit}; {cause}") from self._error
-        # the others' are consequences
+        # The errors of the other ranks are only consequences of the culprit's.
         self._show_error(logging.ERROR if is_culprit else logging.DEBUG)
         _log.log(
             logging.WARNING if self._group.rank == begin.ranks[0] else logging.INFO,
@@ -269,19 +299,23 @@ class _Run:
             _log.log(level, "attempt %d failed here", self._attempt.number, exc_info=exc_info)
 
     def _take_part(self, begin: Begin) -> object:
-        options, me = self._options, self._group.rank
+        """Set up this rank's place in the attempt, and call the function unless it is a spare."""
+        options = self._options
+        first_rank = self._group.rank
         order = tuple(options.rank_assignment(begin.ranks))
-        if not order or len({*order}) < len(order) or not {*order} <= {*begin.ranks}:
+        has_repeats = len(set(order)) < len(order)
+        if not order or has_repeats or not set(order) <= set(begin.ranks):
             raise ConfigError(
-                f"rank_assignment must return some of the ranks {begin.ranks}, each once; not {order}"
+                f"rank_assignment must return some of the ranks {begin.ranks}, each once; "
+                f"not {order}"
             )
-        rank = order.index(me) if me in order else SPARE
+        rank = order.index(first_rank) if first_rank in order else SPARE
         self._find_store(rank, len(order))
         self._attempt = Attempt(
             number=begin.attempt,
             rank=rank,
             world_size=len(order),
-            first_rank=me,
+            first_rank=first_rank,
             why=begin.why,
             atomic=self._interrupter.atomic,
         )
@@ -293,87 +327,99 @@ class _Run:
         return self._function(self._attempt)
 
     def _find_store(self, rank: int, world_size: int) -> None:
-        """That of the last attempt, if its host is there: each new connection asks the DNS for names, one by one."""
+        """Host the store of this attempt on rank 0, and connect the other ranks to it.
+
+        The last attempt's store is kept if its host is still there. For each new connection torch
+        asks the DNS for names, one connection after the other.
+        """
         if rank == 0:
             if not self._hosts_store or not _answers(self._store):
-                assert self._meeting is not None
-                self._store = None
-                listener = listen(self._meeting.host)
-                self._store_at = self._meeting.host, listener.getsockname()[1]
-                fd = listener.detach()
-                self._store = TCPStore(
-                    *self._store_at, is_master=True, wait_for_workers=False, master_listen_fd=fd
-                )
-                self._hosts_store = True
+                self._host_store()
             self._send(StoreAt(joined(self._store_at)))
         store_at = host_and_port(self._receive(StoreAt).address)
-        # One whose host may be lost is not asked. A spare connects when it takes part.
+        # A store at another address is not asked whether it answers, since its host may be lost. A
+        # spare connects only when it takes part.
         if rank > 0 and (store_at != self._store_at or not _answers(self._store)):
-            self._store, self._hosts_store = None, False
+            self._store = None
+            self._hosts_store = False
             self._store = TCPStore(
                 *store_at, wait_for_workers=False, timeout=timedelta(seconds=CONNECT_S)
             )
             self._store_at = store_at
-        self._interrupter.store_port = self._store_at[1]
-        self._interrupter.world_size = world_size
-        self._groups_met = 0
+        self._interrupter.connections.store_port = self._store_at[1]
+        self._interrupter.connections.world_size = world_size
+        self._store_uses = 0
 
-    def _meet(self) -> tuple[torch_private.Store, int, int]:
-        """For `init_process_group`. The function may call it again after `destroy_process_group`."""
+    def _host_store(self) -> None:
+        assert self._meeting is not None
+        self._store = None
+        listener = listen(self._meeting.host)
+        self._store_at = (self._meeting.host, listener.getsockname()[1])
+        fd = listener.detach()
+        self._store = TCPStore(
+            *self._store_at, is_master=True, wait_for_workers=False, master_listen_fd=fd
+        )
+        self._hosts_store = True
+
+    def _store_for_process_group(self) -> tuple[torch_private.Store, int, int]:
+        """Return the store, the rank and the world size for the script's `init_process_group`.
+
+        Each call gets keys of its own, because the function may make another group after
+        `destroy_process_group`.
+        """
         assert isinstance(self._store, TCPStore)
-        prefix = f"{self._attempt.number}/{self._groups_met}"
-        self._groups_met += 1
+        prefix = f"{self._attempt.number}/{self._store_uses}"
+        self._store_uses += 1
         return PrefixStore(prefix, self._store), self._attempt.rank, self._attempt.world_size
 
     def _clean_up(self) -> None:
-        """Nothing of the attempt is left in this process, but what the script has kept on purpose."""
+        """Remove all of the attempt from this process, except what the script keeps on purpose."""
         self._ended_at = time.monotonic()
         self._interrupter.settle()
-        while self._interrupter.ends:
-            self._interrupter.ends.pop()(self._error or Interrupted("its function has ended"))
-        here.end_all()  # sections that were not closed by a `with`
+        callbacks = self._interrupter.early_end_callbacks
+        while callbacks:
+            callbacks.pop()(self._error or Interrupted("its function has ended"))
+        # Close the monitor's sections that no `with` has closed.
+        here.end_all()
         groups = torch_private.destroy_process_groups()
-        error = self._error
-        while error is not None:  # its frames hold the model, and what refers to the process groups
-            traceback.clear_frames(error.__traceback__)
-            error = error.__cause__ or error.__context__
+        leftovers.clear_frames(self._error)
         attempt = dataclasses.replace(self._attempt, error=self._error)
         self._options.finalize(attempt)
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-            torch.cuda.synchronize()  # raises where the GPU is of no more use to this process
-        _collect_garbage()
-        has_own_store = bool(groups) and not self._groups_met
-        # Not a daemon: it must not be at that when the interpreter ends.
-        freeing = threading.Thread(target=groups.clear, name="everstep-restartable-groups")
-        freeing.start()
-        # the next attempt's would be at the same port, and must not be taken for this one
-        if has_own_store:
-            freeing.join()
-        # A thread of torch's that has run Python once is listed for ever.
-        users = [
-            thread
-            for thread in threading.enumerate()
-            if not isinstance(thread, threading._DummyThread)
-        ]
-        left = [
-            it for it in users if it not in self._threads and not it.name.startswith("everstep-")
-        ]
-        if left:
-            self._threads.update(left)
-            _log.warning(
-                "threads of attempt %d still run: %s",
-                attempt.number,
-                ", ".join(t.name for t in left),
-            )
+            # This raises if the GPU is of no more use to this process.
+            torch.cuda.synchronize()
+        leftovers.collect_garbage()
+        self._free(groups)
+        self._warn_of_threads()
         self._options.health_check(attempt)
         self._interrupter.finish()
+
+    def _free(self, groups: list[object]) -> None:
+        """Free the process groups on another thread, because that takes Gloo a while."""
+        used_scripts_store = bool(groups) and not self._store_uses
+        # The thread is no daemon, because it must not be at work when the interpreter ends.
+        freeing = threading.Thread(target=groups.clear, name="everstep-restartable-groups")
+        freeing.start()
+        # The script's next store will have the same port, and no rank may reach the old one there.
+        if used_scripts_store:
+            freeing.join()
+
+    def _warn_of_threads(self) -> None:
+        """Name the threads that the function has started and left running."""
+        new = [
+            thread for thread in leftovers.scripts_threads() if thread not in self._known_threads
+        ]
+        if new:
+            self._known_threads.update(new)
+            names = ", ".join(thread.name for thread in new)
+            _log.warning("threads of attempt %d still run: %s", self._attempt.number, names)
 
     def _send(self, message: FromRank) -> None:
         assert self._meeting is not None
         self._meeting.send(message)
 
     def _hear(self, message: ToRank) -> None:
-        """On the link's thread."""
+        """Take a message from the server. This runs on the link's thread."""
         if isinstance(message, Begin):
             self._interrupter.renew()
         elif isinstance(message, End | Over) and message.why:
@@ -381,7 +427,7 @@ class _Run:
         self._inbox.put(message)
 
     def _receive(self, *kinds: type[_Message]) -> _Message:
-        """The next of these; what was meant for the attempt before is passed over."""
+        """Return the next message of these kinds. Others were meant for the attempt before."""
         while True:
             message = self._inbox.get()
             if isinstance(message, Over) and message.why:
@@ -392,33 +438,25 @@ class _Run:
     def _call_abort(self) -> None:
         try:
             self._options.abort(self._attempt)
-        except Exception:  # boundary: the user's code; the function is ended all the same
+        except Exception:
+            # This is the boundary to the script's hook. The function is ended all the same.
             _log.exception("the abort hook has failed")
 
 
+def _is_worth_a_restart(error: BaseException) -> bool:
+    return isinstance(error, Exception) and not isinstance(error, ConfigError | NotRestarted)
+
+
 def _answers(store: object) -> bool:
-    """Not one that the interrupter has cut off."""
+    """Return whether the store still works. The interrupter may have cut its connection."""
     try:
         return isinstance(store, TCPStore) and store.check([]) is not None
-    except RuntimeError:  # torch's DistNetworkError among them
+    except RuntimeError:  # includes torch's DistNetworkError
         return False
 
 
-def _collect_garbage() -> None:
-    """A full collection takes 0.1 s with torch's modules, 0.2 s with its compiler's: later ones leave these out.
-
-    Not where something keeps a tensor: both may be garbage of the next attempt, and have to be found then. Only a model
-    from outside keeps its gradients, and is no object of this attempt.
-    """
-    gc.collect()
-    if len(gc.get_objects()) > OBJECTS_MAX:
-        tensors = [thing for thing in gc.get_objects() if issubclass(type(thing), torch.Tensor)]
-        if len(gc.get_referrers(*tensors)) <= 1:  # the list itself
-            gc.freeze()
-
-
 def _own_traceback(error: BaseException) -> TracebackType | None:
-    """From the script's function on."""
+    """Return the error's traceback without Everstep's frames above the script's function."""
     trace = error.__traceback__
     while (
         trace is not None
@@ -430,6 +468,8 @@ def _own_traceback(error: BaseException) -> TracebackType | None:
 
 
 def _described(error: BaseException) -> str:
+    """Return the error's type, its text and the script's line, for the other ranks."""
     frames = reversed(traceback.extract_tb(error.__traceback__))
     where = own_line([(frame.filename, str(frame.lineno)) for frame in frames])
-    return f"{type(error).__name__}: {error}"[:WHY_CHARS_MAX] + (f" at {where}" if where else "")
+    text = f"{type(error).__name__}: {error}"[:WHY_CHARS_MAX]
+    return f"{text} at {where}" if where else text

@@ -1,0 +1,115 @@
+"""Cuts the connections on which a restartable function waits, so that its waits fail.
+
+A collective does not hear signals, and neither does torch's wait at a store. Both fail by
+themselves once their sockets are shut down. interrupt.py decides when that happens.
+"""
+
+import logging
+import socket
+from collections.abc import Callable, Iterable
+
+from everstep.collectives import torch_private
+from everstep.collectives.gloo_epoll import watched_by_gloo
+from everstep.collectives.sockets import (
+    Ends,
+    OpenSocket,
+    ends_of,
+    find_sockets,
+    knock,
+    open_sockets,
+    sever,
+)
+from everstep.core.types import Address
+
+# This is how long it may take to connect to a store.
+CONNECT_S = 5.0
+
+_log = logging.getLogger("everstep.restartable")
+
+
+class Connections:
+    """The sockets of this process during one call of the function. One thread uses it at a time."""
+
+    def __init__(self) -> None:
+        # These describe the store through which the ranks of this attempt find each other.
+        self.store_port = 0
+        self.world_size = 1
+
+        self._open_before_call: set[OpenSocket] = set()
+        # Duplicates keep severed connections open until the next call, because a peer that has not
+        # left its function yet may still send into them. If they were closed, the peer's Gloo could
+        # lose track of that send, and wait for its end for ever.
+        self._duplicates: list[socket.socket] = []
+        # Sockets are remembered by inode, since a duplicate is the same connection.
+        self._severed_inodes: set[int] = set()
+        self._knocked_inodes: set[int] = set()
+        # These severed connections belong to stores that the script made before the call. The next
+        # call needs them again.
+        self._stores_to_reconnect: dict[OpenSocket, Address] = {}
+
+    def note_open_sockets(self) -> None:
+        """Remember which sockets were there before the function is called."""
+        self._open_before_call = open_sockets()
+
+    def cut_collectives(self) -> list[OpenSocket]:
+        """Let every collective of this process fail. Return Gloo's sockets."""
+        torch_private.abort_nccl_groups()
+        gloo_sockets = watched_by_gloo()
+        self._sever(gloo_sockets)
+        return gloo_sockets
+
+    def cut_stores(self, ports_in_use: set[int]) -> None:
+        """Let every wait at the attempt's store fail, and at the script's stores on these ports."""
+        scripts_ports = ports_in_use - {self.store_port}
+        to_scripts_stores = find_sockets(_leads_to(scripts_ports), self._open_before_call)
+        for opened in to_scripts_stores:
+            ends = ends_of(opened)
+            if ends is not None and ends.remote is not None:
+                self._stores_to_reconnect[opened] = ends.remote
+        to_own_store = find_sockets(_leads_to({self.store_port}))
+        # Both directions are shut down. With the receiving side alone, a quick reply could still be
+        # read, and the store would seem to work.
+        self._sever([*to_scripts_stores, *to_own_store], socket.SHUT_RDWR)
+
+    def cut_waits_for_peers(self, gloo_sockets: Iterable[OpenSocket]) -> None:
+        """Let every Gloo group fail that still waits for its peers to connect."""
+        for opened in gloo_sockets:
+            ends = ends_of(opened)
+            if ends is not None and ends.is_listening and opened.inode not in self._knocked_inodes:
+                self._knocked_inodes.add(opened.inode)
+                knock(ends.local, range(self.world_size))
+
+    def cut_all_new(self) -> None:
+        """Sever every connection that has been opened since the function was called."""
+        new = open_sockets() - self._open_before_call
+        self._sever(find_sockets(lambda ends: not ends.is_listening, new))
+
+    def reconnect_stores(self) -> None:
+        """Make the stores work again that the script made before the call."""
+        while self._stores_to_reconnect:
+            opened, address = self._stores_to_reconnect.popitem()
+            try:
+                torch_private.reconnect_store(opened, address, CONNECT_S)
+            except (OSError, RuntimeError) as error:
+                _log.warning(
+                    "a store that was made before the call cannot be used any more: %s", error
+                )
+
+    def forget_cuts(self) -> None:
+        """Forget what has been cut, so that the next call's end cuts everything anew."""
+        self._severed_inodes.clear()
+        self._knocked_inodes.clear()
+
+    def close_severed(self) -> None:
+        """Close the severed connections. Call it when no peer sends into them any more."""
+        while self._duplicates:
+            self._duplicates.pop().close()
+
+    def _sever(self, sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> None:
+        new = [opened for opened in sockets if opened.inode not in self._severed_inodes]
+        self._severed_inodes |= {opened.inode for opened in new}
+        self._duplicates += sever(new, how)
+
+
+def _leads_to(ports: set[int]) -> Callable[[Ends], bool]:
+    return lambda ends: ends.remote is not None and ends.remote[1] in ports

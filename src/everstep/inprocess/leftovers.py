@@ -1,0 +1,49 @@
+"""Frees what a failed attempt of a restartable function has left in its process."""
+
+import gc
+import threading
+import traceback
+
+import torch
+
+# The garbage collector takes some milliseconds to look through so many objects.
+OBJECTS_MAX = 10_000
+
+
+def clear_frames(error: BaseException | None) -> None:
+    """Drop the local variables in the tracebacks of an error and of its causes.
+
+    They hold the model, and objects that refer to the process groups.
+    """
+    while error is not None:
+        traceback.clear_frames(error.__traceback__)
+        error = error.__cause__ or error.__context__
+
+
+def collect_garbage() -> None:
+    """Collect all garbage, and make later collections quick if that is safe.
+
+    A full collection takes 0.1 s with torch's modules, and 0.2 s with its compiler's. So the
+    objects that survive are frozen, and later collections leave them out.
+
+    Nothing is frozen while one of those objects keeps a tensor. The object and the tensor may
+    become garbage in the next attempt, and must be found then. A model that was made before the
+    call is no obstacle: it keeps its gradients, but it is frozen already.
+    """
+    gc.collect()
+    if len(gc.get_objects()) > OBJECTS_MAX:
+        tensors = [thing for thing in gc.get_objects() if issubclass(type(thing), torch.Tensor)]
+        # The list itself is one referrer.
+        if len(gc.get_referrers(*tensors)) <= 1:
+            gc.freeze()
+
+
+def scripts_threads() -> list[threading.Thread]:
+    """Return the living threads that belong neither to Everstep nor to torch."""
+    # A thread of torch's that has run Python once is listed for ever, as a dummy.
+    return [
+        thread
+        for thread in threading.enumerate()
+        if not isinstance(thread, threading._DummyThread)
+        and not thread.name.startswith("everstep-")
+    ]
