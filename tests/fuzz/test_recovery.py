@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from everstep.errors import ConfigError, RecoveryFailed, RemoteProtocolError, StateMismatch
 from everstep.recovery import Limits, Snapshot
-from everstep.recovery.arrival import check_fit
+from everstep.recovery.fit import check_fit
 from everstep.recovery.http_fetch import ID_BYTES
 from everstep.recovery.manifest import VERSION, Manifest, build, decode, encode
 from tests.fuzz.damage import packed, spoiled

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from everstep.errors import ConfigError, RemoteProtocolError, StateMismatch
 from everstep.recovery import Arrival, Limits, Snapshot
-from everstep.recovery.arrival import check_fit
+from everstep.recovery.fit import check_fit
 from everstep.recovery.manifest import (
     ARRAY,
     CHUNK_BYTES_MIN,

@@ -16,8 +16,9 @@ import xxhash
 from torch import Tensor
 
 from everstep.collectives.torch_private import tables_of
-from everstep.recovery.layout import as_bytes, is_sharded, local_of, raw_view
+from everstep.recovery.layout import as_bytes, raw_view
 from everstep.recovery.manifest import dtype_name
+from everstep.recovery.sharded import is_sharded, local_of
 from everstep.recovery.snapshot import memory_of
 
 # Scripts change these settings of an optimizer while they train.

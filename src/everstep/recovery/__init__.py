@@ -1,10 +1,15 @@
-"""Live state from a peer's memory: snapshot, offer, fetch. What travels is a manifest, raw bytes and digests."""
+"""Moves live state from a donor's memory to a joiner's.
+
+The donor makes a snapshot and offers it, and the joiner fetches it. What travels is a manifest, raw
+bytes and digests.
+"""
 
 import torch
 
 from everstep.settings.torch_version import check_torch
 
-check_torch(torch)  # before the first name that an unfit torch lacks
+# This comes before any module asks for a name that an unfit torch lacks.
+check_torch(torch)
 
 # ruff: noqa: E402
 from everstep.compat.releases import TransferAuth as TransferAuth

@@ -1,79 +1,77 @@
-"""A state that arrives at a joiner in chunks: where its bytes go, what is verified, and whether it fits."""
+"""A state that arrives at a joiner in chunks: where its bytes go, and which are verified."""
 
-import itertools
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 import msgspec
 import torch
 
-from everstep.errors import RecoveryFailed, StateMismatch
-from everstep.recovery.layout import (
-    Meshes,
-    as_bytes,
-    is_sharded,
-    join,
-    lay_out,
-    local_of,
-    sharded_node,
-)
+from everstep.errors import RecoveryFailed
+from everstep.recovery.fit import SAME_KEYS_UNDER, check_fit
+from everstep.recovery.layout import as_bytes, lay_out
 from everstep.recovery.manifest import (
     DIGEST_BYTES,
     DTYPES,
     Chunks,
     Limits,
     Manifest,
-    Sharded,
     TensorNode,
     build,
     decode,
-    dtype_name,
 )
+from everstep.recovery.sharded import Meshes
 from everstep.recovery.snapshot import SAMPLE_BYTES, digest_of, memory_of, sample_of
 from everstep.recovery.staging import Staging
 
 _TensorsOfRegion = tuple[TensorNode, ...]
-NAMED_MAX = 3
-SAME_KEYS_UNDER = frozenset({"model"})  # where a name too few or too many is a mistake
-_EXTRA_STATE = "_extra_state"  # how torch ends the names of modules' extra state
 
 
 class FetchReport(msgspec.Struct):
-    """The progress of a fetch. Read it from any thread."""
+    """The progress of a fetch. Any thread may read it."""
 
     total_bytes: int = 0
-    done_bytes: int = 0  # what was there already among them
-    # on time.monotonic(): a manifest is here, it fits, and there is memory for the state
+    # This includes the bytes that the joiner had already.
+    done_bytes: int = 0
+    # At this time of the monotonic clock a manifest had come that fits, and memory was allocated.
     prepared_at: float = 0.0
-    digest_errors: int = 0  # chunks that arrived damaged, and were fetched again
-    retries: int = 0  # connections that failed and were made again
+    # So many chunks arrived damaged, and were fetched again.
+    digest_errors: int = 0
+    # So many connections failed, and were made again.
+    retries: int = 0
+    # This says how many bytes each donor has sent.
     bytes_from: dict[str, int] = {}
-    lost: dict[str, str] = {}  # donors, and why they serve no more
+    # For each donor that serves no more, this says why.
+    lost: dict[str, str] = {}
 
 
 class Arrival:
-    """Fill it: `begin` with one donor's manifest, each `chunk`, each `landed`, then take `state`. One thread at a time.
+    """The place into which a transport writes a peer's state. One thread at a time uses it.
 
-    All chunks' digests must be of the donor whose manifest it is: the states of two donors are not the same in every
-    byte (random number generators are each one's own). The bytes may come from any.
+    A transport calls `begin` with one donor's manifest. For each chunk it writes the bytes into
+    `chunk(index)`, and calls `landed`. Then it takes the `state`.
 
-    `expected` is this member's own state; None: nothing to compare with. `in_place`: the peer's comes
-    to lie in this member's own tensors, wherever they lie as the peer's do, on the CPU or its GPU.
-    Until all of it is there they hold neither the old state nor the new one: let nobody train with
-    them, or serve them. `load_state_dict` then finds that there is nothing to copy.
+    The bytes may come from any donor, but all digests must come from the donor of the manifest. The
+    states of two donors differ in some bytes, since each has its own random number generators.
 
-    What the peer has on its GPU and this member lacks, such as the state of an optimizer that has
-    not stepped yet, comes to lie on this member's GPU. All else lands in host memory: the GPU may
-    have no room for a second copy of anything.
+    `expected` is this member's own state, or None if there is nothing to compare with. With
+    `in_place`, the peer's state is written straight into this member's tensors wherever they are
+    laid out like the peer's, on the CPU or on its GPU. `load_state_dict` then finds nothing to
+    copy. Until all has arrived, those tensors hold neither the old state nor the new one, so nobody
+    may train with them or serve them.
+
+    What the peer has on its GPU and this member lacks lands on this member's GPU. An example is the
+    state of an optimizer that has not stepped yet. All else lands in host memory, because the GPU
+    may have no room for a second copy of anything.
     """
 
     def __init__(
         self, expected: Mapping[str, object] | None = None, *, in_place: bool = False
     ) -> None:
-        """Finds out how `expected` is laid out while the donors do the same."""
+        """Find out how `expected` is laid out. The donors lay out their state meanwhile."""
         self.expected = expected
         self.report = FetchReport()
         self._in_place = in_place
+        # These are the regions of this member's own state, by the tensors that lie in each.
         self._own: dict[_TensorsOfRegion, torch.Tensor] = {}
         self._own_paths: set[str] = set()
         self._staging: Staging | None = None
@@ -87,47 +85,59 @@ class Arrival:
                     self._staging = Staging(source.device)
         self._manifest: Manifest | None = None
         self.chunks = Chunks((), 1)
-        self._regions: list[torch.Tensor] = []  # where the payload goes
-        # The same regions as memory, unless one of them lies on the GPU.
+        # The payload is written into these regions.
+        self._regions: list[torch.Tensor] = []
+        # These are the same regions as memory. It is None if one of them lies on the GPU.
         self._memory: list[memoryview] | None = []
-        # Otherwise the chunks that are being written have buffers on the host,
+        # In that case each chunk that is being written has buffers on the host.
         self._buffers: dict[int, list[torch.Tensor]] = {}
-        # and these chunks have had their bytes put into the regions.
+        # The bytes of these chunks have been copied into the regions.
         self._placed: set[int] = set()
-        # what this member has in that place of its own state
+        # For each of the peer's regions, this has our own region with the same layout, or None.
         self._mine: list[torch.Tensor | None] = []
+        # These chunks have not been verified against the current manifest's donor.
         self._missing: set[int] = set()
-        self._uncounted: set[int] = set()  # of chunks that have never been right
+        # These chunks have never been verified, so the report has not counted them yet.
+        self._uncounted: set[int] = set()
 
     @property
     def chunk_count(self) -> int:
         return self.chunks.count
 
     def begin(self, manifest: bytes | bytearray | Manifest) -> None:
-        """Allocate memory. Raises RemoteProtocolError for an invalid manifest, StateMismatch if it does not fit."""
-        said = manifest if isinstance(manifest, Manifest) else decode(manifest, Limits())
+        """Check the manifest, and allocate memory for the state.
+
+        Raise RemoteProtocolError if the manifest is invalid, and StateMismatch if the state does
+        not fit.
+        """
+        if not isinstance(manifest, Manifest):
+            manifest = decode(manifest, Limits())
         if self.expected is not None:
-            check_fit(build(said), self.expected, SAME_KEYS_UNDER)
+            check_fit(build(manifest), self.expected, SAME_KEYS_UNDER)
         try:
-            self._place(said)
+            self._place(manifest)
         except (RuntimeError, MemoryError) as error:  # torch's allocator raises RuntimeError
             raise RecoveryFailed(
-                f"no memory for a state of {said.total_bytes} bytes: {error}"
+                f"no memory for a state of {manifest.total_bytes} bytes: {error}"
             ) from error
-        self.chunks = Chunks(said.region_bytes, said.chunk_bytes)
-        self.report.total_bytes, self.report.prepared_at = said.total_bytes, time.monotonic()
+        self.chunks = Chunks(manifest.region_bytes, manifest.chunk_bytes)
+        self.report.total_bytes = manifest.total_bytes
+        self.report.prepared_at = time.monotonic()
         self._uncounted = set(range(self.chunk_count))
-        self.adopt(said)
+        self.adopt(manifest)
 
     def adopt(self, manifest: Manifest) -> None:
-        """Another donor now defines the state. It has the same layout, and every chunk must be verified again."""
+        """Let another donor's manifest define the state. Every chunk must be verified again.
+
+        The manifest must have the same layout as the one before.
+        """
         self._manifest = manifest
         self._missing = set(range(self.chunk_count))
 
     def chunk(self, index: int) -> list[memoryview]:
-        """The writable pieces of memory for a chunk's bytes, in order.
+        """Return the writable pieces of memory for a chunk's bytes, in order.
 
-        They are the chunk's until it is `filled`, has `landed` or is `verified`.
+        They belong to the chunk until it is `filled`, has `landed` or is `verified`.
         """
         if self._memory is not None:
             pieces = self.chunks.pieces(index)
@@ -139,9 +149,9 @@ class Arrival:
         return [memory_of(buffer) for buffer in self._buffers[index]]
 
     def filled(self, index: int) -> None:
-        """Say that a chunk's bytes are written, where it will be verified only later.
+        """Say that a chunk's bytes are written, if the chunk will be verified only later.
 
-        That is optional. It lets the bytes go on to the GPU, and frees their pinned memory.
+        The call is optional. It lets the bytes go on to the GPU, and frees their pinned memory.
         """
         buffers = self._buffers.pop(index, None)
         if buffers is not None and self._staging is not None:
@@ -149,15 +159,19 @@ class Arrival:
             self._placed.add(index)
 
     def may_have(self, index: int) -> bool:
-        """Whether this member's own state seems to have the same bytes there: a sample of them is equal."""
+        """Return whether this member seems to have the chunk already, judging by a sample."""
         assert self._manifest is not None
         sample = self._manifest.samples[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
         own = self._own_parts(index, SAMPLE_BYTES) if sample else None
         return own is not None and sample_of(self._readable(own)) == sample
 
     def own_digest(self, index: int) -> bytes:
-        """Copy this member's own bytes into a chunk that it `may_have`. They stay if the donor has the same digest."""
-        parts, own = self._parts(index), self._own_parts(index, self.chunks.size(index))
+        """Copy this member's own bytes into a chunk that it `may_have`, and return their digest.
+
+        If the donor has the same digest, the chunk need not be fetched.
+        """
+        parts = self._parts(index)
+        own = self._own_parts(index, self.chunks.size(index))
         self._buffers.pop(index, None)
         for part, mine in zip(parts, own or parts, strict=True):
             if part.data_ptr() != mine.data_ptr():
@@ -166,9 +180,9 @@ class Arrival:
         return digest_of(self._readable(parts))
 
     def landed(self, index: int, digest: bytes) -> bool:
-        """Whether the chunk has the donor's digest (`Snapshot.digest`).
+        """Return whether the chunk has the donor's digest (`Snapshot.digest`).
 
-        If not, it is counted as damaged: fetch it again.
+        If it is not, it counts as damaged and must be fetched again.
         """
         if digest_of(self.chunk(index)) != digest:
             self.report.digest_errors += 1
@@ -177,7 +191,7 @@ class Arrival:
         return True
 
     def verified(self, index: int) -> None:
-        """The caller has compared the digests itself."""
+        """Accept a chunk whose digests the caller has compared itself."""
         self.filled(index)
         self._missing.discard(index)
         if index in self._uncounted:
@@ -185,7 +199,7 @@ class Arrival:
             self.report.done_bytes += self.chunks.size(index)
 
     def state(self) -> dict[str, object]:
-        """The complete state. Raises RecoveryFailed if a chunk is missing."""
+        """Return the complete state. Raise RecoveryFailed if a chunk is missing."""
         if self._manifest is None or self._missing:
             raise RecoveryFailed(
                 f"{len(self._missing)} of {self.chunk_count} chunks have not landed"
@@ -193,16 +207,25 @@ class Arrival:
         return build(self._manifest, self._tensor, Meshes(self.expected).build)
 
     def discard(self) -> None:
-        """Release the memory; nothing may write there any more. A state that was taken keeps its own."""
+        """Release the memory, to which nothing may write any more.
+
+        A state that has been taken keeps its memory.
+        """
         self._manifest = None
-        self._regions, self._memory, self._mine, self._own = [], [], [], {}
+        self._regions = []
+        self._memory = []
+        self._mine = []
+        self._own = {}
         self._buffers = {}
 
     def _place(self, manifest: Manifest) -> None:
+        """Choose each region's memory: our own tensors, new memory on the GPU, or the host."""
         on_gpu = frozenset(manifest.on_gpu)
         for number, tensors in enumerate(_tensors_by_region(manifest)):
-            size, own = manifest.region_bytes[number], self._own.get(tensors)
-            mine = own if own is not None and own.numel() == size > 0 else None
+            size = manifest.region_bytes[number]
+            own = self._own.get(tensors)
+            has_same_region = own is not None and size > 0 and own.numel() == size
+            mine = own if has_same_region else None
             self._mine.append(mine)
             region = None
             if mine is not None and self._may_overwrite(mine, tensors):
@@ -244,6 +267,7 @@ class Arrival:
         return parts
 
     def _readable(self, parts: list[torch.Tensor]) -> list[memoryview]:
+        """Return the parts' bytes in host memory."""
         if self._staging is not None and any(part.is_cuda for part in parts):
             parts = self._staging.download(parts)
         return [memory_of(part.cpu()) for part in parts]
@@ -256,67 +280,11 @@ class Arrival:
 
 
 def _tensors_by_region(manifest: Manifest) -> list[_TensorsOfRegion]:
-    """The tensors in each region. Equal for two manifests if their tensors have the same layout."""
+    """Return the tensors in each region, without the region's number.
+
+    So regions of two manifests compare as equal if their tensors have the same layout.
+    """
     found: list[list[TensorNode]] = [[] for _ in manifest.region_bytes]
     for node in manifest.tensors:
         found[node.region].append(msgspec.structs.replace(node, region=0))
     return [tuple(nodes) for nodes in found]
-
-
-def check_fit(
-    theirs: Mapping[str, object], own: Mapping[str, object], same_keys_under: frozenset[str]
-) -> None:
-    """`theirs` is a tree with TensorNodes as leaves. Raises StateMismatch naming what differs.
-
-    Wherever this member has a tensor, the peer's must have its shape and dtype. What is at the top here must be there,
-    too, and the names below those in `same_keys_under` (the model) must be the same. Elsewhere either may have more:
-    the optimizer of a member that has not stepped yet is empty, and its script may be about to make another one. What
-    a module keeps as extra state is its own affair.
-    """
-    found = [*itertools.islice(_top_differences(theirs, own, same_keys_under), NAMED_MAX + 1)]
-    found[NAMED_MAX:] = ["and others"] * (len(found) > NAMED_MAX)
-    if found:
-        raise StateMismatch("the peer's state does not fit this member's: " + "; ".join(found))
-
-
-def _top_differences(
-    theirs: Mapping[str, object], own: Mapping[str, object], same_keys_under: frozenset[str]
-) -> Iterator[str]:
-    for name, value in own.items():
-        if name in theirs:
-            yield from _differences(theirs[name], value, name, name in same_keys_under)
-        else:
-            yield f"{name} is missing there"
-
-
-def _differences(theirs: object, own: object, path: str, is_exact: bool) -> Iterator[str]:
-    if isinstance(own, torch.Tensor):
-        mine, there = _described(own), _named(theirs)
-        if there != mine:
-            yield f"{path} is a {mine} here and a {there} there"
-    elif isinstance(own, Mapping) and isinstance(theirs, Mapping):
-        if is_exact:
-            yield from (f"{join(path, key)} is missing there" for key in own if key not in theirs)
-            yield from (f"{join(path, key)} is unknown here" for key in theirs if key not in own)
-        for key, value in own.items():
-            if key in theirs and not str(key).endswith(_EXTRA_STATE):
-                yield from _differences(theirs[key], value, join(path, key), is_exact)
-    elif isinstance(own, list | tuple) and isinstance(theirs, list | tuple):
-        if is_exact and len(own) != len(theirs):
-            yield f"{path} has {len(own)} elements here and {len(theirs)} there"
-        for index, (their, mine_) in enumerate(zip(theirs, own, strict=False)):
-            yield from _differences(their, mine_, join(path, index), is_exact)
-    elif isinstance(own, Mapping) or (
-        is_exact and isinstance(theirs, TensorNode | Sharded | Mapping)
-    ):
-        yield f"{path} is a {type(own).__name__} here and a {_named(theirs)} there"
-
-
-def _described(own: torch.Tensor) -> str:
-    if is_sharded(own):
-        return str(Sharded(sharded_node(own), _described(local_of(own))))
-    return f"{dtype_name(own.dtype)} tensor of shape {tuple(own.shape)}"
-
-
-def _named(theirs: object) -> str:
-    return str(theirs) if isinstance(theirs, TensorNode | Sharded) else type(theirs).__name__

@@ -1,8 +1,9 @@
-"""Assigns the chunks of a state to the donors that have it. It only decides: no clock, no sockets, no lock.
+"""Assigns the chunks of a state to the donors. It only decides, without clock, socket or lock.
 
-Every donor offers the same state, but some bytes may differ: each has its own random number generators, for example.
-So one of them, the primary, defines the state. A chunk from another donor, or one that the joiner already had, counts
-when the primary has the same digest for it; else it is fetched again.
+Every donor offers the same state, but some bytes may differ: each has its own random number
+generators, for example. So one of them, the *primary*, defines the state. A chunk from another
+donor, or one that the joiner already had, counts when the primary has the same digest for it.
+Otherwise it is fetched again.
 
     free ──claim──> claimed ──landed, from the primary──────────────────────> done
      ^                 │ └────landed, from another──> unchecked ──the same──> done
@@ -14,9 +15,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-RUN_CHUNKS_MAX = 16  # that one request asks for
-SLOW_RATIO = 2.0  # as long as an idle donor would need
-SLOW_S = 1.0  # and by how much at least: any donor may stand still for a moment
+# One request asks for at most so many chunks.
+RUN_CHUNKS_MAX = 16
+# A donor is slow if it needs this multiple of the time that an idle donor would need, and SLOW_S
+# more. The margin is there because any donor may stand still for a moment.
+SLOW_RATIO = 2.0
+SLOW_S = 1.0
 
 
 class Work(NamedTuple):
@@ -31,26 +35,32 @@ NOTHING = Work(range(0), is_check=False)
 
 @dataclass
 class _Donor:
-    work: Work = NOTHING  # what is still to come, in order
-    since: float = 0.0  # of the claim, or of its latest chunk
-    chunk_s: float = 0.0  # that the latest one took
+    # These chunks are still to come from the donor, in order.
+    work: Work = NOTHING
+    # This is the time of its claim, or of its latest chunk.
+    since: float = 0.0
+    # Its latest chunk took so long.
+    chunk_s: float = 0.0
 
     def needed_s(self, now: float) -> float:
-        """The least time that the rest of its work will take."""
+        """Return the least time that the rest of the donor's work will take."""
         return len(self.work.chunks) * max(self.chunk_s, now - self.since)
 
 
 class ChunkPlan:
-    """The chunks and donors of one fetch, both by number. `held` are chunks that the joiner seems to have already."""
+    """The chunks and donors of one fetch, both known by their numbers."""
 
     def __init__(self, chunk_count: int, donor_count: int, held: Iterable[int] = ()) -> None:
-        self.primary = -1  # until one is appointed
-        # of what is there; None: not computed yet
+        """`held` are the chunks that the joiner seems to have already."""
+        # This is -1 until a primary is appointed.
+        self.primary = -1
+        # These are the digests of the chunks that are here. A held chunk has None until its check.
         self.digests: dict[int, bytes | None] = dict.fromkeys(held)
         self._left = self._count = chunk_count
         self._free = deque(chunk for chunk in range(chunk_count) if chunk not in self.digests)
         self._unchecked: deque[int] = deque()
-        self._of_primary: deque[int] = deque()  # another donor has these otherwise
+        # Another donor has sent other bytes for these chunks, so only the primary may send them.
+        self._only_from_primary: deque[int] = deque()
         self._donors = [_Donor() for _ in range(donor_count)]
 
     @property
@@ -58,43 +68,45 @@ class ChunkPlan:
         return self._left == 0
 
     def appoint(self, primary: int) -> None:
-        """`primary` now defines the state. All chunks must be compared with it again."""
-        self.primary, self._left = primary, self._count
+        """Let `primary` define the state from now on. All chunks must be compared with it again."""
+        self.primary = primary
+        self._left = self._count
         for donor in self._donors:
             if donor.work.is_check:
                 donor.work = NOTHING
         self._unchecked = deque(sorted(self.digests))
-        self._free = deque(sorted((*self._free, *self._of_primary)))
-        self._of_primary.clear()
+        self._free = deque(sorted((*self._free, *self._only_from_primary)))
+        self._only_from_primary.clear()
 
     def give_back(self, donor: int) -> None:
-        """The donor's connection ended. Others may take the chunks that it had claimed."""
+        """Let others take the chunks that the donor had claimed, since its connection has ended."""
         chunks, is_check = self._donors[donor].work
-        (self._unchecked if is_check else self._free).extendleft(reversed(chunks))
+        queue = self._unchecked if is_check else self._free
+        queue.extendleft(reversed(chunks))
         self._donors[donor].work = NOTHING
 
     def claim(self, donor: int, now: float) -> Work | None:
-        """The donor's next work; None if there is nothing at the moment."""
-        is_primary, is_check = donor == self.primary, False
-        if is_primary and self._of_primary:
-            run = _take_run(self._of_primary, RUN_CHUNKS_MAX)
-        elif (
-            is_primary
-            and self._unchecked
-            and (len(self._unchecked) >= RUN_CHUNKS_MAX or not self._free)
-        ):
-            run, is_check = _take_run(self._unchecked, RUN_CHUNKS_MAX), True
+        """Return the donor's next work, or None if there is nothing for it at the moment."""
+        is_primary = donor == self.primary
+        # Checks wait until they fill a request, or until nothing is left to fetch.
+        is_check_due = len(self._unchecked) >= RUN_CHUNKS_MAX or not self._free
+        if is_primary and self._only_from_primary:
+            work = Work(_take_run(self._only_from_primary, RUN_CHUNKS_MAX), is_check=False)
+        elif is_primary and self._unchecked and is_check_due:
+            work = Work(_take_run(self._unchecked, RUN_CHUNKS_MAX), is_check=True)
         elif self._free:
-            run = _take_run(
-                self._free, min(RUN_CHUNKS_MAX, max(1, len(self._free) // (2 * len(self._donors))))
-            )
+            # Runs get shorter towards the end, so that all donors finish at about the same time.
+            half_share = len(self._free) // (2 * len(self._donors))
+            most = min(RUN_CHUNKS_MAX, max(1, half_share))
+            work = Work(_take_run(self._free, most), is_check=False)
         else:
             return None
-        self._donors[donor].work, self._donors[donor].since = Work(run, is_check), now
-        return self._donors[donor].work
+        self._donors[donor].work = work
+        self._donors[donor].since = now
+        return work
 
     def landed(self, donor: int, chunk: int, digest: bytes, now: float) -> bool:
-        """The chunk arrived as the donor has it. Returns whether it is done."""
+        """Note that the chunk has arrived as the donor has it. Return whether it is done."""
         self._took(donor, chunk, now)
         self.digests[chunk] = digest
         if donor != self.primary:
@@ -104,39 +116,41 @@ class ChunkPlan:
         return True
 
     def damaged(self, donor: int, chunk: int, now: float) -> None:
-        """The chunk arrived damaged: fetch it again."""
+        """Note that the chunk has arrived damaged, so that it is fetched again."""
         self._took(donor, chunk, now)
         self._free.appendleft(chunk)
 
     def checked(self, donor: int, chunk: int, digest: bytes, truth: bytes, now: float) -> bool:
-        """The chunk has `digest` here, and `donor` has `truth`. Returns whether it is done."""
-        if not self._took(donor, chunk, now):  # another one is the primary meanwhile
+        """Compare the chunk's `digest` here with the donor's `truth`. Return whether it is done."""
+        # Another donor may have become the primary meanwhile.
+        if not self._took(donor, chunk, now):
             return False
         if digest == truth:
             self.digests[chunk] = digest
             self._left -= 1
             return True
         was_held = self.digests.pop(chunk) is None
-        (self._free if was_held else self._of_primary).append(chunk)
+        queue = self._free if was_held else self._only_from_primary
+        queue.append(chunk)
         return False
 
     def slow_beside(self, donor: int, now: float) -> int | None:
-        """A donor to give up, because the idle `donor` would fetch the rest of its chunks much sooner."""
-        slowest = max(range(len(self._donors)), key=lambda other: self._donors[other].needed_s(now))
-        it, own_s = self._donors[slowest], self._donors[donor].chunk_s or 1.0
-        return (
-            slowest
-            if it.needed_s(now) > SLOW_RATIO * len(it.work.chunks) * own_s + SLOW_S
-            else None
-        )
+        """Return a donor whose chunks the idle `donor` would fetch much sooner, or None."""
+        number = max(range(len(self._donors)), key=lambda other: self._donors[other].needed_s(now))
+        slowest = self._donors[number]
+        # A donor that has sent nothing yet is assumed to need a second for each chunk.
+        idle_chunk_s = self._donors[donor].chunk_s or 1.0
+        limit_s = SLOW_RATIO * len(slowest.work.chunks) * idle_chunk_s + SLOW_S
+        return number if slowest.needed_s(now) > limit_s else None
 
     def _took(self, donor: int, chunk: int, now: float) -> bool:
-        """Returns False if the chunk no longer belongs to this donor."""
-        it = self._donors[donor]
-        it.chunk_s, it.since = now - it.since, now
-        if chunk not in it.work.chunks:
+        """Take the chunk off the donor's work. Return False if it no longer belongs there."""
+        sender = self._donors[donor]
+        sender.chunk_s = now - sender.since
+        sender.since = now
+        if chunk not in sender.work.chunks:
             return False
-        it.work = Work(it.work.chunks[1:], it.work.is_check)
+        sender.work = Work(sender.work.chunks[1:], sender.work.is_check)
         return True
 
 

@@ -1,4 +1,8 @@
-"""The joiner's side of a transfer over HTTP: fetches one state from all its donors at once (http_transport.py)."""
+"""The joiner's side of a transfer over HTTP. It fetches one state from all its donors at once.
+
+http_transport.py is the donor's side, and lists the requests. chunk_plan.py decides which donor is
+asked for which chunks, and explains the *primary* donor.
+"""
 
 import contextlib
 import http.client
@@ -26,37 +30,46 @@ from everstep.recovery.chunk_plan import ChunkPlan, Work
 from everstep.recovery.manifest import DIGEST_BYTES, Limits, Manifest, decode
 from everstep.recovery.snapshot import blocks_of
 
-PURPOSE = "recovery"  # of the connection
-ID_BYTES = 8  # of a snapshot
-# of a donor, whose connection fails or whose chunks are damaged, since a sound chunk came
+# Both ends name this purpose when they authenticate the connection.
+PURPOSE = "recovery"
+# This is the length of a snapshot's id.
+ID_BYTES = 8
+# A donor is given up after more failed connections and damaged chunks than this in a row.
 RETRIES = 3
-RETRY_S = 0.05  # before the second, twice as long before the third
-STALL_S = 15.0  # a donor that sends nothing for so long is given up
-OFFER_S = 60.0  # and one that offers nothing
-LOOK_S = 0.02  # how often a donor's thread that has nothing to do looks for a slow donor to replace
-_SIGNALS_S = 0.5  # so that Python runs signal handlers while it waits
+# The first retry comes at once. Each later pause is so much longer than the one before.
+RETRY_S = 0.05
+# A donor is given up if it sends nothing for STALL_S, or offers nothing for OFFER_S.
+STALL_S = 15.0
+OFFER_S = 60.0
+# An idle donor's thread looks so often for work, and for a slow donor to replace.
+LOOK_S = 0.02
+# The training thread wakes so often, so that Python can run signal handlers.
+_SIGNALS_S = 0.5
 
 log = logging.getLogger("everstep.recovery")
 
 
 class _Donor:
-    """One donor, and the connection to it at the moment."""
+    """One donor, and the current connection to it."""
 
     def __init__(self, number: int, url: str) -> None:
         self.number = number
         self.url = url
-        self.call: Call | None = None  # while both ends prove who they are
+        # The connection is a `call` while both ends prove who they are, and a `sock` afterwards.
+        self.call: Call | None = None
         self.sock: socket.socket | None = None
         self.manifest: Manifest | None = None
         self.snapshot_id = ""
         self.is_lost = False
-        self.failures = 0  # since something arrived
+        # This counts the failures since something sound last arrived.
+        self.failures = 0
 
 
 class Fetch:
-    """One attempt (a Fetching of transport.py). The first donor that answers defines the state.
+    """One try at fetching a state (a `Fetching`). The first donor that answers is the primary.
 
-    Each donor has a thread; `_changed` guards what they share. They move bytes without the lock.
+    Each donor has a thread. `_changed` guards what the threads share, but they move bytes without
+    that lock.
     """
 
     def __init__(
@@ -77,24 +90,31 @@ class Fetch:
         self._retries = retries
         self._changed = threading.Condition(threading.RLock())
         self._donors = [_Donor(number, url) for number, url in enumerate(dict.fromkeys(urls))]
-        self._plan: ChunkPlan | None = None  # since the first manifest
+        # These two exist from the first manifest on. All donors must have that manifest's layout.
+        self._plan: ChunkPlan | None = None
         self._layout: Manifest | None = None
-        self._errors: list[EverstepError | RemoteProtocolError] = []  # why each donor was lost
-        self._fault: Exception | None = None  # what no thread of the fetch expects
+        # These errors say why each lost donor was lost.
+        self._errors: list[EverstepError | RemoteProtocolError] = []
+        # This is an unexpected exception from a donor's thread. `run` raises it.
+        self._fault: Exception | None = None
         self._is_aborted = False
         self._is_over = False
 
     @property
     def report(self) -> FetchReport:
-        """The progress so far. Any thread."""
+        """The progress so far. Any thread may read it."""
         return self._arrival.report
 
     def run(self) -> dict[str, object]:
         """Fetch and verify the whole state.
 
-        Raises StepInterrupted after `abort`; StateMismatch if the state does not fit this member's; RemoteProtocolError
-        for what no working donor sends; RecoveryFailed for anything that may go better next time. Then nothing was
-        applied, but the arrival's memory may have been written to.
+        After an error no state has been loaded, but the arrival's memory may have been written to.
+        The errors are:
+
+        - StepInterrupted after `abort`.
+        - StateMismatch if the state does not fit this member's.
+        - RemoteProtocolError for bytes that no working donor would send.
+        - RecoveryFailed for anything that may go better next time.
         """
         unguard = guard(self.list_fds)
         threads: list[threading.Thread] = []
@@ -110,7 +130,8 @@ class Fetch:
                     self._changed.wait(_SIGNALS_S)
         finally:
             self._shut()
-            for thread in threads:  # none touches the arrival's memory from then on
+            # After this no thread touches the arrival's memory any more.
+            for thread in threads:
                 thread.join()
             unguard()
         try:
@@ -120,8 +141,10 @@ class Fetch:
                 raise self._fault or _worst_of(self._errors)
             return self._arrival.state()
         finally:
-            # Errors hold the frames where they were raised, and those this; it holds the state no more.
-            self._errors, self._fault = [], None
+            # An error holds the frames where it was raised, and they hold this object. So this
+            # object lets go of the errors and of the state.
+            self._errors = []
+            self._fault = None
             self._arrival.discard()
 
     def abort(self) -> None:
@@ -130,7 +153,10 @@ class Fetch:
         self._shut()
 
     def list_fds(self) -> list[int]:
-        """For the fork guard. Takes no lock: a forked child may find it held by a thread that it does not have."""
+        """List the sockets for the fork guard.
+
+        This takes no lock, since in a forked child it may be held by a thread that is not there.
+        """
         ends = [
             end for donor in self._donors for end in (donor.call, donor.sock) if end is not None
         ]
@@ -141,7 +167,7 @@ class Fetch:
         return self._plan is not None and self._plan.is_complete
 
     def _shut(self) -> None:
-        """It is over: whatever a donor's thread waits for fails."""
+        """End the fetch, so that whatever a donor's thread waits for fails."""
         with self._changed:
             self._is_over = True
             for donor in self._donors:
@@ -153,21 +179,25 @@ class Fetch:
     def _work(self, donor: _Donor) -> None:
         try:
             while not (self._is_over or self._is_complete or donor.is_lost):
-                self._try(donor)
+                self._use_connection(donor)
         except (EverstepError, RemoteProtocolError) as error:
             self._lose(donor, error)
         except http.client.HTTPException as error:
             self._lose(
                 donor, RemoteProtocolError(f"{donor.url} does not speak our HTTP: {error!r}")
             )
-        except Exception as error:  # boundary of a thread: raised by who waits for the fetch
+        except Exception as error:
+            # This is the thread's boundary. `run` raises the error on the training thread.
             self._fault = self._fault or error
             self._shut()
         finally:
             self._disconnect(donor)
 
-    def _try(self, donor: _Donor) -> None:
-        """One connection. Returns when the fetch is over, or the connection broke and may be made again."""
+    def _use_connection(self, donor: _Donor) -> None:
+        """Use one connection, until the fetch is over or the connection breaks.
+
+        Raise RecoveryFailed unless a broken connection may be made again.
+        """
         try:
             self._fetch_from(donor)
         except OSError as error:
@@ -178,32 +208,36 @@ class Fetch:
                     f"fetching live state from {donor.url} failed: {error}"
                 ) from error
             with self._changed:
-                self.report.retries += not (self._is_over or donor.is_lost)
+                if not (self._is_over or donor.is_lost):
+                    self.report.retries += 1
                 self._changed.wait_for(lambda: self._is_over, RETRY_S * (donor.failures - 1))
 
     def _fetch_from(self, donor: _Donor) -> None:
-        """Returns when the fetch is over."""
+        """Connect to the donor, and ask it for chunks and digests until the fetch is over."""
         connection = self._connect(donor)
         if donor.manifest is None:
             self._admit(donor, *self._manifest(donor, connection))
         while (work := self._next_work(donor)) is not None:
-            chunks, what = work.chunks, "digests" if work.is_check else "chunks"
+            chunks = work.chunks
+            what = "digests" if work.is_check else "chunks"
             size = len(chunks) * DIGEST_BYTES
             if not work.is_check:
                 size += self._arrival.chunks.size(chunks.start, chunks.stop)
-            answer = _ask(
-                connection, f"/{donor.snapshot_id}/{what}/{chunks.start}-{chunks.stop}", size
-            )
+            path = f"/{donor.snapshot_id}/{what}/{chunks.start}-{chunks.stop}"
+            answer = _ask(connection, path, size)
             if answer.status != http.HTTPStatus.OK:
                 raise RecoveryFailed(f"{donor.url} has withdrawn the state")
             if answer.length != size:
                 raise RemoteProtocolError(
                     f"{donor.url} sends {answer.length} bytes instead of {size}"
                 )
-            (self._check if work.is_check else self._receive)(donor, answer, chunks)
+            if work.is_check:
+                self._check(donor, answer, chunks)
+            else:
+                self._receive(donor, answer, chunks)
 
     def _connect(self, donor: _Donor) -> http.client.HTTPConnection:
-        """Both ends have proved that they know the job token when it returns."""
+        """Return a connection whose two ends have proved that they know the job token."""
         try:
             place = urlsplit(donor.url)
             connection = http.client.HTTPConnection(place.hostname or "", place.port)
@@ -219,7 +253,8 @@ class Fetch:
                 f"{donor.url} is no member of this job, as it seems: {error}"
             ) from error
         with self._changed:
-            donor.call, donor.sock = None, sock
+            donor.sock = sock
+            donor.call = None
             self._check_wanted(donor)
         sock.settimeout(self._stall_s)
         connection.sock = sock
@@ -232,14 +267,17 @@ class Fetch:
     def _manifest(
         self, donor: _Donor, connection: http.client.HTTPConnection
     ) -> tuple[Manifest, str]:
-        """As soon as the donor offers the state."""
-        limits, give_up_at = Limits(), time.monotonic() + self._offer_s
-        while (
-            answer := _ask(connection, "/manifest", limits.manifest_bytes)
-        ).status == http.HTTPStatus.NOT_FOUND:
+        """Wait until the donor offers the state. Return its manifest and its snapshot's id."""
+        limits = Limits()
+        give_up_at = time.monotonic() + self._offer_s
+        while True:
+            answer = _ask(connection, "/manifest", limits.manifest_bytes)
+            if answer.status != http.HTTPStatus.NOT_FOUND:
+                break
             if time.monotonic() >= give_up_at:
                 raise RecoveryFailed(f"{donor.url} does not offer the state")
-            with self._changed:  # one that does not wait itself is not asked in a busy loop
+            # The pause avoids a busy loop with a donor that answers without waiting for an offer.
+            with self._changed:
                 self._changed.wait_for(lambda: self._is_over, LOOK_S)
         if answer.status != http.HTTPStatus.OK:
             raise RemoteProtocolError(f"{donor.url} answers with status {answer.status}")
@@ -250,65 +288,71 @@ class Fetch:
         return decode(body[begin:], limits), body[DIGEST_BYTES:begin].hex()
 
     def _receive(self, donor: _Donor, answer: http.client.HTTPResponse, chunks: range) -> None:
-        plan, report = self._plan, self.report
-        assert plan is not None
+        """Read the chunks into the arrival, and compare each with the digest that follows it."""
         for chunk in chunks:
             computed = xxhash.xxh3_64()
             for piece in blocks_of(self._arrival.chunk(chunk)):
                 _fill(answer, piece)
                 computed.update(piece)
-            sent, digest = _read(answer, DIGEST_BYTES), computed.digest()
-            if sent == digest:
+            digest = computed.digest()
+            if _read(answer, DIGEST_BYTES) == digest:
                 self._arrival.filled(chunk)
-            with self._changed:
-                if sent == digest:
-                    donor.failures = 0
-                    size = self._arrival.chunks.size(chunk)
-                    report.bytes_from[donor.url] = report.bytes_from.get(donor.url, 0) + size
-                    self._tell(chunk, plan.landed(donor.number, chunk, digest, time.monotonic()))
-                    continue
-                plan.damaged(donor.number, chunk, time.monotonic())
-                report.digest_errors += 1
-                donor.failures += 1
-                log.warning(
-                    "recovery: chunk %d from %s arrived damaged; fetching it again",
-                    chunk,
-                    donor.url,
+                self._note_sound(donor, chunk, digest)
+            else:
+                self._note_damaged(donor, chunk)
+
+    def _note_sound(self, donor: _Donor, chunk: int, digest: bytes) -> None:
+        assert self._plan is not None
+        with self._changed:
+            donor.failures = 0
+            bytes_from = self.report.bytes_from
+            bytes_from[donor.url] = bytes_from.get(donor.url, 0) + self._arrival.chunks.size(chunk)
+            is_done = self._plan.landed(donor.number, chunk, digest, time.monotonic())
+            self._note_progress(chunk, is_done)
+
+    def _note_damaged(self, donor: _Donor, chunk: int) -> None:
+        assert self._plan is not None
+        with self._changed:
+            self._plan.damaged(donor.number, chunk, time.monotonic())
+            self.report.digest_errors += 1
+            donor.failures += 1
+            log.warning(
+                "recovery: chunk %d from %s arrived damaged; fetching it again", chunk, donor.url
+            )
+            if donor.failures > self._retries:
+                raise RecoveryFailed(
+                    f"chunk {chunk} from {donor.url} arrived damaged, and so did those before it"
                 )
-                if donor.failures > self._retries:
-                    raise RecoveryFailed(
-                        f"chunk {chunk} from {donor.url} arrived damaged, and so did those before it"
-                    )
 
     def _check(self, donor: _Donor, answer: http.client.HTTPResponse, chunks: range) -> None:
-        """Compare what other donors have sent, or this member already had, with the primary's digests."""
+        """Compare the primary's digests with chunks that others sent, or that were here already."""
         plan = self._plan
         assert plan is not None
         for chunk in chunks:
-            # while the donor computes its own
+            # Our digest comes first, so that it is computed while the donor computes its own.
             digest = plan.digests.get(chunk) or self._arrival.own_digest(chunk)
             truth = _read(answer, DIGEST_BYTES)
             with self._changed:
                 donor.failures = 0
-                self._tell(
-                    chunk, plan.checked(donor.number, chunk, digest, truth, time.monotonic())
-                )
+                is_done = plan.checked(donor.number, chunk, digest, truth, time.monotonic())
+                self._note_progress(chunk, is_done)
 
-    def _tell(self, chunk: int, is_done: bool) -> None:
-        """Under the lock."""
+    def _note_progress(self, chunk: int, is_done: bool) -> None:
+        """Pass the plan's verdict on a chunk to the arrival. The caller holds the lock."""
         if is_done:
             self._arrival.verified(chunk)
-        # who has nothing to do looks by himself; waking anybody each time costs the rate
+        # Idle threads look for work by themselves. Waking them for each chunk would slow the fetch.
         if self._is_complete:
             self._changed.notify_all()
 
     # ---- what the donors' threads share
 
     def _admit(self, donor: _Donor, manifest: Manifest, snapshot_id: str) -> None:
-        """The donor offers this state. The first donor that does so is the primary."""
+        """Take note that the donor offers this state. The first to do so becomes the primary."""
         with self._changed:
             self._check_wanted(donor)
-            donor.manifest, donor.snapshot_id = manifest, snapshot_id
+            donor.manifest = manifest
+            donor.snapshot_id = snapshot_id
             if self._plan is None or self._layout is None:
                 self._arrival.begin(manifest)
                 self._layout = manifest
@@ -322,7 +366,7 @@ class Fetch:
                 self._appoint(donor)
 
     def _appoint(self, donor: _Donor) -> None:
-        """Make it the primary. Chunks stay where it has the same digests."""
+        """Make the donor the primary. Chunks stay if it has the same digests for them."""
         assert self._plan is not None
         assert donor.manifest is not None
         self._plan.appoint(donor.number)
@@ -330,7 +374,7 @@ class Fetch:
         self._changed.notify_all()
 
     def _next_work(self, donor: _Donor) -> Work | None:
-        """Wait for work. None when the fetch is over."""
+        """Wait for the donor's next work. Return None when the fetch is over."""
         plan = self._plan
         assert plan is not None
         with self._changed:
@@ -348,7 +392,7 @@ class Fetch:
             return None
 
     def _disconnect(self, donor: _Donor) -> None:
-        """Others may fetch, and write, what this donor was asked for from then on."""
+        """Close the donor's connection, and let others fetch the chunks that it was asked for."""
         with self._changed:
             if donor.sock is not None:
                 donor.sock.close()
@@ -357,9 +401,11 @@ class Fetch:
             self._changed.notify_all()
 
     def _lose(self, donor: _Donor, error: EverstepError | RemoteProtocolError) -> None:
+        """Give the donor up. End the fetch if it was the last, or if the state does not fit."""
         with self._changed:
+            # A complete state keeps its primary, even if that donor is lost now.
             if self._is_over or self._is_complete or donor.is_lost:
-                return  # what is complete stays that of its primary
+                return
             donor.is_lost = True
             self.report.lost[donor.url] = str(error)
             self._errors.append(error)
@@ -368,15 +414,19 @@ class Fetch:
             if not left or isinstance(error, StateMismatch):
                 self._shut()
                 return
-            # no frames for handlers
+            # Only the error's text is logged, so that no log handler keeps its frames.
             log.warning("recovery: %s serves no more: %s", donor.url, str(error))
             heirs = [other for other in left if other.manifest is not None]
+            # Without an heir, the next donor that offers the state becomes the primary.
             if self._plan is not None and self._plan.primary == donor.number and heirs:
-                self._appoint(heirs[0])  # else who offers the state next
+                self._appoint(heirs[0])
 
 
 def _cut(donor: _Donor) -> None:
-    """Under the lock, or the socket could have been closed, and another one have its number."""
+    """Shut down the donor's connection.
+
+    The caller holds the lock. Otherwise the socket could be closed, and its number reused.
+    """
     if donor.sock is not None:
         with contextlib.suppress(OSError):
             donor.sock.shutdown(socket.SHUT_RDWR)
@@ -408,7 +458,7 @@ def _read(answer: http.client.HTTPResponse, size: int) -> bytes:
 
 
 def _worst_of(errors: "list[EverstepError | RemoteProtocolError]") -> Exception:
-    """The error to raise, chosen from why each donor was lost."""
+    """Choose the error to raise from the reasons why the donors were lost."""
     for kind in (StateMismatch, ConfigError, RemoteProtocolError):
         for error in errors:
             if isinstance(error, kind):

@@ -1,14 +1,20 @@
-"""The default transport: live state over HTTP, from all donors at once (http_fetch.py). This is the donor's side.
+"""The default transport for live state, over HTTP. This file is the donor's side.
 
-    GET /manifest                        200 an xxh3_64, the snapshot's id, and the manifest | 404 not offered yet
-    GET /{id}/chunks/{first}-{end}       200 for each chunk of [first, end) its bytes, then its xxh3_64 | 410 withdrawn
-    GET /{id}/digests/{first}-{end}      200 for each of those chunks its xxh3_64 | 410 withdrawn
+A joiner fetches from all donors at once (http_fetch.py), with these requests:
 
-Before the first request both ends prove that they know the job token (peer_auth.py), for one transfer's key. What
-follows is guarded against damage, not against an attacker on the path: that needs TLS.
+    GET /manifest                     200 an xxh3_64, the snapshot's id, and the manifest
+                                      404 nothing is offered yet
+    GET /{id}/chunks/{first}-{end}    200 for each chunk of [first, end) its bytes and its xxh3_64
+    GET /{id}/digests/{first}-{end}   200 for each of those chunks its xxh3_64
+                                      410 (for both) the snapshot has been withdrawn
 
-Each joiner has a thread, which mostly waits in the kernel. So a slow or dead reader costs one idle thread and delays
-nobody. Snapshots are read in place (snapshot.py); their digests are sent only while the memory has not changed.
+Before the first request both ends prove that they know the job token (net/peer_auth.py), for one
+transfer's key. What follows is guarded against damage, but not against an attacker on the path.
+That would need TLS.
+
+Each joiner has a thread, which mostly waits in the kernel. So a slow or dead reader costs one idle
+thread, and delays nobody. Snapshots are read in place (snapshot.py), and their digests are sent
+only while the memory has not changed.
 """
 
 import contextlib
@@ -17,6 +23,7 @@ import re
 import socket
 import threading
 from collections.abc import Callable, Sequence
+from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from typing import Any
 
@@ -33,27 +40,34 @@ from everstep.recovery.snapshot import Snapshot, blocks_of
 from everstep.recovery.transport import Place, Transfer
 
 JOINERS_MAX = 64
-STALL_S = 60.0  # a joiner that asks for nothing, or takes nothing, for so long is cut off
-OFFER_S = 1.0  # that a joiner waits for an answer when there is no offer yet
-DIGESTS_AT_ONCE = 8  # so that the joiner can compare some while others are computed
+# A joiner is cut off if it asks for nothing, or reads nothing, for so long.
+STALL_S = 60.0
+# A request for the manifest waits so long for an offer before it gets 404.
+OFFER_S = 1.0
+# Digests are sent in batches of this size, so the joiner compares some while more are computed.
+DIGESTS_AT_ONCE = 8
 _JOIN_S = 5.0
 _LOCAL_SEND_BYTES = 512 << 10
-_CHUNKS = re.compile(r"/([0-9a-f]{16})/(chunks|digests)/(\d{1,15})-(\d{1,15})")
+_CHUNKS_PATH = re.compile(
+    r"/(?P<id>[0-9a-f]{16})/(?P<what>chunks|digests)/(?P<first>\d{1,15})-(?P<end>\d{1,15})"
+)
 
 log = logging.getLogger("everstep.recovery")
 
 
 class HttpTransport:
-    """A RecoveryTransport (transport.py). It offers one snapshot at a time."""
+    """The RecoveryTransport (transport.py) over HTTP. It offers one snapshot at a time."""
 
     name = "http"
 
     def __init__(self, stall_s: float = STALL_S) -> None:
         self.stall_s = stall_s
         self._token = b""
-        self._changed = threading.Condition()  # guards the offer and the joiners
+        # This guards the offer and the joiners.
+        self._changed = threading.Condition()
+        # An offer consists of the transfer's key and the snapshot.
         self._offer: tuple[str, Snapshot] | None = None
-        # with the key that each may ask for
+        # For each joiner's connection, this has the key that it may ask for and its thread.
         self._joiners: dict[socket.socket, tuple[str, threading.Thread]] = {}
         self._listener: socket.socket | None = None
         self._gate: Gate | None = None
@@ -67,7 +81,8 @@ class HttpTransport:
         try:
             family = socket.getaddrinfo(place.host, 0, type=socket.SOCK_STREAM)[0][0]
             self._listener = socket.create_server((place.host, 0), family=family, backlog=128)
-        except (OSError, UnicodeError) as error:  # UnicodeError: of a host name
+        except (OSError, UnicodeError) as error:
+            # A malformed host name raises UnicodeError.
             raise ConfigError(
                 f"recovery cannot listen on {place.host}: {error}; choose another address"
             ) from error
@@ -108,31 +123,42 @@ class HttpTransport:
         self._unguard()
 
     def offered(self, key: str, wait_s: float = 0.0) -> Snapshot | None:
-        """What is offered under this key, as soon as there is something."""
+        """Return the snapshot offered under this key, or None if none comes within `wait_s`."""
         with self._changed:
             self._changed.wait_for(
                 lambda: self._is_closed or (self._offer and self._offer[0] == key), wait_s
             )
-            return self._offer[1] if self._offer is not None and self._offer[0] == key else None
+            if self._offer is None:
+                return None
+            offered_key, snapshot = self._offer
+            return snapshot if offered_key == key else None
 
     def list_fds(self) -> list[int]:
-        """For the fork guard. Takes no lock: a forked child may find it held by a thread that it does not have."""
-        fds = [sock.fileno() for sock in tuple(self._joiners)] + (
-            self._gate.fds() if self._gate is not None else []
-        )
+        """List the sockets for the fork guard.
+
+        This takes no lock, since in a forked child it may be held by a thread that is not there.
+        """
+        fds = [sock.fileno() for sock in tuple(self._joiners)]
+        if self._gate is not None:
+            fds += self._gate.fds()
         return [fd for fd in fds if fd >= 0]
 
     def _replace(self, offer: tuple[str, Snapshot] | None) -> None:
-        """Whoever reads what was offered before is cut off: it may change from now on."""
+        """Replace the offer. Readers of the old one are cut off, since it may change now."""
         with self._changed:
-            gone, self._offer = self._offer, offer
-            if gone is not None:
-                gone[1].revoke()
-                self._cut(lambda key: key == gone[0])
+            old_offer = self._offer
+            self._offer = offer
+            if old_offer is not None:
+                old_key, old_snapshot = old_offer
+                old_snapshot.revoke()
+                self._cut(lambda key: key == old_key)
             self._changed.notify_all()
 
     def _cut(self, is_meant: Callable[[str], bool]) -> None:
-        """Under the lock, or a socket could have been closed, and another one have its number."""
+        """Shut down the connections of the joiners whose key `is_meant`.
+
+        The caller holds the lock. Otherwise a socket could be closed, and its number reused.
+        """
         for sock, (key, _) in self._joiners.items():
             if is_meant(key):
                 with contextlib.suppress(OSError):
@@ -165,7 +191,7 @@ class HttpTransport:
             self._joiners[sock] = key, thread
 
     def _serve(self, sock: socket.socket, key: str) -> None:
-        """A joiner's thread."""
+        """Answer one joiner, on that joiner's own thread."""
         try:
             suit_one_host(sock)
             _Requests(sock, key, self)
@@ -178,7 +204,7 @@ class HttpTransport:
 
 
 class _Requests(BaseHTTPRequestHandler):
-    """Answers one joiner until the connection ends, which may ask for this key only."""
+    """Answers one joiner until its connection ends. The joiner may ask for this key only."""
 
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
@@ -191,25 +217,32 @@ class _Requests(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         if self.path == "/manifest":
-            snapshot = self._transport.offered(self._key, OFFER_S)
-            if snapshot is None:
-                self._begin(404, 0)
-                return
-            body = bytes.fromhex(snapshot.id) + snapshot.manifest_bytes
-            self._begin(200, DIGEST_BYTES + len(body))
-            self.wfile.write(xxhash.xxh3_64_digest(body) + body)
+            self._send_manifest()
             return
-        asked, snapshot = _CHUNKS.fullmatch(self.path), self._transport.offered(self._key)
-        if asked is None or snapshot is None or snapshot.id != asked[1]:
-            self._begin(410 if asked is not None else 400, 0)
+        asked = _CHUNKS_PATH.fullmatch(self.path)
+        if asked is None:
+            self._begin(HTTPStatus.BAD_REQUEST, 0)
             return
-        chunks = range(int(asked[3]), int(asked[4]))
+        snapshot = self._transport.offered(self._key)
+        if snapshot is None or snapshot.id != asked["id"]:
+            self._begin(HTTPStatus.GONE, 0)
+            return
+        chunks = range(int(asked["first"]), int(asked["end"]))
         if not chunks or chunks.stop > snapshot.chunk_count:
-            self._begin(400, 0)
-        elif asked[2] == "digests":
+            self._begin(HTTPStatus.BAD_REQUEST, 0)
+        elif asked["what"] == "digests":
             self._send_digests(snapshot, chunks)
         else:
             self._send_chunks(snapshot, chunks)
+
+    def _send_manifest(self) -> None:
+        snapshot = self._transport.offered(self._key, OFFER_S)
+        if snapshot is None:
+            self._begin(HTTPStatus.NOT_FOUND, 0)
+            return
+        body = bytes.fromhex(snapshot.id) + snapshot.manifest_bytes
+        self._begin(HTTPStatus.OK, DIGEST_BYTES + len(body))
+        self.wfile.write(xxhash.xxh3_64_digest(body) + body)
 
     def _begin(self, status: int, length: int) -> None:
         self.send_response_only(status)
@@ -217,39 +250,44 @@ class _Requests(BaseHTTPRequestHandler):
         self.end_headers()
 
     def _send_chunks(self, snapshot: Snapshot, chunks: range) -> None:
-        self._begin(
-            200, snapshot.chunks.size(chunks.start, chunks.stop) + len(chunks) * DIGEST_BYTES
-        )
+        payload_bytes = snapshot.chunks.size(chunks.start, chunks.stop)
+        self._begin(HTTPStatus.OK, payload_bytes + len(chunks) * DIGEST_BYTES)
         for index in chunks:
-            pieces, computed = snapshot.chunk(index), xxhash.xxh3_64()
-            for block in blocks_of(pieces if len(pieces) == 1 else [memoryview(b"".join(pieces))]):
+            pieces = snapshot.chunk(index)
+            if len(pieces) != 1:
+                pieces = [memoryview(b"".join(pieces))]
+            computed = xxhash.xxh3_64()
+            # Each block is sent while it is still in the processor's cache from hashing.
+            for block in blocks_of(pieces):
                 computed.update(block)
-                self.wfile.write(block)  # while it is in the processor's cache
+                self.wfile.write(block)
             self._vouch(snapshot, computed.digest())
 
     def _send_digests(self, snapshot: Snapshot, chunks: range) -> None:
-        self._begin(200, len(chunks) * DIGEST_BYTES)
+        self._begin(HTTPStatus.OK, len(chunks) * DIGEST_BYTES)
         for at in range(0, len(chunks), DIGESTS_AT_ONCE):
             self._vouch(snapshot, b"".join(map(snapshot.digest, chunks[at : at + DIGESTS_AT_ONCE])))
 
     def _vouch(self, snapshot: Snapshot, digests: bytes) -> None:
-        if snapshot.is_revoked:  # looked at after the chunks were read
+        """Send the digests of chunks that have been read, unless they may have changed."""
+        if snapshot.is_revoked:
             raise ConnectionAbortedError("withdrawn in the middle")
         self.wfile.write(digests)
 
-    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - as http.server has it
+    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002
         log.debug("recovery: " + format, *args)
 
 
 def suit_one_host(sock: socket.socket) -> None:
-    """Set a sender's options where its reader has the same address.
+    """Tune a sending socket if its reader is on the same host.
 
-    There is no network to be spared then: BBR, the default of many hosts, paces what it sends by its estimate of one.
-    And what is on its way is best read while it is in the processor's cache: the system lets up to 4 MiB wait at a
-    sender, and what three of them have waiting goes to memory and comes from there.
+    There is no network to spare then, but BBR, the default of many hosts, paces what it sends as if
+    there were one. Also, bytes are best read while they are still in the processor's cache. The
+    system lets up to 4 MiB wait at each sender, and with three senders that spills into memory.
     """
     if sock.getsockname()[0] != sock.getpeername()[0]:
         return
-    with contextlib.suppress(OSError):  # allowed everywhere as a rule, but a host may forbid it
+    # As a rule every host allows Reno, but one may forbid it.
+    with contextlib.suppress(OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _LOCAL_SEND_BYTES)

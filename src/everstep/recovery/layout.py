@@ -1,7 +1,8 @@
-"""Turns a state tree into a manifest: which values can be sent, and which bytes of memory they cover.
+"""Turns a state into a manifest: which values can be sent, and which bytes of memory they cover.
 
-Tensors that share memory are sent once. Of a view of a large buffer only the bytes that it covers are sent. Overlapping
-views share memory again at the receiver; separate views of one storage arrive as separate tensors.
+Tensors that share memory are sent once. For a view of a large buffer, only the bytes that it covers
+are sent. Overlapping views share memory again at the receiver, while separate views of one storage
+arrive as separate tensors.
 """
 
 import sys
@@ -10,9 +11,8 @@ from collections.abc import Mapping
 
 import msgspec
 import torch
-import xxhash
 
-from everstep.errors import ConfigError, StateMismatch
+from everstep.errors import ConfigError
 from everstep.recovery.manifest import (
     ARRAY,
     COUNTER,
@@ -22,36 +22,41 @@ from everstep.recovery.manifest import (
     FORMAT,
     INTEGER,
     LARGE_ARRAY,
+    NUMBER_KINDS,
     ORDERED,
     SHARDED,
     TENSOR,
     TUPLE,
     VERSION,
     Manifest,
-    ShardedNode,
     TensorNode,
     dtype_name,
     pack,
 )
+from everstep.recovery.sharded import is_sharded as is_sharded
+from everstep.recovery.sharded import local_of, sharded_node
 
-_INT64_MIN, _UINT64_MAX = -(1 << 63), (1 << 64) - 1
+# MessagePack has integers within these bounds.
+_INT64_MIN = -(1 << 63)
+_UINT64_MAX = (1 << 64) - 1
 _REMEDY = (
-    "only dict, list, tuple, None, bool, int, float, str, bytes, tensors and numpy numbers travel; "
-    "register an object whose state_dict() is made of these"
+    "only dict, list, tuple, None, bool, int, float, str, bytes, tensors and numpy numbers "
+    "travel; register an object whose state_dict() is made of these"
 )
 CHUNK_BYTES = 4 << 20
 # A numpy array up to this size travels within the manifest, and a larger one as a tensor of bytes.
 ARRAY_BYTES_MAX = 4 << 10
-# the largest element, complex128: every tied view's offset is a whole number of its elements
+# A shared region begins at a multiple of the largest element's size (complex128). So the offset of
+# every view in it is a whole number of that view's elements.
 _ALIGNMENT = 16
-_PLAIN = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+_INTEGERS_BY_WIDTH = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def flatten(state: Mapping[str, object]) -> tuple[bytes, dict[str, torch.Tensor]]:
-    """The tree for a manifest, and its tensors by path.
+    """Return the encoded tree for a manifest, and the state's tensors by path.
 
-    Raises ConfigError with the path of the first value that cannot be sent. A defaultdict arrives as a dict, a
-    torch.Size as a tuple, a Parameter as a tensor.
+    Raise ConfigError with the path of the first value that cannot be sent. A defaultdict arrives as
+    a dict, a torch.Size as a tuple, and a Parameter as a tensor.
     """
     for name in state:
         if type(name) is not str:
@@ -67,17 +72,16 @@ def join(path: str, key: object) -> str:
 
 
 def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tensor]) -> object:
+    """Return the value as MessagePack can encode it. Its tensors are added to `tensors`."""
     if depth > DEPTH_MAX - 1 and isinstance(value, dict | list | tuple):
         raise ConfigError(f"{path[:200]}… is nested deeper than {DEPTH_MAX}, or contains itself")
     if value is None or type(value) in (bool, float, bytes):
         return value
     if type(value) is int:
-        is_small = _INT64_MIN <= value <= _UINT64_MAX
-        return (
-            value
-            if is_small
-            else pack(INTEGER, value.to_bytes(value.bit_length() // 8 + 1, "little", signed=True))
-        )
+        if _INT64_MIN <= value <= _UINT64_MAX:
+            return value
+        length = value.bit_length() // 8 + 1
+        return pack(INTEGER, value.to_bytes(length, "little", signed=True))
     if type(value) is str:
         return _checked_text(value, path)
     if type(value) in (dict, OrderedDict, Counter, defaultdict):
@@ -90,16 +94,15 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
         ]
         return items if type(value) is list else pack(TUPLE, items)
     if isinstance(value, torch.Tensor):
-        while path in tensors:  # a key may look like a path
+        # Two tensors can have the same path, because a key may contain dots.
+        while path in tensors:
             path += "'"
         _check_tensor(local_of(value), path)
         tensors[path] = value
         number = len(tensors) - 1
-        return (
-            pack(SHARDED, sharded_node(value, number))
-            if is_sharded(value)
-            else pack(TENSOR, number)
-        )
+        if is_sharded(value):
+            return pack(SHARDED, sharded_node(value, number))
+        return pack(TENSOR, number)
     return _packed_array(value, path, tensors)
 
 
@@ -112,14 +115,15 @@ def _packed_dict(
             _checked_text(key, path)
         elif type(key) is not int or not _INT64_MIN <= key <= _UINT64_MAX:
             raise ConfigError(
-                f"{path or 'the state'} has the key {key!r} of type {type(key).__name__}; use str or int"
+                f"{path or 'the state'} has the key {key!r} of type {type(key).__name__}; "
+                "use str or int"
             )
         packed[key] = _packed(item, join(path, key), depth + 1, tensors)
     if isinstance(value, OrderedDict):
-        metadata = getattr(value, "_metadata", None)  # what torch hangs on a module's state_dict
-        return pack(
-            ORDERED, (packed, _packed(metadata, join(path, "_metadata"), depth + 1, tensors))
-        )
+        # torch attaches this attribute to a module's state_dict.
+        metadata = getattr(value, "_metadata", None)
+        packed_metadata = _packed(metadata, join(path, "_metadata"), depth + 1, tensors)
+        return pack(ORDERED, (packed, packed_metadata))
     return pack(COUNTER, packed) if isinstance(value, Counter) else packed
 
 
@@ -143,7 +147,8 @@ def _check_tensor(tensor: torch.Tensor, path: str) -> None:
         raise ConfigError(f"{path} has {tensor.dim()} dimensions; at most {DIMENSIONS_MAX} travel")
     if tensor.is_quantized or dtype_name(tensor.dtype) not in DTYPES:
         raise ConfigError(
-            f"{path} is a {dtype_name(tensor.dtype)} tensor, quantized; register its int_repr and scales"
+            f"{path} is a {dtype_name(tensor.dtype)} tensor, quantized; "
+            "register its int_repr and scales"
         )
     if tensor.device.type == "meta":
         raise ConfigError(
@@ -152,14 +157,15 @@ def _check_tensor(tensor: torch.Tensor, path: str) -> None:
 
 
 def _packed_array(value: object, path: str, tensors: dict[str, torch.Tensor]) -> object:
-    numpy = sys.modules.get("numpy")  # a numpy value exists only where numpy was imported
+    """Pack a numpy array or scalar. Raise ConfigError for any other value."""
+    # A numpy value can exist only if numpy has been imported.
+    numpy = sys.modules.get("numpy")
     if numpy is None or (type(value) is not numpy.ndarray and not isinstance(value, numpy.generic)):
         raise ConfigError(f"{path} is a {type(value).__name__}; {_REMEDY}")
     array = numpy.asarray(value)
     little = array.astype(array.dtype.newbyteorder("<"), copy=False)
-    if array.dtype.kind not in "biufc" or array.dtype.itemsize > (
-        16 if array.dtype.kind == "c" else 8
-    ):
+    itemsize_max = 16 if array.dtype.kind == "c" else 8
+    if array.dtype.kind not in NUMBER_KINDS or array.dtype.itemsize > itemsize_max:
         raise ConfigError(
             f"{path} is a numpy value of dtype {array.dtype}; only numbers, bool and complex travel"
         )
@@ -167,9 +173,8 @@ def _packed_array(value: object, path: str, tensors: dict[str, torch.Tensor]) ->
         data = torch.from_numpy(little.flatten().view(numpy.uint8))
         packed_data = _packed(data, join(path, "bytes"), 0, tensors)
         return pack(LARGE_ARRAY, (little.dtype.str, array.shape, packed_data))
-    return pack(
-        ARRAY, (little.dtype.str, array.shape, little.tobytes(), type(value) is not numpy.ndarray)
-    )
+    is_scalar = type(value) is not numpy.ndarray
+    return pack(ARRAY, (little.dtype.str, array.shape, little.tobytes(), is_scalar))
 
 
 class _Placed(msgspec.Struct, frozen=True):
@@ -182,24 +187,27 @@ class _Placed(msgspec.Struct, frozen=True):
     end: int
 
     def node(self, region: int, base: int) -> TensorNode:
-        """`base`: where the region begins in the storage."""
+        """Describe the tensor as a view of a region that begins at byte `base` of the storage."""
         offset = (self.begin - base) // self.tensor.element_size()
-        shape, strides = tuple(self.tensor.shape), tuple(self.tensor.stride())
+        shape = tuple(self.tensor.shape)
+        strides = tuple(self.tensor.stride())
         return TensorNode(self.path, region, dtype_name(self.tensor.dtype), shape, strides, offset)
 
 
 def lay_out(
     state: Mapping[str, object], chunk_bytes: int = CHUNK_BYTES
 ) -> tuple[Manifest, list[torch.Tensor]]:
-    """The manifest, and what to copy each region from: a view of its bytes, or a tensor to be made contiguous.
+    """Return the state's manifest, and the source of each region.
 
-    Raises ConfigError with the path of a value that cannot be sent. Does not read the tensors' bytes.
+    A source is a view of the region's bytes, or a tensor that must be made contiguous first. No
+    tensor's bytes are read. Raise ConfigError with the path of a value that cannot be sent.
     """
     tree, tensors = flatten(state)
     by_storage: dict[tuple[object, ...], list[_Placed]] = {}
     for number, (path, tensor) in enumerate(tensors.items()):
         placed = _place(number, path, local_of(tensor))
-        key: tuple[object, ...] = ("empty", number)  # storages without bytes share the address 0
+        # An empty tensor gets a key of its own, since all storages without bytes have address 0.
+        key: tuple[object, ...] = ("empty", number)
         if placed.begin != placed.end:
             key = (placed.tensor.device, placed.tensor.untyped_storage().data_ptr())
         by_storage.setdefault(key, []).append(placed)
@@ -214,9 +222,12 @@ def lay_out(
 
 
 def as_bytes(source: torch.Tensor) -> torch.Tensor:
-    """The elements' bytes in C order as a flat uint8 tensor; shares memory where `source` is contiguous."""
+    """Return the elements' bytes in C order, as a flat uint8 tensor.
+
+    It shares its memory with `source` if that is contiguous.
+    """
     if not source.is_contiguous():
-        source = _as_plain(source).contiguous()
+        source = _as_integers(source).contiguous()
     return raw_view(
         source,
         int(source.storage_offset()) * source.element_size(),
@@ -225,15 +236,15 @@ def as_bytes(source: torch.Tensor) -> torch.Tensor:
 
 
 def raw_view(tensor: torch.Tensor, begin: int, size: int) -> torch.Tensor:
-    """`size` bytes of a tensor's storage."""
+    """Return a view of `size` bytes of the tensor's storage, from byte `begin` on."""
     view = torch.empty(0, dtype=torch.uint8, device=tensor.device)
     return view.set_(tensor.untyped_storage(), begin, (size,), (1,))
 
 
-def _as_plain(tensor: torch.Tensor) -> torch.Tensor:
-    """The same view with integers of the same width: torch cannot copy every dtype, such as int4."""
+def _as_integers(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the same view as integers of the same width. torch cannot copy dtypes like int4."""
     view = torch.empty(
-        0, dtype=_PLAIN.get(tensor.element_size(), tensor.dtype), device=tensor.device
+        0, dtype=_INTEGERS_BY_WIDTH.get(tensor.element_size(), tensor.dtype), device=tensor.device
     )
     return view.set_(
         tensor.untyped_storage(), tensor.storage_offset(), tensor.shape, tensor.stride()
@@ -241,7 +252,9 @@ def _as_plain(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _place(number: int, path: str, tensor: torch.Tensor) -> _Placed:
-    tensor = tensor.resolve_conj().resolve_neg()  # lazy flags are no part of the bytes
+    """Find the bytes of its storage that the tensor covers."""
+    # A lazy conjugation or negation is only a flag, which the bytes would not show.
+    tensor = tensor.resolve_conj().resolve_neg()
     begin = int(tensor.storage_offset()) * tensor.element_size()
     covered = 0
     if tensor.numel():
@@ -257,7 +270,7 @@ def _place(number: int, path: str, tensor: torch.Tensor) -> _Placed:
 
 
 def _overlapping(sharing: list[_Placed]) -> list[list[_Placed]]:
-    """Groups of views of one storage, such that views of different groups have no byte in common."""
+    """Group the views of one storage, so that views of different groups have no byte in common."""
     groups: list[list[_Placed]] = []
     end = -1
     for placed in sorted(sharing, key=lambda p: (p.begin, p.number)):
@@ -270,104 +283,24 @@ def _overlapping(sharing: list[_Placed]) -> list[list[_Placed]]:
 
 
 def _region_of(tied: list[_Placed], region: int, nodes: dict[int, TensorNode]) -> torch.Tensor:
+    """Make one region of overlapping views. Add them to `nodes`, and return the region's source."""
     first = tied[0]
-    if (
-        len(tied) == 1
-        and first.end - first.begin > first.tensor.numel() * first.tensor.element_size()
-    ):
-        # A sparse view that nothing else shares, such as a column: its elements are worth sending, the gaps are not.
+    has_gaps = first.end - first.begin > first.tensor.numel() * first.tensor.element_size()
+    if len(tied) == 1 and has_gaps:
+        # Nothing else shares this view, which may be a column. So its gaps need not be sent.
         nodes[first.number] = contiguous_node(first.path, region, first.tensor)
         return first.tensor
     base = first.begin if len(tied) == 1 else first.begin - first.begin % _ALIGNMENT
     for placed in tied:
         nodes[placed.number] = placed.node(region, base)
-    # Storages made of one foreign buffer share an address but not a size: take the one that reaches to the end.
+    # Storages that were made of one foreign buffer share their address, but not their size. So take
+    # the one that reaches to the end.
     last = max(tied, key=lambda placed: placed.end)
     return raw_view(last.tensor, base, last.end - base)
 
 
 def contiguous_node(path: str, region: int, tensor: torch.Tensor) -> TensorNode:
-    """Of a tensor that fills a region alone, without gaps."""
+    """Describe a tensor that fills a region alone, without gaps."""
     shape = tuple(tensor.shape)
     strides = tuple(torch.empty(shape, device="meta").stride())
     return TensorNode(path, region, dtype_name(tensor.dtype), shape, strides)
-
-
-# ---- tensors that are spread over the ranks of a group (DTensor)
-
-
-def is_sharded(value: object) -> bool:
-    """Whether the tensor is spread over a group's ranks. Then each rank sends its local part, and how it is spread.
-
-    Rank r of a joining group copies from rank r of another, which has the same part of the same tensor. The joiner
-    builds its tensors on its own mesh. torch.distributed.tensor is never imported here: if it was not, no state has
-    such tensors.
-    """
-    module = sys.modules.get("torch.distributed.tensor")
-    return module is not None and isinstance(value, module.DTensor)
-
-
-def local_of(tensor: torch.Tensor) -> torch.Tensor:
-    """This rank's part, without a copy. Waits for a collective that is still computing it."""
-    if not is_sharded(tensor):
-        return tensor.detach()
-    with torch.no_grad():
-        local: torch.Tensor = tensor.to_local()  # type: ignore[attr-defined]
-    return local.detach()
-
-
-def sharded_node(tensor: torch.Tensor, part: int = 0) -> ShardedNode:
-    return ShardedNode(_spread(tensor), tuple(tensor.shape), tuple(tensor.stride()), part)
-
-
-class Meshes:
-    """How this member's own tensors are spread, to build a peer's tensors on the same meshes."""
-
-    def __init__(self, own: object) -> None:
-        self._found: dict[str, torch.Tensor] = {}
-        self._collect(own)
-
-    def build(self, node: ShardedNode, local: object) -> object:
-        """Raises StateMismatch if none of this member's tensors is spread like that."""
-        like = self._found.get(node.spread)
-        if like is None or not isinstance(local, torch.Tensor):
-            raise StateMismatch(
-                f"the peer's state has a {node}; no tensor of this member's is spread like that"
-            )
-        made: object = type(like).from_local(  # type: ignore[attr-defined]
-            local,
-            like.device_mesh,  # type: ignore[attr-defined]
-            like.placements,  # type: ignore[attr-defined]
-            run_check=False,  # a collective, and the peer's ranks agree
-            shape=torch.Size(node.shape),
-            stride=node.strides,
-        )
-        return made
-
-    def _collect(self, value: object) -> None:
-        if is_sharded(value):
-            assert isinstance(value, torch.Tensor)
-            self._found.setdefault(_spread(value), value)
-        elif isinstance(value, Mapping):
-            for item in value.values():
-                self._collect(item)
-        elif isinstance(value, list | tuple):
-            for item in value:
-                self._collect(item)
-
-
-def _spread(tensor: torch.Tensor) -> str:
-    """Mesh, this rank's position in it, and placements. If they are equal, this rank has equal parts of the tensors."""
-    mesh = tensor.device_mesh  # type: ignore[attr-defined]
-    # Where all groups are one world of torch.distributed, the same rank of another group has other numbers.
-    ranks = xxhash.xxh3_64_hexdigest(str((mesh.mesh - mesh.mesh.min()).tolist()).encode())[:8]
-    names = "" if mesh.mesh_dim_names is None else f" {'/'.join(mesh.mesh_dim_names)}"
-    shape = "x".join(str(size) for size in mesh.mesh.shape)
-    at = mesh.get_coordinate()
-    placements = ", ".join(_placement(placement) for placement in tensor.placements)  # type: ignore[attr-defined]
-    return f"[{placements}] on a {mesh.device_type} mesh {shape}{names} (ranks {ranks}) at {at}"
-
-
-def _placement(placement: object) -> str:
-    known = (getattr(placement, name, None) for name in ("dim", "reduce_op", "split_factor"))
-    return f"{type(placement).__name__}({', '.join(str(value) for value in known if value is not None)})"

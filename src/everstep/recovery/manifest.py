@@ -1,10 +1,14 @@
-"""What a snapshot consists of: its tree without the tensors, and where each tensor's bytes lie. No bytes of tensors.
+"""The manifest describes a state: its tree, and where the bytes of each tensor lie.
 
-The tree is MessagePack. What that does not know (tensors, tuples, dicts that are more than dicts, large integers)
-stands in it as extensions, which `pack` makes. The payload is the regions, one after another without gaps: a region is
-a run of bytes that one tensor, or several tied ones, view. Byte order is little endian.
+It contains none of those bytes. They are the *payload*, which consists of regions, one after
+another without gaps. A *region* is a run of bytes that one tensor views, or several tied ones. The
+byte order is little endian. The payload travels in *chunks*.
 
-`decode` believes nothing: whatever it returns can be built, from tensors that lie wholly inside their regions.
+The tree is MessagePack. Values that MessagePack does not know stand in it as extensions, which
+`pack` makes: tensors, tuples, subclasses of dict, large integers and numpy values.
+
+`decode` trusts nothing. Any manifest that it returns can be built, and all its tensors lie wholly
+inside their regions.
 """
 
 import bisect
@@ -29,6 +33,8 @@ CHUNK_BYTES_MAX = 64 << 20
 DIGEST_BYTES = 8  # xxh3_64
 _ITEM_BYTES_MAX = 16
 _INT64_MAX = (1 << 63) - 1
+# numpy's bools, integers, floats and complex numbers may travel. Other kinds can hold addresses.
+NUMBER_KINDS = "biufc"
 
 # Quantized tensors carry scales and zero points outside their storage; raw bytes would lose them.
 _QUANTIZED = {"qint8", "qint32", "quint8", "quint4x2", "quint2x4"}
@@ -38,16 +44,19 @@ def dtype_name(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
 
 
+# Tensors of these dtypes may travel.
 DTYPES: dict[str, torch.dtype] = {
     dtype_name(value): value
     for value in vars(torch).values()
     if isinstance(value, torch.dtype) and dtype_name(value) not in _QUANTIZED
 }
-"""Those that may travel, by name."""
 
 
 class TensorNode(msgspec.Struct, frozen=True, array_like=True):
-    """A strided view of a region. `strides` and `offset` count elements. No two of a state have the same path."""
+    """A tensor as a strided view of a region.
+
+    `strides` and `offset` count elements. No two tensors of a state have the same path.
+    """
 
     path: str
     region: int
@@ -61,9 +70,10 @@ class TensorNode(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ShardedNode(msgspec.Struct, frozen=True, array_like=True):
-    """How a tensor is spread over a group's ranks. `shape` and `strides` are the whole's.
+    """How a tensor is spread over a group's ranks.
 
-    `part`: which of the manifest's tensors is its part on this rank.
+    `shape` and `strides` are those of the whole tensor. `part` is the number of the manifest's
+    tensor that is this rank's part.
     """
 
     spread: str
@@ -76,7 +86,7 @@ class ShardedNode(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Sharded(msgspec.Struct, frozen=True):
-    """A spread tensor in a tree that has nodes as leaves; `local` is its part's."""
+    """A spread tensor in a tree that has nodes as leaves. `local` describes this rank's part."""
 
     node: ShardedNode
     local: object
@@ -86,19 +96,19 @@ class Sharded(msgspec.Struct, frozen=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The regions' sizes in the order of the payload, the tensors, and the tree.
-
-    `samples`: of each chunk's first bytes the xxh3_64; where it differs, the chunks do. None on disk.
-    `on_gpu`: the numbers of the regions that lie on the donor's GPU. None on disk either.
-    """
+    """The description of a state, without the bytes of its tensors."""
 
     format: str
     version: int
     chunk_bytes: int
+    # These are the sizes of the regions, in the order of the payload.
     region_bytes: tuple[int, ...]
     tensors: tuple[TensorNode, ...]
     tree: bytes
+    # For each chunk this has the xxh3_64 of its first bytes. Chunks whose samples differ are
+    # different. A manifest on disk has no samples.
     samples: bytes = b""
+    # These regions lie on the donor's GPU. A manifest on disk names none.
     on_gpu: tuple[int, ...] = ()
 
     @property
@@ -106,32 +116,34 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
         return sum(self.region_bytes)
 
     def is_laid_out_as(self, other: "Manifest") -> bool:
-        """The same places in the payload; numbers and texts may differ."""
-        mine, theirs = (
-            msgspec.structs.replace(it, tree=b"", samples=b"", on_gpu=()) for it in (self, other)
-        )
-        return mine == theirs
+        """Return whether the tensors have the same places in both payloads. Values may differ."""
+        return self._layout() == other._layout()
+
+    def _layout(self) -> "Manifest":
+        return msgspec.structs.replace(self, tree=b"", samples=b"", on_gpu=())
 
 
 class Chunks:
-    """The payload cut into chunks of at most `chunk_bytes`. A region of a 16th of that or more shares none with others.
+    """Cuts the payload into chunks of at most `chunk_bytes`.
 
-    So what a joiner holds already is told from what lies beside it: a frozen weight from the small ones in training.
+    A region of at least a 16th of that size shares no chunk with other regions. So a joiner can
+    keep what it holds already, such as a frozen weight, although the small weights beside it
+    change.
     """
 
     def __init__(self, region_bytes: Sequence[int], chunk_bytes: int) -> None:
+        # These are the numbers of the regions that are not empty, and where each begins.
         self._regions = [region for region, size in enumerate(region_bytes) if size]
-        self._begins = list(
-            itertools.accumulate((region_bytes[region] for region in self._regions), initial=0)
-        )
+        sizes = (region_bytes[region] for region in self._regions)
+        self._begins = list(itertools.accumulate(sizes, initial=0))
         self.total_bytes = self._begins[-1]
+        # Chunk i reaches from cut i to cut i + 1.
         self._cuts = [0]
         was_large = False
         for begin, end in itertools.pairwise(self._begins):
             is_large = 16 * (end - begin) >= chunk_bytes
-            if begin > self._cuts[-1] and (
-                is_large or was_large or end - self._cuts[-1] > chunk_bytes
-            ):
+            overflows_chunk = end - self._cuts[-1] > chunk_bytes
+            if begin > self._cuts[-1] and (is_large or was_large or overflows_chunk):
                 self._cuts.append(begin)
             self._cuts.extend(range(self._cuts[-1] + chunk_bytes, end, chunk_bytes))
             was_large = is_large
@@ -139,21 +151,23 @@ class Chunks:
         self._cuts.append(self.total_bytes)
 
     def size(self, first: int, end: int | None = None) -> int:
-        """Bytes of one chunk, or of those from `first` up to `end`."""
+        """Return the bytes of chunk `first`, or of all chunks from `first` up to `end`."""
         return self._cuts[first + 1 if end is None else end] - self._cuts[first]
 
     def pieces(self, index: int) -> Iterator[tuple[int, int, int]]:
-        """What a chunk is made of, in order: a region, and from where to where in it."""
-        begin, end = self._cuts[index], self._cuts[index + 1]
+        """Yield the pieces of a chunk in order: a region's number, and a begin and end in it."""
+        begin = self._cuts[index]
+        end = self._cuts[index + 1]
         at = bisect.bisect_right(self._begins, begin) - 1
         while begin < end:
             high = min(self._begins[at + 1], end)
             yield self._regions[at], begin - self._begins[at], high - self._begins[at]
-            begin, at = high, at + 1
+            begin = high
+            at += 1
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
-    """What a receiver is ready to believe of a peer."""
+    """The largest manifest and state that a receiver accepts from a peer."""
 
     manifest_bytes: int = 64 << 20
     payload_bytes: int = 1 << 42
@@ -165,7 +179,7 @@ _decoder = msgspec.msgpack.Decoder(Manifest)
 
 
 def decode(data: bytes | bytearray, limits: Limits) -> Manifest:
-    """Raises RemoteProtocolError, and nothing else, for anything that is not a sound manifest within `limits`."""
+    """Decode and check a manifest. Raise RemoteProtocolError unless it is sound and in limits."""
     if len(data) > limits.manifest_bytes:
         raise RemoteProtocolError(
             f"manifest of {len(data)} bytes; at most {limits.manifest_bytes} are accepted"
@@ -192,11 +206,12 @@ def decode(data: bytes | bytearray, limits: Limits) -> Manifest:
 
 # ---- what MessagePack does not know
 
+# These are the codes of the extensions. They are part of the format.
 TENSOR, SHARDED, ARRAY, TUPLE, ORDERED, COUNTER, INTEGER, LARGE_ARRAY = range(8)
 
 
 def pack(code: int, value: object) -> msgspec.msgpack.Ext:
-    """A value for the tree, which `build` unpacks."""
+    """Return the value as an extension in the tree, which `build` unpacks."""
     return msgspec.msgpack.Ext(code, encode(value))
 
 
@@ -205,7 +220,7 @@ def build(
     make_tensor: Callable[[TensorNode], object] = lambda node: node,
     make_sharded: Callable[[ShardedNode, object], object] = Sharded,
 ) -> dict[str, object]:
-    """The tree, with what `make_tensor(node)` and `make_sharded(node, local part)` return in it."""
+    """Decode the tree, with what `make_tensor` and `make_sharded` return for its tensors."""
 
     def sharded(value: object) -> object:
         node = msgspec.convert(value, ShardedNode)
@@ -241,14 +256,17 @@ def _ordered(parts: tuple[dict[str | int, object], object]) -> OrderedDict[str |
 
 
 def _array(parts: tuple[str, tuple[int, ...], bytes, bool]) -> object:
-    """A numpy array, or the scalar of that type."""
+    """Return a numpy array, or a numpy scalar."""
     dtype, shape, data, is_scalar = parts
     array = _numpy_for(dtype).ndarray(shape, dtype, bytearray(data))
     return array[()] if is_scalar else array
 
 
 def _large_array(parts: tuple[str, tuple[int, ...], object]) -> object:
-    """Return a numpy array in the memory of a tensor of bytes; None while that is only a node."""
+    """Return a numpy array in the memory of a tensor of bytes.
+
+    While the tensor is only a node, check its size and return None.
+    """
     dtype, shape, data = parts
     numpy = _numpy_for(dtype)
     if isinstance(data, torch.Tensor):
@@ -267,7 +285,7 @@ def _numpy_for(dtype: str) -> Any:
         raise ConfigError(
             "the peer's state contains numpy values; install numpy here as well"
         ) from error
-    if numpy.dtype(dtype).kind not in "biufc":  # the bytes of others are addresses
+    if numpy.dtype(dtype).kind not in NUMBER_KINDS:
         raise ValueError(f"a numpy array of {dtype}")
     return numpy
 
@@ -278,7 +296,8 @@ def _numpy_for(dtype: str) -> Any:
 def _check_header(manifest: Manifest, limits: Limits) -> None:
     if manifest.format != FORMAT or manifest.version != VERSION:
         raise RemoteProtocolError(
-            f"manifest of format {manifest.format[:40]!r} version {manifest.version}; this is {FORMAT!r} {VERSION}"
+            f"manifest of format {manifest.format[:40]!r} version {manifest.version}; "
+            f"this is {FORMAT!r} {VERSION}"
         )
     if not CHUNK_BYTES_MIN <= manifest.chunk_bytes <= CHUNK_BYTES_MAX:
         raise RemoteProtocolError(f"chunks of {manifest.chunk_bytes} bytes")
@@ -319,10 +338,12 @@ def _check_tensor(node: TensorNode, region_bytes: tuple[int, ...]) -> None:
         raise RemoteProtocolError(
             f"a {node.dtype[:40]!r} tensor at {node.offset} in region {node.region}"
         )
+    # This is the index of the tensor's last element in its region.
     last = node.offset + sum(
         (max(n, 1) - 1) * stride for n, stride in zip(node.shape, node.strides, strict=True)
     )
-    if (last + 1) * dtype.itemsize > _INT64_MAX:  # of an empty tensor too: torch computes with it
+    # torch computes with the strides even if the tensor is empty.
+    if (last + 1) * dtype.itemsize > _INT64_MAX:
         raise RemoteProtocolError(f"the strides of a {node} overflow")
     end = node.offset if math.prod(node.shape) == 0 else last + 1
     if end * dtype.itemsize > region_bytes[node.region]:

@@ -1,9 +1,13 @@
-"""A replica's state as it travels: manifest, payload in host memory, a digest per chunk.
+"""A donor's state, ready to travel: a manifest, the payload, and a digest for each chunk.
 
-What is in it are the live tensors themselves: nothing is copied, and whoever reads learns when they were about to
-change. A reader believes a chunk only with its digest, and a digest is given away only after a look at `is_revoked`
-that comes after the chunk was read; the owner revokes before it changes anything. So nobody waits for anybody, and no
-torn chunk is ever taken for a sound one (the idea of a seqlock).
+A snapshot copies nothing: it refers to the live tensors. These rules keep a reader from taking a
+chunk that changed while it was read (the idea of a seqlock):
+
+- The owner revokes the snapshot before it changes any tensor.
+- Whoever serves a chunk reads it, then looks at `is_revoked`, and only then gives out its digest.
+- A joiner accepts a chunk only with its digest.
+
+So nobody waits for anybody.
 """
 
 import ctypes
@@ -19,21 +23,25 @@ from everstep.errors import ConfigError
 from everstep.recovery.layout import CHUNK_BYTES, as_bytes, lay_out
 from everstep.recovery.manifest import CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, Chunks, Manifest, encode
 
-# hashed and moved at a time: it stays in a core's cache, and the other end does not wait
+# So many bytes are hashed and moved at a time. They stay in a core's cache, and the other end does
+# not have to wait for a whole chunk.
 BLOCK_BYTES = 512 << 10
+# A chunk's sample covers so many of its first bytes.
 SAMPLE_BYTES = 4 << 10
+_CPU = torch.device("cpu")
 
 
 class Snapshot:
     """Live state as it was at one step boundary.
 
-    `lend` runs on the training thread, after the optimizer of the step has ended. All else may run on any thread:
-    digests are computed by who serves, once, and kept.
+    `lend` runs on the training thread, after the step's optimizer has finished. All else may run on
+    any thread. The thread that serves a chunk computes its digest, which is then kept.
     """
 
     def __init__(self, manifest: Manifest, regions: Sequence[torch.Tensor]) -> None:
-        """`regions`: a flat uint8 tensor for each of the manifest's, which may lie on one GPU."""
-        self.id = secrets.token_hex(8)  # one copy, told apart from any other of the same step
+        """`regions` has a flat uint8 tensor for each region, on the CPU or on one GPU."""
+        # The id tells this snapshot from any other of the same step.
+        self.id = secrets.token_hex(8)
         self.is_revoked = False
         self.manifest = manifest
         self.chunks = Chunks(manifest.region_bytes, manifest.chunk_bytes)
@@ -45,11 +53,13 @@ class Snapshot:
 
     @classmethod
     def lend(cls, state: Mapping[str, object], chunk_bytes: int = CHUNK_BYTES) -> "Snapshot":
-        """Of `state`: a tree of dict, list, tuple, None, bool, int, float, str, bytes, tensors, numpy numbers.
+        """Return a snapshot of `state`. Call `revoke` before anything in the state changes.
 
-        `revoke` it before any of that changes. Costs the memory of what is copied all the same: tensors with gaps,
-        numpy values. Of a GPU's tensors only the chunks that are being served are in host memory. Raises ConfigError
-        with the path of a value that cannot travel.
+        `state` is a tree of dict, list, tuple, None, bool, int, float, str, bytes, tensors and
+        numpy numbers. For any other value this raises ConfigError with its path.
+
+        Only tensors with gaps and numpy values are copied, and cost memory. Of the tensors on a
+        GPU, only the chunks that are being served are in host memory.
         """
         if not CHUNK_BYTES_MIN <= chunk_bytes <= CHUNK_BYTES_MAX:
             raise ConfigError(
@@ -58,11 +68,11 @@ class Snapshot:
         manifest, sources = lay_out(state, chunk_bytes)
         regions = [as_bytes(source) for source in sources]
         gpu = next((region.device for region in regions if region.is_cuda), None)
-        # Of a second GPU, which a process that trains on one hardly has, everything is copied here and now.
+        # Whatever lies on a second GPU is copied to the host now. A process rarely has one.
         return cls(manifest, [r if r.device in (gpu, _CPU) else r.cpu() for r in regions])
 
     def revoke(self) -> None:
-        """From here on no chunk is vouched for. The owner's thread, before it changes what it lent."""
+        """Have no more digests given out. The owner calls this before it changes what it lent."""
         self.is_revoked = True
 
     @cached_property
@@ -85,7 +95,7 @@ class Snapshot:
         return self.chunks.count
 
     def chunk(self, index: int) -> list[memoryview]:
-        """Its bytes, in as many pieces as they lie in."""
+        """Return the chunk's bytes, in as many pieces as they lie in."""
         if self._copies is None:
             return [
                 self._memory[region][low:high] for region, low, high in self.chunks.pieces(index)
@@ -93,7 +103,7 @@ class Snapshot:
         return [memory_of(part) for part in self._copies.in_host_memory(self._parts(index))]
 
     def _parts(self, index: int, most: int = CHUNK_BYTES_MAX) -> list[torch.Tensor]:
-        """Flat uint8 tensors, wherever they lie: the first `most` bytes of a chunk."""
+        """Return the first `most` bytes of a chunk as flat uint8 tensors, wherever they lie."""
         parts = []
         for region, low, high in self.chunks.pieces(index):
             if most > 0:
@@ -102,7 +112,7 @@ class Snapshot:
         return parts
 
     def digest(self, index: int) -> bytes:
-        """xxh3_64 of a chunk; not to be given away before a look at `is_revoked`."""
+        """Return the chunk's xxh3_64. Look at `is_revoked` before you give it out."""
         known = self._digests[index]
         if known is None:
             known = self._digests[index] = digest_of(self.chunk(index))
@@ -110,9 +120,11 @@ class Snapshot:
 
 
 class SideStream:
-    """Copies a GPU's tensors, as they are when the work queued so far has ended, beside whatever is queued later.
+    """Copies a GPU's tensors to the host, on a stream of its own.
 
-    Through pinned memory, of which torch keeps what is freed. Made on the training thread; used by any.
+    The copies wait for the work that was queued when this object was made, and run beside all later
+    work. They go through pinned memory, which torch reuses once it is freed. Make the object on the
+    training thread. Any thread may use it.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -120,7 +132,7 @@ class SideStream:
         self._ready = torch.cuda.current_stream(device).record_event()
 
     def in_host_memory(self, parts: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:
-        """The same bytes; complete when it returns."""
+        """Return copies of the parts in host memory. They are complete when this returns."""
         sizes = [part.numel() for part in parts]
         whole = torch.empty(sum(sizes), dtype=torch.uint8, device="cpu", pin_memory=True)
         copies = torch.split(whole, sizes)
@@ -133,11 +145,8 @@ class SideStream:
         return iter(copies)
 
 
-_CPU = torch.device("cpu")
-
-
 def sample_of(pieces: list[memoryview]) -> bytes:
-    """A digest of a chunk's first bytes: whoever has others there has another chunk."""
+    """Return the digest of a chunk's first bytes. If two samples differ, so do the chunks."""
     sample = b"".join(piece[:SAMPLE_BYTES] for piece in pieces[:SAMPLE_BYTES])
     return xxhash.xxh3_64_digest(sample[:SAMPLE_BYTES])
 
@@ -150,14 +159,17 @@ def digest_of(pieces: list[memoryview]) -> bytes:
 
 
 def blocks_of(pieces: list[memoryview]) -> Iterator[memoryview]:
-    """The same bytes in order, BLOCK_BYTES at a time at most."""
+    """Yield the same bytes in order, in blocks of at most BLOCK_BYTES."""
     for piece in pieces:
         for at in range(0, len(piece), BLOCK_BYTES):
             yield piece[at : at + BLOCK_BYTES]
 
 
 def memory_of(tensor: torch.Tensor) -> memoryview:
-    """The memory of a contiguous uint8 CPU tensor, writable; keeps the tensor alive. Needs no numpy."""
+    """Return the writable memory of a contiguous uint8 tensor on the CPU, without numpy.
+
+    The view keeps the tensor alive.
+    """
     if tensor.numel() == 0:
         return memoryview(bytearray())
     array = (ctypes.c_ubyte * tensor.numel()).from_address(tensor.data_ptr())

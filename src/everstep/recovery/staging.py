@@ -36,9 +36,9 @@ class Staging:
             return None
 
     def buffers_for(self, parts: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Return host memory for each part. One that lies on the host is its own buffer.
+        """Return host memory for each part. A part that lies on the host is its own buffer.
 
-        torch uses pinned memory again once it has been dropped and its copy has ended.
+        torch reuses pinned memory once it has been dropped and its copy has ended.
         """
         sizes = [part.numel() if part.is_cuda else 0 for part in parts]
         pinned = torch.empty(sum(sizes), dtype=torch.uint8, device="cpu", pin_memory=True)

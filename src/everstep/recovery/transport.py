@@ -1,14 +1,14 @@
-"""How live state gets from donors to a joiner: the protocol of every transport, ours and yours.
+"""The interface of every transport that carries live state from donors to a joiner.
 
     donor                                          joiner
-    open(place) -> where it is reached             open(place)
+    open(place) -> its address                     open(place)
     offer(snapshot, transfers)                     fetch(transfer, arrival).run() -> the state
-       ... every joiner has said that it has it ...
+       ... every joiner has said that it has the state ...
     withdraw(key)
     close()                                        close()
 
-Each member tells the others, when a quorum forms, which transport it uses (`name`, the same on all) and where it is
-reached. examples/shared_directory_transport.py is an example of one's own.
+When a quorum forms, each member tells the others its transport's `name`, which must be the same on
+all, and its address. examples/shared_directory_transport.py shows how to write a transport.
 """
 
 from collections.abc import Sequence
@@ -23,15 +23,16 @@ from everstep.recovery.snapshot import Snapshot
 
 @dataclass(frozen=True, kw_only=True)
 class Place:
-    """Where this process is. `host` is its address for the other groups; `token` the job's, b"" without.
+    """What a transport needs to know about its process.
 
-    `timeout_s` bounds the building of connections (`collective_timeout_s`).
+    `host` is the address at which the other groups reach this process. `token` is the job token, or
+    b"" if there is none. `timeout_s` limits the making of connections (`collective_timeout_s`).
     """
 
     host: str
     token: bytes = field(default=b"", repr=False)
     timeout_s: float = 300.0
-    # It signs and verifies with the token. None: there is no token.
+    # This signs and verifies with the token. It is None if there is no token.
     auth: TransferAuth | None = None
 
     def __post_init__(self) -> None:
@@ -53,7 +54,10 @@ class Peer:
 
 @dataclass(frozen=True, kw_only=True)
 class Meeting:
-    """How members find each other without addresses: in the quorum's store (`host:port`), under names of their own."""
+    """The place where members find each other if their transport has no addresses.
+
+    `store` is the `host:port` of the quorum's store, and `prefix` sets their keys apart in it.
+    """
 
     quorum_id: QuorumId
     store: str
@@ -62,10 +66,10 @@ class Meeting:
 
 @dataclass(frozen=True, kw_only=True)
 class Transfer:
-    """One joiner and its donors, as each of them computes it: the same at all ends, but for the member's own `rank`.
+    """One joiner and its donors. All of them compute the same value, except for their own `rank`.
 
-    `key` names the state and the quorum, for ever: a transfer that failed comes again under another one. The first of
-    the donors is the one to ask first; no two joiners have to begin with the same.
+    `key` names the state and the quorum for ever: a transfer that has failed comes again under
+    another key. The first of the donors is the one to ask first. It may differ between joiners.
     """
 
     key: str
@@ -76,53 +80,62 @@ class Transfer:
 
 
 class Fetching(Protocol):
-    """One attempt."""
+    """One try at fetching the state."""
 
     @property
     def report(self) -> FetchReport:
-        """How it goes, and went. Any thread."""
+        """The progress of the fetch, also after its end. Any thread may read it."""
 
     def run(self) -> dict[str, object]:
-        """Block until the state is here: `arrival.state()`, which has every chunk verified. The training thread, once.
+        """Block until every chunk is verified, and return `arrival.state()`.
 
-        Raises StepInterrupted after `abort`; RecoveryFailed for what may go better next time; StateMismatch or
-        ConfigError for good. Whatever it raises or returns, from then on nothing writes to the arrival's memory.
+        The training thread calls this once. After `abort` it raises StepInterrupted. It raises
+        RecoveryFailed for what may go better next time, and StateMismatch or ConfigError for what
+        will not. Once it has returned or raised, nothing may write to the arrival's memory.
         """
 
     def abort(self) -> None:
-        """Make `run` raise within milliseconds, or as soon as it is called. Any thread, at any time; must not block."""
+        """Make `run` raise within milliseconds, or as soon as it is called.
+
+        Any thread may call this at any time. It must not block.
+        """
 
 
 @runtime_checkable
 class RecoveryTransport(Protocol):
-    """One object a process; only `Fetching.abort` is called by others than the training thread.
+    """A way to move live state. A process has one such object, and the training thread calls it.
 
-    What a donor offers is lent (snapshot.py): it keeps still until all joiners have said that they have the state, or
-    somebody died. Then it revokes the snapshot, withdraws, and goes on, whatever is still being read. So give a
-    chunk's digest away only after a look at `snapshot.is_revoked` that follows the last read of the chunk.
+    Only `Fetching.abort` is called by other threads.
+
+    What a donor offers is only lent (snapshot.py). The donor keeps still until all joiners have
+    said that they have the state, or until somebody has died. Then it revokes the snapshot,
+    withdraws it and trains on, even if it is still being read. So read a chunk, then look at
+    `snapshot.is_revoked`, and only then give out the chunk's digest.
     """
 
     @property
     def name(self) -> str:
-        """The same on all members of the job."""
+        """The transport's name, which must be the same on all members of the job."""
 
     def open(self, place: Place) -> str:
-        """Once, before the process joins. Returns where it is reached, in short; ConfigError if nowhere.
+        """Get ready to serve, and return a short address at which others reach this transport.
 
-        Whoever is let in must know the job token; without one let nobody in but this host.
+        This is called once, before the process joins. Raise ConfigError if it cannot be reached
+        anywhere. Let in only callers that know the job token, or without a token only this host.
         """
 
     def offer(self, snapshot: Snapshot, transfers: Sequence[Transfer]) -> None:
-        """Serve it, from threads of the transport's own, to the joiners of these transfers, which share one key.
+        """Serve the snapshot to the joiners of these transfers, which all have the same key.
 
-        Returns at once. Nothing is reported back: a joiner that is not served fails, and says so to all.
+        Return at once, and serve from the transport's own threads. Nothing is reported back: a
+        joiner that is not served fails, and says so to all.
         """
 
     def withdraw(self, key: str) -> None:
-        """Serve it no more; the snapshot is revoked already. Returns at once, whatever a reader does."""
+        """Stop serving the snapshot, which is revoked already. Do not wait for any reader."""
 
     def fetch(self, transfer: Transfer, arrival: Arrival) -> Fetching:
-        """An attempt to get the state into `arrival`. Moves nothing before its `run`."""
+        """Return a fetch that gets the state into `arrival`. It moves nothing before its `run`."""
 
     def close(self) -> None:
-        """End every thread and connection. May be called twice, and without `open`."""
+        """End every thread and connection. This may be called twice, and without `open`."""

@@ -29,8 +29,8 @@ from torch.distributed.checkpoint.planner import ReadItem
 
 from everstep.collectives.torch_private import checkpoint_place
 from everstep.errors import ConfigError
-from everstep.recovery.layout import is_sharded
 from everstep.recovery.manifest import DTYPES, dtype_name
+from everstep.recovery.sharded import is_sharded
 from everstep.train.checkpoints.files import Entry, Part, Receipt, Shard
 
 # The keys that lead to a value in the state. Positions in lists are integers.

@@ -20,9 +20,10 @@ import xxhash
 
 from everstep.errors import ConfigError, StateMismatch
 from everstep.recovery import manifest as manifests
-from everstep.recovery.arrival import SAME_KEYS_UNDER, check_fit
-from everstep.recovery.layout import Meshes, as_bytes, flatten, is_sharded, local_of
+from everstep.recovery.fit import SAME_KEYS_UNDER, check_fit
+from everstep.recovery.layout import as_bytes, flatten
 from everstep.recovery.manifest import DTYPES, Manifest, Sharded, ShardedNode, TensorNode, build
+from everstep.recovery.sharded import Meshes, is_sharded, local_of
 from everstep.recovery.snapshot import memory_of
 from everstep.train.checkpoints import dcp_format
 from everstep.train.checkpoints.files import Shard, newer_version

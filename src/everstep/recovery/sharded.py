@@ -1,0 +1,103 @@
+"""Handles tensors that are spread over the ranks of a replica group (DTensor).
+
+Each rank sends its local part, and a description of how the tensor is spread. Rank r of a joining
+group copies from rank r of another group, which has the same part of the same tensor. The joiner
+then builds the tensor on its own mesh.
+"""
+
+import sys
+from collections.abc import Mapping
+
+import torch
+import xxhash
+
+from everstep.errors import StateMismatch
+from everstep.recovery.manifest import ShardedNode
+
+
+def is_sharded(value: object) -> bool:
+    """Return whether the value is a DTensor.
+
+    This never imports torch.distributed.tensor. If nobody else has, there are no such tensors.
+    """
+    module = sys.modules.get("torch.distributed.tensor")
+    return module is not None and isinstance(value, module.DTensor)
+
+
+def local_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Return this rank's part without a copy. It waits for a collective that still computes it."""
+    if not is_sharded(tensor):
+        return tensor.detach()
+    with torch.no_grad():
+        local: torch.Tensor = tensor.to_local()  # type: ignore[attr-defined]
+    return local.detach()
+
+
+def sharded_node(tensor: torch.Tensor, part: int = 0) -> ShardedNode:
+    """Describe a DTensor whose local part is tensor number `part` of the manifest."""
+    return ShardedNode(_spread(tensor), tuple(tensor.shape), tuple(tensor.stride()), part)
+
+
+class Meshes:
+    """Builds a peer's DTensors on the meshes on which this member's own tensors are spread."""
+
+    def __init__(self, own: object) -> None:
+        # For each way of spreading, this has one of our own tensors that is spread like that.
+        self._found: dict[str, torch.Tensor] = {}
+        self._collect(own)
+
+    def build(self, node: ShardedNode, local: object) -> object:
+        """Return the DTensor with this local part.
+
+        Raise StateMismatch if none of this member's tensors is spread like that.
+        """
+        like = self._found.get(node.spread)
+        if like is None or not isinstance(local, torch.Tensor):
+            raise StateMismatch(
+                f"the peer's state has a {node}; no tensor of this member's is spread like that"
+            )
+        made: object = type(like).from_local(  # type: ignore[attr-defined]
+            local,
+            like.device_mesh,  # type: ignore[attr-defined]
+            like.placements,  # type: ignore[attr-defined]
+            # The check would be a collective, and the peer's ranks agree already.
+            run_check=False,
+            shape=torch.Size(node.shape),
+            stride=node.strides,
+        )
+        return made
+
+    def _collect(self, value: object) -> None:
+        if is_sharded(value):
+            assert isinstance(value, torch.Tensor)
+            self._found.setdefault(_spread(value), value)
+        elif isinstance(value, Mapping):
+            for item in value.values():
+                self._collect(item)
+        elif isinstance(value, list | tuple):
+            for item in value:
+                self._collect(item)
+
+
+def _spread(tensor: torch.Tensor) -> str:
+    """Describe the mesh, this rank's position in it, and the placements.
+
+    Two tensors with the same description are divided in the same way, and this rank has the same
+    part of both.
+    """
+    mesh = tensor.device_mesh  # type: ignore[attr-defined]
+    # Ranks are counted from the mesh's lowest. If all groups form one world of torch.distributed,
+    # the same rank of another group has another number.
+    relative_ranks = (mesh.mesh - mesh.mesh.min()).tolist()
+    ranks = xxhash.xxh3_64_hexdigest(str(relative_ranks).encode())[:8]
+    names = "" if mesh.mesh_dim_names is None else f" {'/'.join(mesh.mesh_dim_names)}"
+    shape = "x".join(str(size) for size in mesh.mesh.shape)
+    at = mesh.get_coordinate()
+    placements = ", ".join(map(_placement, tensor.placements))  # type: ignore[attr-defined]
+    return f"[{placements}] on a {mesh.device_type} mesh {shape}{names} (ranks {ranks}) at {at}"
+
+
+def _placement(placement: object) -> str:
+    known = (getattr(placement, name, None) for name in ("dim", "reduce_op", "split_factor"))
+    arguments = ", ".join(str(value) for value in known if value is not None)
+    return f"{type(placement).__name__}({arguments})"
