@@ -9,7 +9,7 @@ from everstep.errors import ConfigError
 
 
 class Reducer(Protocol):
-    """Follows one module's passes, and averages its gradients. train/ddp.py has the only one."""
+    """Follows one module's passes, and averages its gradients. reducer.py has the only one."""
 
     # A forward pass has trained the module since the last vote.
     is_used: bool
@@ -91,9 +91,9 @@ class WrappedModules:
         first = next(stepped, None)
         if first is not None and self._averages(first):
             raise ConfigError(
-                f"{type(optimizer).__name__} steps weights that Everstep trains, before the replica "
-                "groups have agreed on the step: wrap it, optimizer = es.Optimizer(manager, "
-                "optimizer), and step it after backward()"
+                f"{type(optimizer).__name__} steps weights that Everstep trains, before the "
+                "replica groups have agreed on the step: wrap it, optimizer = "
+                "es.Optimizer(manager, optimizer), and step it after backward()"
             )
 
     def _averages(self, parameter: torch.Tensor) -> bool:

@@ -1,0 +1,389 @@
+"""Follows a wrapped module's passes by hooks, and averages its gradients over the replica groups.
+
+    before the forward pass     the step begins, so that a joiner has the job's weights
+    a gradient is ready         each bucket that is complete now is reduced
+    the backward pass ends      the rest is reduced, and all results are waited for
+
+train/ddp.py makes one Reducer for each module that a script wraps.
+"""
+
+import operator
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.utils.hooks import RemovableHandle
+
+from everstep.collectives.torch_private import (
+    backward_pass_id,
+    enclosing_backward_node,
+    flat_parameters,
+    queue_backward_callback,
+)
+from everstep.engine.buckets import Bucket, GradientReduction, make_buckets
+from everstep.engine.copied_gradients import CopiedGradients
+from everstep.engine.copies import Copies
+from everstep.engine.engine import Engine
+from everstep.engine.inner_parallelism import (
+    changes_gradients_at_the_end,
+    fsdp2_parts,
+    parameters_in_order,
+    spread_gradient_as_parameter,
+)
+from everstep.engine.module_buffers import InitialValues, ModuleBuffers
+from everstep.engine.same_batches import SameBatches
+from everstep.errors import ConfigError
+from everstep.recovery.layout import is_sharded
+
+# So many backward passes within one step are worth a warning.
+PASSES_MANY = 100
+
+_requires_grad = operator.attrgetter("requires_grad")
+
+# The newest reducer of each module.
+_reducers: "weakref.WeakKeyDictionary[torch.nn.Module, weakref.ref[Reducer]]" = (
+    weakref.WeakKeyDictionary()
+)
+
+
+class _BackwardPass:
+    """A backward pass that is under way."""
+
+    def __init__(self, buckets: list[Bucket]) -> None:
+        self.buckets = buckets
+        # The ids of the parameters whose gradients are ready.
+        self.arrived: set[int] = set()
+        # So many of the buckets are being reduced. They are always launched in their order.
+        self.launched = 0
+        # The streams on which the gradients were computed. FSDP2 has some of its own.
+        self.streams: set[torch.cuda.Stream] = set()
+
+    @property
+    def has_complete_bucket(self) -> bool:
+        """Whether all gradients of the next bucket are ready."""
+        return self.launched < len(self.buckets) and self.buckets[self.launched].ids <= self.arrived
+
+
+class Reducer:
+    """Averages one module's gradients. Its state says which of the parameters are trained."""
+
+    def __init__(self, engine: Engine, module: torch.nn.Module, name: str) -> None:
+        self._name = name
+        self._engine = engine
+        self._module = module
+        self._parameters = parameters_in_order(module)
+        self._parameter_ids = frozenset(map(id, self._parameters))
+        self._is_sharded = any(map(is_sharded, self._parameters))
+        self._fsdp2_parts = fsdp2_parts(module)
+        self.buffers = ModuleBuffers(module)
+        self._same_batches = SameBatches(engine.advice.same_batches)
+        # The key says for each parameter whether it is trained.
+        self._buckets_for: dict[tuple[bool, ...], list[Bucket]] = {}
+        self._hooked: set[int] = set()
+        self._hooks: list[RemovableHandle] = []
+
+        # It is False within `no_sync()`.
+        self.is_syncing = True
+        # These names are in this module's state or in the state to be taken over, but not in both.
+        self.differing: list[str] = []
+        # All members have the same weights. If the module is wrapped after the first step, its
+        # first forward pass has to see to that.
+        self._is_shared = not engine.has_begun
+        self._has_begun = False
+
+        # Whether the ranks of this group hold copies is asked once, before the first pass.
+        self._knows_holding = False
+        self._copies: Copies | None = None
+        self._copied_gradients: CopiedGradients | None = None
+
+        # These describe the step at hand: whether a forward pass has trained the module, how many
+        # backward passes were reduced, and the one that is under way.
+        self.is_used = False
+        self._passes = 0
+        self._pass: _BackwardPass | None = None
+        # The ids of the backward passes that will call `_pass_ended`.
+        self._ends_noted: set[int] = set()
+
+        # To overlap is to reduce buckets while the backward pass still runs. It is not done
+        # - where torch's DDP or FSDP1 within the module change the gradients at the pass's end,
+        # - in the first pass, which shows whether each gradient comes only once,
+        # - beside another wrapped module, since members may complete their buckets in other orders.
+        self._may_overlap = not changes_gradients_at_the_end(module)
+        self._overlaps = False
+
+        self._follow_module()
+
+    def _follow_module(self) -> None:
+        module = self._module
+        # A restartable function that is called again may wrap the same module for a new Manager.
+        earlier = _reducers[module]() if module in _reducers else None
+        if earlier is not None and not earlier._engine.is_running:
+            earlier.let_go()
+        _reducers[module] = weakref.ref(self)
+
+        self._buckets()
+        # With FSDP1, autograd may give a gradient to the flat parameters alone.
+        for flat in flat_parameters(module):
+            self._hook(flat)
+        # This must run before FSDP2's own hook gathers the weights: a joiner has no good ones yet.
+        begin = BeforeForward(weakref.ref(self._engine), self.before_forward, module)
+        self._hooks.append(module.register_forward_pre_hook(begin, prepend=True))
+
+    def let_go(self) -> None:
+        """Stop following the module, which has another wrapper from now on."""
+        for hook in self._hooks:
+            hook.remove()
+
+    def _buckets(self) -> list[Bucket]:
+        """Return the buckets of the parameters that are trained now, and hook these parameters.
+
+        Scripts freeze and unfreeze parameters, and GANs do so in every step. All members must
+        freeze the same ones.
+        """
+        is_trained = tuple(map(_requires_grad, self._parameters))
+        if is_trained not in self._buckets_for:
+            trained = [parameter for parameter in self._parameters if parameter.requires_grad]
+            for parameter in trained:
+                self._hook(parameter)
+            self._buckets_for[is_trained] = make_buckets(trained, is_trained)
+        return self._buckets_for[is_trained]
+
+    def _hook(self, parameter: torch.Tensor) -> None:
+        if id(parameter) in self._hooked:
+            return
+        self._hooked.add(id(parameter))
+        # Python does not find cycles that lead through a tensor's hooks. With a strong reference
+        # the module would never be freed.
+        reducer = weakref.ref(self)
+
+        def accumulated(tensor: torch.Tensor) -> None:
+            alive = reducer()
+            if alive is not None:
+                alive._accumulated(tensor)
+
+        hook = parameter.register_post_accumulate_grad_hook(accumulated)  # type: ignore[no-untyped-call]
+        self._hooks.append(hook)
+
+    def before_forward(self) -> None:
+        """Begin the step. A joiner must take over the state now, before anything is computed."""
+        if not self._has_begun:
+            self._has_begun = True
+            if fsdp2_parts(self._module) != self._fsdp2_parts:
+                raise ConfigError(
+                    "fully_shard() was called after es.DistributedDataParallel(): shard the "
+                    "module first"
+                )
+        if self.differing:
+            self._engine.live_state.load_again(self._name)
+        self._engine.start_step()
+        if self.differing:
+            raise ConfigError(
+                f"{', '.join(self.differing[:4])}: not in every replica group's module. Build it "
+                "alike everywhere; if the script changes it later, as by pruning, let "
+                "manager.current_step() say when"
+            )
+        self._find_holding()
+        if not self._is_shared:
+            self._is_shared = True
+            self._engine.reduce(InitialValues(self._module))
+            self._engine.complete_reductions()
+        self._buckets()
+        if self._pass is not None and not self._pass.launched:
+            # The last backward pass has raised an exception, and so has never ended.
+            self._pass = None
+        if self._module.training:
+            self._engine.note_forward()
+            if not self.is_used:
+                self.is_used = True
+                self.buffers.remember()
+
+    def _find_holding(self) -> None:
+        """Learn whether the other ranks of this group hold copies of the module."""
+        if self._knows_holding and (self._copies is None or self._copies.is_open):
+            return
+        self._knows_holding = True
+        self._copies = self._engine.holdings.begin_training(self._name)
+        if self._copies is not None:
+            self._copied_gradients = CopiedGradients(self._copies.siblings, self._between_groups)
+
+    # ---- what a joiner takes over
+
+    def state_dict(self) -> dict[str, object]:
+        """Return which parameters are trained.
+
+        A joiner's script may not have reached the line that freezes a layer, or may be past it.
+        """
+        which = "".join("1" if parameter.requires_grad else "0" for parameter in self._parameters)
+        return {"which": which, "is_shared": self._is_shared}
+
+    def load_state_dict(self, theirs: dict[str, Any]) -> None:
+        own = str(self.state_dict()["which"])
+        which = theirs["which"]
+        self._is_shared = theirs["is_shared"]
+        if own == which:
+            return
+        for parameter, is_trained in zip(self._parameters, which, strict=True):
+            parameter.requires_grad_(is_trained == "1")
+        count = sum(here != there for here, there in zip(own, which, strict=True))
+        self._engine.advice.overruled(f"{count} parameters are frozen in only one of them")
+
+    # ---- what the engine calls
+
+    def averages(self, parameter: torch.Tensor) -> bool:
+        return id(parameter) in self._parameter_ids
+
+    def average(self) -> None:
+        """Average the gradients, unless a backward pass has done so in this step.
+
+        A member without a backward pass must still issue and wait for what the others issue.
+        """
+        if self._passes == 0 or self._pass is not None:
+            self._reduce_rest()
+            self._complete()
+
+    def flush(self) -> None:
+        """Issue the module's buffers. The engine calls this after `average`, before the vote."""
+        if len(self.buffers):
+            if self._copies is not None:
+                self._copies.share(self.buffers.unchanged())
+            self._engine.reduce(self.buffers)
+
+    def step_decided(self, is_committed: bool) -> None:
+        if is_committed or self.is_used:
+            self.buffers.step_decided(is_committed)
+        self._pass = None
+        self._passes = 0
+        self.is_used = False
+
+    # ---- within backward()
+
+    def _accumulated(self, parameter: torch.Tensor) -> None:
+        """Note that autograd has added to this `.grad`, and reduce the buckets that are complete.
+
+        Where reentrant checkpoints share a layer, that happens several times in one pass.
+        """
+        if not self.is_syncing or self._engine.step_so_far.accumulates:
+            return
+        if backward_pass_id() not in self._ends_noted:
+            self._note_end()
+        if self._is_sharded:
+            spread_gradient_as_parameter(parameter)
+        if self._pass is None:
+            self._pass = _BackwardPass(self._buckets())
+        here = self._pass
+        if id(parameter) in here.arrived:
+            self._may_overlap = False
+            if here.launched:
+                why = (
+                    "a gradient came in parts, and the first was reduced already; from now on it "
+                    "waits for all"
+                )
+                self._engine.report_error(RuntimeError(why))
+        here.arrived.add(id(parameter))
+        if parameter.is_cuda:
+            here.streams.add(torch.cuda.current_stream(parameter.device))
+        while self._overlaps and here.has_complete_bucket:
+            self._reduce_next(here)
+
+    def _note_end(self) -> None:
+        """Have the backward pass that is running call `_pass_ended` at its end."""
+        this = backward_pass_id()
+        if this not in self._ends_noted:
+            self._ends_noted.add(this)
+            queue_backward_callback(self._pass_ended)
+
+    def _pass_ended(self) -> None:
+        """A reentrant checkpoint runs a pass within a pass. Only the outermost end counts."""
+        around = enclosing_backward_node()
+        if around is None:
+            # torch's DDP and FSDP have callbacks at this point, too. A new one runs after theirs.
+            queue_backward_callback(self._outermost_pass_ended)
+            return
+
+        def after(*_: object) -> None:
+            handle.remove()
+            self._note_end()
+
+        handle = around.register_hook(after)
+
+    def _outermost_pass_ended(self) -> None:
+        self._ends_noted.clear()
+        if self._passes and self._engine.step_so_far.accumulated:
+            raise ConfigError(
+                "the gradients of this step are averaged already: with steps() call backward() "
+                "once for each batch, before you take the next one; add up a batch's losses first"
+            )
+        self._reduce_rest()
+        self._overlaps = self._may_overlap and self._engine.modules.is_only_one
+        self._complete()
+
+    def _complete(self) -> None:
+        """Wait until every gradient is the average."""
+        if self._copied_gradients is not None:
+            self._copied_gradients.send_last()
+        self._engine.complete_reductions()
+        if not self._same_batches.is_known:
+            self._same_batches.compare()
+        if self._copied_gradients is not None:
+            self._copied_gradients.gather()
+
+    def _reduce_rest(self) -> None:
+        """Issue the buckets that are not launched yet, which ends the pass."""
+        # `before_forward` has not run if the script has called only a part of the module.
+        self._find_holding()
+        here = self._pass or _BackwardPass(self._buckets())
+        self._pass = None
+        while here.launched < len(here.buckets):
+            self._reduce_next(here)
+        self._passes += 1
+        if self._passes == PASSES_MANY:
+            self._engine.advice.undecided(self._passes)
+
+    def _reduce_next(self, here: _BackwardPass) -> None:
+        for stream in here.streams:
+            torch.cuda.current_stream(stream.device).wait_stream(stream)
+        bucket = here.buckets[here.launched]
+        if self._copied_gradients is not None:
+            self._copied_gradients.add(bucket)
+        else:
+            self._between_groups(bucket)
+        here.launched += 1
+
+    def _between_groups(self, bucket: Bucket) -> None:
+        if not self._same_batches.is_known and self._engine.num_participants() > 1:
+            self._same_batches.remember(bucket.parameters)
+        self._engine.reduce(GradientReduction(bucket))
+
+
+class BeforeForward:
+    """The module's forward hook. It calls `begin` before each pass that may be trained on.
+
+    It also tells the engine of passes in eval mode. In a copy of the module, such as an average of
+    the weights, it does only that. In a module that comes out of a pickle it does nothing.
+    """
+
+    def __init__(
+        self,
+        engine: Callable[[], Engine | None] = lambda: None,
+        begin: Callable[[], None] | None = None,
+        module: torch.nn.Module | None = None,
+    ) -> None:
+        self._engine = engine
+        self._begin = begin
+        self._module = module
+
+    def __call__(self, module: torch.nn.Module, _: object) -> None:
+        if not module.training:
+            engine = self._engine()
+            if engine is not None:
+                engine.note_evaluation()
+        # Eval mode counts, too: some scripts train in it, to leave out dropout.
+        if self._begin is not None and module is self._module and torch.is_grad_enabled():
+            self._begin()
+
+    def __deepcopy__(self, _: object) -> "BeforeForward":
+        return BeforeForward(self._engine)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return BeforeForward, ()
