@@ -9,7 +9,7 @@ import torch
 from torch.optim import lr_scheduler
 
 import everstep as es
-from everstep.train.optimizer import ScriptSchedulers
+from everstep.train.script_schedulers import ScriptSchedulers
 
 
 @pytest.fixture

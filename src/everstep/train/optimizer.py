@@ -1,14 +1,11 @@
-"""An optimizer whose step is a step of the whole job: voted, committed by every member or by none."""
+"""An optimizer whose step is a step of the whole job: it commits on every member, or on none."""
 
-import copy
 import dataclasses
-import gc
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
-from torch.optim.lr_scheduler import LRScheduler
 
 from everstep.collectives.torch_private import untraced
 from everstep.compat.releases import run_before_step
@@ -20,11 +17,14 @@ from everstep.settings.config import check_flag
 from everstep.train.edited_settings import EditedSettings, settings_of
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer_state import load_exactly
+from everstep.train.script_schedulers import ScriptSchedulers
 
+# If the script steps the named schedulers after so many steps in a row, it always does.
 STEPPED_TWICE_MAX = 3
 
 
 def _of_wrapped(name: str) -> Any:
+    """Return a property that reads and writes this attribute of the wrapped optimizer."""
     return property(
         lambda self: getattr(self._optimizer, name),
         lambda self, value: setattr(self._optimizer, name, value),
@@ -32,21 +32,25 @@ def _of_wrapped(name: str) -> Any:
 
 
 class Optimizer(torch.optim.Optimizer):
-    """Wraps a torch optimizer; `step()` returns a StepResult. Clip and unscale between backward and step, as ever.
+    """Wraps a torch optimizer. `step()` votes first, and returns a StepResult.
 
-    - `schedulers` advance when a step commits, and only then. Those that the script steps itself need not be named.
-      Joiners recover both with the optimizer.
-    - `skip_nonfinite`: abort the step on every member when an averaged gradient is infinite or NaN.
-    - `before_step` is called in `step()`, before the vote. It is there for scripts of release 0.1.0.
+    Clip and unscale between `backward()` and `step()`, as ever.
 
-    `zero_grad()` begins a step, unless the script calls it after `step()`: then the forward pass does. A step that was
-    reduced and never decided (a GradScaler skipped it) is voted down in `zero_grad()`.
+    - `schedulers` advance when a step commits, and only then. Those that the script steps by itself
+      need not be named. Joiners take over both kinds with the optimizer.
+    - `skip_nonfinite`: abort the step on every member if an averaged gradient is infinite or NaN.
+    - `before_step` is called in `step()`, before the vote. It serves scripts of release 0.1.0.
+
+    `zero_grad()` begins a step. If the script calls it right after `step()`, the forward pass does.
+    A step that was reduced and never decided, since a GradScaler skipped it, is voted down in
+    `zero_grad()`.
     """
 
-    # a GradScaler itself skips the steps of fused ones, too: all groups then do
+    # A fused optimizer would skip an infinite step by itself, after the vote. This makes the
+    # GradScaler skip it, as it does for other optimizers, so that all groups do.
     _step_supports_amp_scaling = False
 
-    # torch's own __init__ would make a second optimizer of this: everything is the wrapped one's
+    # torch's own __init__ is not called: all state belongs to the wrapped optimizer.
     def __init__(
         self,
         manager: Manager,
@@ -63,21 +67,24 @@ class Optimizer(torch.optim.Optimizer):
             raise ConfigError(f"before_step={before_step!r} is no function: pass it uncalled")
         if isinstance(optimizer, torch.optim.LBFGS):
             raise ConfigError(
-                "LBFGS computes the loss several times within one step, and each would have to be averaged over the "
-                "replica groups: use another optimizer"
+                "LBFGS computes the loss several times within one step, and each would have to be "
+                "averaged over the replica groups: use another optimizer"
             )
         self._engine = engine
         self._optimizer = optimizer
         self._before_step = before_step
         self._script_schedulers = ScriptSchedulers(optimizer, self)
-        # everything that it steps was averaged when so many modules had been wrapped
-        self._checked_at = 0
-        self._schedulers = list(schedulers)
-        self._stepped_to: list[int] = []  # the schedulers, by this
-        self._stepped_twice = 0  # that often in a row the script has stepped them, too
         self._skip_nonfinite = skip_nonfinite
         self._name = name
-        self._other = ""  # what the optimizer is whose state this one was to take over
+        # How many modules had been wrapped when `_check_averaged` last looked.
+        self._checked_at = 0
+        self._schedulers = list(schedulers)
+        # The `last_epoch` of each of these schedulers after the last committed step.
+        self._stepped_to: list[int] = []
+        # After so many steps in a row the script has stepped them, too.
+        self._stepped_twice = 0
+        # If the state that was to be taken over does not fit, this describes the job's optimizer.
+        self._their_kind = ""
         self._edited = EditedSettings()
         self._turn = engine.add_optimizer(name, self._prepare)
         manager.register_state_dict_fn(name, self._load_as_joiner, self._state_for_joiners)
@@ -86,9 +93,10 @@ class Optimizer(torch.optim.Optimizer):
 
     @untraced
     def step(self, closure: Callable[[], Any] | None = None) -> StepResult:  # type: ignore[override]
-        """Vote; if every member votes ok, update the parameters. `closure` recomputes the loss once, before the vote.
+        """Vote on the step, and update the parameters if every member votes for it.
 
-        Raises only what the script's own code raises, ConfigError, and LighthouseRefused: never a peer's failure.
+        `closure` computes the loss once, before the vote. A peer's failure raises nothing here.
+        Only the script's own exceptions, ConfigError and LighthouseRefused are raised.
         """
         loss = None
         if closure is not None:
@@ -100,21 +108,12 @@ class Optimizer(torch.optim.Optimizer):
             return StepResult(
                 False, self._engine.current_step(), self._engine.num_participants(), why, loss
             )
-        self._engine.live_state.check_place(self._name, self._load_as_joiner)
-        if self._other:
-            raise ConfigError(
-                f"{self._name!r} is {self._kind} in this group, and {self._other} in the others: make optimizers and "
-                "schedulers alike in every group, those of a later phase when manager.current_step() says so"
-            )
+        self._check_kind()
         if self._before_step is not None:
             run_before_step(self._engine, self._before_step)
-        if self._skip_nonfinite and not all(
-            bool(torch.isfinite(it).all()) for it in self._gradients()
-        ):
+        if self._skip_nonfinite and not self._are_gradients_finite():
             self._engine.report_error(FloatingPointError("an averaged gradient is not finite"))
-        if self._checked_at != self._engine.modules.wrapped_so_far or not self._checked_at:
-            self._engine.check_averaged(p for group in self.param_groups for p in group["params"])
-            self._checked_at = self._engine.modules.wrapped_so_far
+        self._check_averaged()
         self._check_schedulers()
         self._script_schedulers.before_step()
         decision = self._engine.decide(turn=self._turn)
@@ -122,23 +121,47 @@ class Optimizer(torch.optim.Optimizer):
             self._optimizer.step()
             for scheduler in self._schedulers:
                 scheduler.step()  # type: ignore[attr-defined]
-            self._stepped_to = [
-                getattr(scheduler, "last_epoch", 0) for scheduler in self._schedulers
-            ]
+            self._stepped_to = self._scheduler_counts()
         self._script_schedulers.step_decided(decision.committed)
         return decision if loss is None else dataclasses.replace(decision, loss=loss)
 
+    def _check_kind(self) -> None:
+        """Raise ConfigError if the other groups step another kind of optimizer here."""
+        self._engine.live_state.check_place(self._name, self._load_as_joiner)
+        if self._their_kind:
+            raise ConfigError(
+                f"{self._name!r} is {self._kind} in this group, and {self._their_kind} in the "
+                "others: make optimizers and schedulers alike in every group, those of a later "
+                "phase when manager.current_step() says so"
+            )
+
+    def _check_averaged(self) -> None:
+        """Raise ConfigError for a gradient that nobody averages."""
+        # Once is enough, until the script wraps another module.
+        wrapped = self._engine.modules.wrapped_so_far
+        if wrapped == 0 or wrapped != self._checked_at:
+            self._engine.check_averaged(self._parameters())
+            self._checked_at = wrapped
+
     def _check_schedulers(self) -> None:
-        now = [getattr(scheduler, "last_epoch", 0) for scheduler in self._schedulers]
-        is_further = bool(now) and now == [count + 1 for count in self._stepped_to]
-        self._stepped_twice = self._stepped_twice + 1 if is_further else 0
+        """Raise ConfigError if the script steps the schedulers that this optimizer steps, too."""
+        counts = self._scheduler_counts()
+        if counts and counts == [count + 1 for count in self._stepped_to]:
+            self._stepped_twice += 1
+        else:
+            self._stepped_twice = 0
         if self._stepped_twice == STEPPED_TWICE_MAX:
             raise ConfigError(
-                "es.Optimizer(…, schedulers=…) steps them after each step, and so does the script: leave one out"
+                "es.Optimizer(…, schedulers=…) steps them after each step, and so does the "
+                "script: leave one out"
             )
+
+    def _scheduler_counts(self) -> list[int]:
+        return [getattr(scheduler, "last_epoch", 0) for scheduler in self._schedulers]
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         self._engine.skip_open_step()
+        # Only the line of the call tells whether it begins an iteration or ends one.
         caller = sys._getframe(1)
         self._engine.zero_gradients((caller.f_code, caller.f_lineno))
         self._optimizer.zero_grad(set_to_none=set_to_none)
@@ -161,30 +184,29 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def _kind(self) -> str:
-        groups = "+".join(str(len(group["params"])) for group in self.param_groups)
-        with_ = " with ".join(["", *self._script_schedulers.find()])
-        return f"{type(self._optimizer).__name__} of {groups} parameters{with_}"
+        """A description that is equal for optimizers whose states fit each other."""
+        sizes = "+".join(str(len(group["params"])) for group in self.param_groups)
+        schedulers = "".join(f" with {name}" for name in self._script_schedulers.find())
+        return f"{type(self._optimizer).__name__} of {sizes} parameters{schedulers}"
 
     def _load_as_joiner(self, theirs: dict[str, Any]) -> None:
-        self._other = "" if theirs["kind"] == self._kind else theirs["kind"]
-        if self._other:
-            return  # the script is about to change it, or to make a new one
+        if theirs["kind"] != self._kind:
+            # The script may be about to change this optimizer, or to make a new one.
+            self._their_kind = theirs["kind"]
+            return
+        self._their_kind = ""
         state = theirs["optimizer"]
         self._script_schedulers.load_state_dict(theirs["schedulers"])
-        settings = [
-            map(_settings, groups) for groups in (self.param_groups, state.get("param_groups", ()))
-        ]
-        differing = [
-            f"{name}={own[name]} ({theirs[name]} there)"
-            for own, theirs in zip(*settings, strict=False)
-            for name in own.keys() & theirs.keys()
-            if own[name] != theirs[name]
-        ]
+        differing = _differences(self.param_groups, state.get("param_groups", []))
+
+        # Loading replaces the groups' dictionaries. The script may hold the old ones, to set the
+        # learning rate, so they get the loaded values and stay in use.
         groups = self._optimizer.param_groups
         load_exactly(self._optimizer, state)
         for own, loaded in zip(groups, self._optimizer.param_groups, strict=True):
             own.update(loaded)
-        self._optimizer.param_groups = groups  # the script may hold them, to set the learning rate
+        self._optimizer.param_groups = groups
+
         self._edited.load_state_dict(theirs.get("began_with", ()))
         is_from_checkpoint = self._engine.live_state.is_from_checkpoint
         if is_from_checkpoint or self._engine.batches_committed > 0:
@@ -194,37 +216,47 @@ class Optimizer(torch.optim.Optimizer):
             self._engine.advice.overruled(", ".join(differing))
 
     def _changes_nothing(self) -> bool:
-        """torch.distributed.checkpoint makes an optimizer's state so, often on one member alone: no step of the job."""
-        if self._engine.has_open_step or any(
-            float(group.get("lr", 1.0)) for group in self.param_groups
-        ):
+        """Return whether this step has a learning rate of zero, and gradients of zero.
+
+        torch.distributed.checkpoint makes such a step to create an optimizer's state, often on one
+        member alone. It is no step of the job.
+        """
+        if self._engine.has_open_step:
+            return False
+        if any(float(group.get("lr", 1.0)) for group in self.param_groups):
             return False
         gradients = self._gradients()
         return bool(gradients) and not any(bool(gradient.any()) for gradient in gradients)
 
-    def _gradients(self) -> list[torch.Tensor]:
-        """This rank's parts: a rank that objects does so for all."""
-        return [
-            local_part(p.grad)
-            for group in self.param_groups
-            for p in group["params"]
-            if p.grad is not None
-        ]
+    def _are_gradients_finite(self) -> bool:
+        """Each rank looks at its own parts. If one objects, the step aborts for all."""
+        return all(bool(torch.isfinite(gradient).all()) for gradient in self._gradients())
 
-    # ---- the wrapped optimizer's
+    def _gradients(self) -> list[torch.Tensor]:
+        """Return this rank's parts of the gradients."""
+        return [local_part(it.grad) for it in self._parameters() if it.grad is not None]
+
+    def _parameters(self) -> Iterator[torch.Tensor]:
+        for group in self.param_groups:
+            yield from group["params"]
+
+    # ---- what is passed on to the wrapped optimizer
 
     def __getattr__(self, name: str) -> Any:
-        """Hooks, and what is its own, such as the `train()` and `eval()` of a schedule-free one."""
-        if name == "_optimizer":  # of a copy that is not made yet
+        """Pass on hooks, and methods such as the `train()` of a schedule-free optimizer."""
+        # While a copy is being made it has no attributes yet, and the line below would recurse.
+        if name == "_optimizer":
             raise AttributeError(name)
         return getattr(self._optimizer, name)
 
     @property
     def optimizer(self) -> torch.optim.Optimizer:
-        """What trainers call it: Lightning's LearningRateMonitor takes its name, and accelerate switches its mode."""
+        """The wrapped optimizer, under the name that Lightning and accelerate look for."""
         return self._optimizer
 
-    param_groups, state, defaults = map(_of_wrapped, ("param_groups", "state", "defaults"))
+    param_groups = _of_wrapped("param_groups")
+    state = _of_wrapped("state")
+    defaults = _of_wrapped("defaults")
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         self._optimizer.add_param_group(param_group)
@@ -238,7 +270,7 @@ class Optimizer(torch.optim.Optimizer):
         self._optimizer.load_state_dict(state_dict)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """A copy, or what comes out of a pickle, is a plain optimizer: it steps what was copied with it."""
+        """A copy, or what comes out of a pickle, is a plain optimizer outside of the job."""
         return _itself, (self._optimizer,)
 
     def __repr__(self) -> str:
@@ -249,88 +281,21 @@ def _itself(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
     return optimizer
 
 
-def _settings(group: dict[str, Any]) -> dict[str, Any]:
-    """Such as the learning rate; those that compare as plain values."""
-    plain = {
-        name: list(value) if isinstance(value, tuple) else value for name, value in group.items()
-    }
-    return {
-        name: value
-        for name, value in plain.items()
-        if name != "params" and isinstance(value, float | int | list)
-    }
+def _plain_settings(group: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings of a parameter group that are numbers or lists, such as `lr`."""
+    settings = {}
+    for name, value in group.items():
+        if name != "params" and isinstance(value, float | int | list | tuple):
+            settings[name] = list(value) if isinstance(value, tuple) else value
+    return settings
 
 
-class ScriptSchedulers:
-    """The schedulers that the script steps itself: joiners recover them, and an aborted step does not count.
-
-    The optimizer does not know them; they know it. Those made after its first step stay unknown.
-    """
-
-    def __init__(self, *optimizers: torch.optim.Optimizer) -> None:
-        """The optimizer, and what wraps it: a scheduler may have been given either."""
-        self._optimizers = optimizers
-        self._found: dict[str, Any] | None = None
-        # when the last step was decided
-        self._before: tuple[list[Any], list[dict[str, Any]]] | None = None
-        # the script steps them after each step, not after each epoch
-        self._follows_steps: bool | None = None
-
-    def find(self) -> dict[str, Any]:
-        """By names that are the same in every group. The first call looks at every object of the process."""
-        if self._found is None:
-            # Not gc.get_objects: a tuple that another thread is just making must not be referred to by anybody.
-            attributes = [it for it in gc.get_referrers(*self._optimizers) if type(it) is dict]
-            alive = [
-                it
-                for it in gc.get_referrers(*self._optimizers, *attributes)
-                if issubclass(type(it), LRScheduler)
-            ]
-            own = [
-                it
-                for it in alive
-                if any(vars(it).get("optimizer") is optimizer for optimizer in self._optimizers)
-            ]
-            # their state is in the outer's
-            inner = [it for outer in own for it in vars(outer).get("_schedulers", ())]
-            # By their types: the garbage collector knows them in another order after each of its runs.
-            outer = sorted((it for it in own if it not in inner), key=lambda it: type(it).__name__)
-            self._found = {f"{type(it).__name__} {number}": it for number, it in enumerate(outer)}
-        return self._found
-
-    def before_step(self) -> None:
-        if self._before is not None and self._follows_steps is None:
-            self._follows_steps = self._states() != self._before[0]
-            self._before = None
-        self.take_back()
-
-    def take_back(self) -> None:
-        """What followed an aborted step: before the next one, and before a joiner copies the optimizer's state."""
-        if self._before is not None and self._follows_steps:
-            states, groups = self._before
-            for scheduler, state in zip(self.find().values(), states, strict=True):
-                scheduler.load_state_dict(copy.deepcopy(state))
-            for group, settings in zip(self._optimizers[0].param_groups, groups, strict=False):
-                group.update(settings)
-
-    def step_decided(self, is_committed: bool) -> None:
-        self._before = None
-        if self.find() and is_committed == (self._follows_steps is None):
-            groups = self._optimizers[0].param_groups
-            settings = [
-                {name: copy.copy(value) for name, value in g.items() if name != "params"}
-                for g in groups
-            ]
-            self._before = self._states(), settings
-
-    def _states(self) -> list[Any]:
-        return [copy.deepcopy(it.state_dict()) for it in self.find().values()]
-
-    def state_dict(self) -> dict[str, Any]:
-        self.take_back()
-        return {name: it.state_dict() for name, it in self.find().items()}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        for name, it in self.find().items():
-            it.load_state_dict(state[name])
-        self._before = None
+def _differences(own_groups: list[dict[str, Any]], their_groups: list[dict[str, Any]]) -> list[str]:
+    """Return a few words for each setting that differs between two optimizers' groups."""
+    differences = []
+    for own_group, their_group in zip(own_groups, their_groups, strict=False):
+        own = _plain_settings(own_group)
+        theirs = _plain_settings(their_group)
+        differing = [name for name in own.keys() & theirs.keys() if own[name] != theirs[name]]
+        differences += [f"{name}={own[name]} ({theirs[name]} there)" for name in differing]
+    return differences
