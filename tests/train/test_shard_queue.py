@@ -6,8 +6,8 @@ import random
 import pytest
 
 from everstep.engine.header import Contribution
-from everstep.train.sampler import slots_of
-from everstep.train.sharded_loader import ShardQueue
+from everstep.train.sample_stream import slots_of
+from everstep.train.shard_queue import ShardQueue
 
 
 @pytest.mark.parametrize("seed", range(60))

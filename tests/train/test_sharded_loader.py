@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import everstep as es
 from everstep.errors import ConfigError
-from everstep.train.sharded_loader import pack, unpack
+from everstep.train.open_shard import pack, unpack
 from tests.launcher.agents import script, start_agent
 from tests.support.processes import Spawner
 from tests.train.counting import Counting

@@ -1,8 +1,12 @@
-"""A batch sampler that follows the quorum: each sample of a committed step counts once, whoever comes or dies.
+"""A batch sampler that follows the quorum: each sample counts once, whoever comes or dies.
 
-Samples stand in one endless line of positions, epoch after epoch. A step takes blocks from the uncommitted ones in
-order: draw j of the member in slot s takes block `j * slots + s`. A commit names the blocks that counted; what a dead
-member's blocks held is drawn again first. So the line is a function of the seed and of what was committed, alone.
+sample_stream.py explains positions, blocks and slots. A DataLoader's workers fetch ahead, so the
+blocks that this member has drawn pass through these places:
+
+    drawn for the loader  ->  `_ahead`  ->  given to the script  ->  `_used`  ->  committed
+
+When the quorum changes, the blocks in `_ahead` may belong to another member. They are forgotten,
+and `_stale` counts the batches that the loader will still deliver for them, and that are dropped.
 
 With `global_batch_size` the number of steps must not depend on failures. So the samples that a step
 lacked are owed: the last steps of the epoch each take a block more, and the very last one takes
@@ -14,7 +18,7 @@ import collections
 import contextlib
 import itertools
 import logging
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence, Sized
+from collections.abc import Callable, Generator, Iterable, Iterator, Sized
 from typing import Any
 
 import torch
@@ -27,8 +31,10 @@ from everstep.errors import ConfigError
 from everstep.settings.config import check_count, check_flag
 from everstep.train import formats
 from everstep.train.manager import Manager, engine_of
+from everstep.train.sample_stream import SampleStream, find_overlap, slots_of
 
-_END = object()  # of a loader
+# `next()` returns this when a loader has no more batches.
+_END = object()
 
 log = logging.getLogger("everstep")
 
@@ -36,80 +42,19 @@ EPOCHS_MAX = 1 << 40
 _DIGEST_MASK = (1 << 63) - 1
 
 _MORE_STEPS = (
-    "%d of %d replica groups made this step, so the epochs take more steps than len(loader) said at "
-    "the start, and a schedule of a fixed length runs out. To end at step N, write "
+    "%d of %d replica groups made this step, so the epochs take more steps than len(loader) said "
+    "at the start, and a schedule of a fixed length runs out. To end at step N, write "
     "`for step in manager.steps(N):`; or give the sampler a global_batch_size "
     "(`everstep help data`)"
 )
 _OTHER_LENGTH = (
-    "the dataset has %d samples here, and had %d in the state that this group goes on from. By the "
-    "samples trained so far the job is in epoch %d of the new one, which has another order"
+    "the dataset has %d samples here, and had %d in the state that this group goes on from. By "
+    "the samples trained so far the job is in epoch %d of the new one, which has another order"
 )
 
 
-class SampleStream:
-    """Positions before `cursor` are committed, but for `holes` (ascending)."""
-
-    def __init__(self) -> None:
-        self.cursor = 0
-        self.holes: list[int] = []
-
-    @property
-    def first_uncommitted(self) -> int:
-        return self.holes[0] if self.holes else self.cursor
-
-    def block(self, number: int, batch_size: int) -> list[int]:
-        """The positions in the block of that number, within a step."""
-        start, end = number * batch_size, (number + 1) * batch_size
-        holes = len(self.holes)
-        positions = self.holes[start:end]
-        positions += range(self.cursor + max(0, start - holes), self.cursor + max(0, end - holes))
-        return positions
-
-    def commit(self, numbers: Iterable[int], batch_size: int) -> None:
-        """These blocks of the step counted; those between them did not."""
-        wanted = sorted(numbers)
-        if not wanted:
-            return
-        if wanted == list(range(len(wanted))):  # no gap, as in nearly all steps
-            size, holes = len(wanted) * batch_size, len(self.holes)
-            self.cursor += max(0, size - holes)
-            self.holes = self.holes[size:]
-            return
-        taken: dict[int, None] = {}
-        for number in wanted:
-            taken.update(dict.fromkeys(self.block(number, batch_size)))
-        reached = max(self.cursor, max(taken) + 1)
-        candidates = [*self.holes, *range(self.cursor, reached)]
-        self.holes = [position for position in candidates if position not in taken]
-        self.cursor = reached
-
-    def skip_to(self, position: int) -> None:
-        """Give up what is uncommitted before `position`."""
-        self.holes = [hole for hole in self.holes if hole >= position]
-        self.cursor = max(self.cursor, position)
-
-
-def slots_of(last_contributors: Sequence[str], members: Sequence[str]) -> list[str]:
-    """Who draws in which slot: the last step's contributors in their order, then who is new.
-
-    Members may know of a death or of a joiner at different times; a slot of the last contributors never moves, so what
-    they draw never overlaps.
-    """
-    known = set(last_contributors)
-    return [*last_contributors, *(member for member in members if member not in known)]
-
-
-def find_overlap(contributions: Contributions) -> str:
-    """Why these contributions must not count together, or ""."""
-    drawing = [c for c in contributions.values() if c.slots]
-    if len({c.slots for c in drawing}) > 1 or len({c.slot for c in drawing}) < len(drawing):
-        return "members drew overlapping samples while the quorum changed; they draw again"
-    return ""
-
-
 class DistributedSampler(torch.utils.data.Sampler[list[int]]):
-    """Batches of dataset indices for this member, a function of `seed` and the samples committed so far.
+    """Yields this member's batches of indices. They depend on `seed` and on what has committed.
 
         sampler = es.DistributedSampler(manager, dataset, batch_size=32)
         loader = DataLoader(dataset, batch_sampler=sampler, num_workers=2)
@@ -117,18 +62,20 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             for inputs, targets in sampler.batches(loader):
                 ...
 
-    An aborted step's samples are drawn again, and so are those of a member that died. Several batches a step (gradient
-    accumulation) are fine. An epoch ends on every member after the same step; samples beyond its end that the last
-    step took are the first of the next epoch. Joiners take the position over from a peer.
+    An aborted step's samples are drawn again, and so are those of a member that has died. A step
+    may have several batches, for gradient accumulation. An epoch ends on every member after the
+    same step. If that step takes samples beyond the epoch's end, they are the first of the next
+    epoch. Joiners take the position over from a peer.
 
-    In a replica group of several ranks each rank draws samples of its own, or all the same ones where the wrapped model
-    is tensor parallel and nothing else. `shard=(i, n)` says otherwise: this rank draws the i-th of n shares of its
-    group's; `(0, 1)` on every rank: all draw the same.
+    In a replica group of several ranks, each rank draws samples of its own. Where the wrapped model
+    is tensor parallel and nothing else, all draw the same. `shard=(i, n)` overrules that: this rank
+    draws the i-th of n shares of its group's samples. With `(0, 1)` all ranks draw the same.
 
-    With `global_batch_size` each step has so many samples, however many groups there are: each takes its share, in
-    batches of `batch_size`, and the gradients are averaged over all samples. When a group dies the others do its part
-    from the next step on. The samples that its last step lacked make the epoch's last steps larger, so
-    the job has `ceil(epochs * len(dataset) / global_batch_size)` steps whatever fails.
+    With `global_batch_size` each step has so many samples, however many groups there are. Each
+    group takes its share in batches of `batch_size`, and the gradients are averaged over all
+    samples. When a group dies, the others do its part from the next step on. The samples that its
+    last step lacked make the epoch's last steps larger, so the job has
+    `ceil(epochs * len(dataset) / global_batch_size)` steps whatever fails.
 
         sampler = es.DistributedSampler(manager, dataset, batch_size=32, global_batch_size=512)
         for batches in sampler.steps(loader):
@@ -137,8 +84,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 loss_of(model(inputs), targets).backward()
             optimizer.step()
 
-    `batches` drops what the loader's workers fetched ahead for another membership. All of it belongs to the training
-    thread. Every group needs the same `batch_size`, `seed` and dataset length.
+    Every group needs the same `batch_size`, `seed` and length of the dataset. Use the sampler on
+    the training thread only.
     """
 
     def __init__(
@@ -170,41 +117,56 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._seed = seed
         self._shuffle = shuffle
         self._given_shard = shard
+        # The shuffled order of the indices, for the newest epochs.
+        self._orders: dict[int, torch.Tensor] = {}
+
+        # These are the job's, and equal on every member.
         self._stream = SampleStream()
         # So many samples were missing in steps of `global_batch_size`.
         self._owed = 0
-        self._has_said_longer = False
-        self._contributors: list[str] = []  # of the last committed step
+        # The members that made the last committed step. They keep their slots.
+        self._contributors: list[str] = []
+
+        # The script's loop runs until the end of `_epoch`. `_epochs` is the argument of `epochs()`,
+        # and 0 outside of that loop.
         self._epoch = 0
-        self._epochs = 0  # that the loop over `epochs` makes; 0 outside of one
+        self._epochs = 0
+        self._is_endless = False
+        # The loader is being read by way of `batches()` or `steps()`.
+        self._is_wrapped = False
+        self._has_said_longer = False
+
+        # A step has `_blocks` blocks, of which this member takes `_share`. That is 0 if there are
+        # fewer blocks than slots. The member then still gets a batch, which does not count.
         self._slot = 0
         self._slots = 1
-        # batches a step; 0: there are fewer than groups, and what this one draws counts nothing
+        self._blocks = 1
         self._share = 1
-        self._blocks = 1  # a step, of all members
-        self._used: list[list[int]] = []  # given to the script in the step under way
-        self._reduced = 0  # how many of them had come to a backward pass of all members
-        # drawn for the loader, not yet given
+
+        # The module's docstring shows how blocks move through these.
         self._ahead: collections.deque[list[int]] = collections.deque()
-        self._stale = 0  # and so many before them, for a step that came otherwise
-        self._orders: dict[int, torch.Tensor] = {}
-        self._is_wrapped = False
-        self._is_endless = False
+        self._stale = 0
+        self._used: list[list[int]] = []
+        # So many of the used blocks are in gradients that have been reduced.
+        self._reduced = 0
+
         engine.set_samples(self)
         manager.register_state_dict_fn("sampler", self.load_state_dict, self.state_dict)
 
     # ---- for the script
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Of epochs 0 to `count - 1` those that the job has still to train: joins it, then begins where the others are.
+        """Iterate over those of the epochs 0 to `count - 1` that the job has still to train.
 
-        So a group that comes back repeats nothing that the script does after an epoch. One that leaves an epoch early
-        (`break`) gives up the rest of its samples; every group must do so after the same step.
+        This joins the job, and begins where the other groups are. So a group that comes back
+        repeats nothing that the script does after an epoch. A `break` out of an epoch gives up the
+        rest of its samples, and every group must do so after the same step.
         """
         check_count("epochs", count, 0, EPOCHS_MAX)
         self._engine.start_step()
         self._find_slot()
-        epoch, self._epochs = self._job_epoch, count
+        epoch = self._job_epoch
+        self._epochs = count
         if epoch >= count > 0:
             log.warning("nothing is left to train: the job has done its %d epochs", count)
         try:
@@ -212,7 +174,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 self._epoch = epoch
                 yield epoch
                 epoch = self._epoch + 1
-                if epoch < count:  # else the others may have left the job
+                # After the last epoch no step is begun, since the others may have left the job.
+                if epoch < count:
                     self._skip_to(epoch)
                     self._engine.start_step()
                     epoch = max(epoch, self._job_epoch)
@@ -220,34 +183,36 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._epochs = 0
 
     def batches(self, loader: Any, *, endless: bool = False) -> Iterator[Any]:
-        """The loader's batches that are this member's to train on, until the epoch ends.
+        """Iterate over the loader's batches that this member trains on, until the epoch ends.
 
-        `endless`: each epoch is followed by the next, for a loop over `manager.steps()`.
+        With `endless` each epoch is followed by the next, for a loop over `manager.steps()`.
         """
         if self._global_batch_size is not None:
             raise ConfigError(
-                "with global_batch_size a step has several batches: iterate over sampler.steps(loader)"
+                "with global_batch_size a step has several batches: iterate over "
+                "sampler.steps(loader)"
             )
         return self._endless_batches(loader) if endless else self._batches(loader)
 
     def steps(self, loader: Any, *, endless: bool = False) -> Iterator[Iterator[Any]]:
-        """For each step until the epoch ends, an iterator over this member's batches: call `backward()` once for each.
+        """Yield an iterator over this member's batches for each step, until the epoch ends.
 
-        The last one's averages the gradients over all batches of the step, whoever had them: do not divide the loss.
-        `endless` is as for `batches`.
+        Call `backward()` once for each batch, and do not divide the loss. The last call averages
+        the gradients over all batches of the step, whoever had them. `endless` is as for `batches`.
         """
-        ranks = self._shard[1]
-        if self._global_batch_size is not None and self._global_batch_size % (
-            self._batch_size * ranks
-        ):
-            each = f"batch_size={self._batch_size}" + (
-                f" on each of a group's {ranks} ranks" if ranks > 1 else ""
-            )
-            raise ConfigError(
-                f"global_batch_size={self._global_batch_size} must be a multiple of {each}"
-            )
+        self._check_global_batch_size()
         batches = self._endless_batches(loader) if endless else self._batches(loader)
         return in_steps(self._engine, batches, lambda number: number < self._share)
+
+    def _check_global_batch_size(self) -> None:
+        ranks = self._shard[1]
+        whole = self._global_batch_size
+        if whole is None or whole % (self._batch_size * ranks) == 0:
+            return
+        each = f"batch_size={self._batch_size}"
+        if ranks > 1:
+            each += f" on each of a group's {ranks} ranks"
+        raise ConfigError(f"global_batch_size={whole} must be a multiple of {each}")
 
     @property
     def epoch(self) -> int:
@@ -257,12 +222,14 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _endless_batches(self, loader: Any) -> Generator[Any, None, None]:
         """Iterate until the end of an epoch that never comes, and skip nothing on the way there."""
         self._is_endless = True
-        self._epoch, self._epochs = EPOCHS_MAX - 1, EPOCHS_MAX
+        self._epoch = EPOCHS_MAX - 1
+        self._epochs = EPOCHS_MAX
         try:
             yield from self._batches(loader)
         finally:
             self._is_endless = False
-            self._epoch, self._epochs = self._job_epoch, 0
+            self._epoch = self._job_epoch
+            self._epochs = 0
 
     def _batches(self, loader: Any) -> Generator[Any, None, None]:
         if getattr(loader, "batch_sampler", None) is not self:
@@ -270,7 +237,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._is_wrapped = True
         self._ahead.clear()
         self._stale = 0
-        # the script has left the last loop with one that it did not train on
+        # The script may have left its last loop with a batch that it did not train on.
         if not self._engine.has_begun_batch:
             self._used.clear()
         self._forget_moved()
@@ -288,15 +255,19 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._is_wrapped = False
 
     def set_epoch(self, epoch: int) -> None:
-        """Iterate until the end of this epoch; one that lies ahead is skipped to. `epochs` does it by itself."""
-        check_count("epoch", epoch, 0, 1 << 40)
+        """Let the next loop run until the end of this epoch, and skip what is left before it.
+
+        A loop over `epochs` does not need this.
+        """
+        check_count("epoch", epoch, 0, EPOCHS_MAX)
         self._epoch = epoch
 
     def __iter__(self) -> Iterator[list[int]]:
-        """For the DataLoader: ends when the epoch's samples are drawn."""
+        """Yield batches of indices to the DataLoader, until the epoch's samples are drawn."""
         if not self._is_wrapped:
             raise ConfigError(
-                "iterate over sampler.batches(loader): the loader itself may fetch for other members"
+                "iterate over sampler.batches(loader): the loader itself may fetch for other "
+                "members"
             )
         while not self._ends_here():
             self._engine.start_step()
@@ -307,39 +278,44 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             is_beyond = self._is_beyond_epoch(number)
             if is_beyond and not self._ahead:
                 return
-            # The workers are ahead of the last steps: whether the epoch ends here shows when those are decided.
+            # Whether the epoch really ends here shows only when the steps before are decided. Until
+            # then the loader is kept busy with a batch that `_accept` will drop.
             self._ahead.append([] if is_beyond else block)
             yield [self._index(position) for position in block]
 
     def __len__(self) -> int:
-        """Batches left in the epoch for this member, if the quorum stays as it is.
+        """Return how many batches this member has left in the epoch, if the quorum stays as it is.
 
-        Before the first step: when all groups are there, as a scheduler that is made then needs it.
+        Before the first step all groups are assumed to be there, since a scheduler that is made
+        then needs the length of an undisturbed epoch.
         """
-        slot, slots = self._slot, self._slots
+        slot = self._slot
+        slots = self._slots
         if not self._engine.has_begun:
-            slot, slots = 0, self._engine.announced_groups * self._shard[1]
+            slot = 0
+            slots = self._engine.announced_groups * self._shard[1]
         blocks = self._usual_blocks(slots)
         epoch = self._job_epoch if self._is_endless else self._epoch
         left = (epoch + 1) * self._length - self._reached
-        steps = -(-max(0, left) // (self._batch_size * blocks))
+        steps = _divide_up(max(0, left), self._batch_size * blocks)
         if steps == 0:
             return 0
 
         def share(extra: int) -> int:
             return max(1, len(range(slot, blocks + extra, slots)))
 
+        # The owed blocks are spread over the steps, so some take one block more than the others.
         extra, larger_steps = divmod(self._owed // self._batch_size, steps)
         return (steps - larger_steps) * share(extra) + larger_steps * share(extra + 1)
 
     @property
     def is_at_end(self) -> bool:
-        """No batch of this epoch is left for the step at hand. It is over when that step has committed."""
+        """Whether the epoch has no more batches. It is over when the step at hand has committed."""
         return self._is_beyond_epoch(len(self._used))
 
     @property
     def batches_drawn(self) -> int:
-        """For the step at hand, by this group."""
+        """How many batches this group has drawn for the step at hand."""
         return len(self._used)
 
     def state_dict(self) -> dict[str, object]:
@@ -371,7 +347,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._forget_ahead()
         self._forget_moved()
         epoch = min(self._job_epoch, self._epochs - 1)
-        if epoch > self._epoch:  # within `epochs`: this group was away
+        if epoch > self._epoch:
+            # This group was away within its loop over `epochs`, and the others have moved on.
             log.warning(
                 "epoch %d ends here as epoch %d, in which the other groups are", self._epoch, epoch
             )
@@ -380,8 +357,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     # ---- what the engine calls
 
     def contribution(self) -> Contribution:
+        """Return what this rank has drawn for the step at hand, for the step's header."""
         self._reduced = len(self._used)
-        if not self._used:  # a second optimizer's step, on the last batch
+        if not self._used:
+            # This is the step of a second optimizer, on the batch that the first has committed.
             return Contribution(weight=min(self._share, 1))
         if not self._share:
             return Contribution(
@@ -401,13 +380,16 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         pass
 
     def check(self, contributions: Contributions) -> str:
-        """Why these contributions must not count together, or ""."""
+        """Return why these contributions must not commit together, or ""."""
         if contributions.common(self._shard[1]) is not None:
             return ""
         drawing = [c for c in contributions.values() if c.slots]
         if len({c.batch_size for c in drawing}) > 1:
             sizes = sorted({c.batch_size for c in drawing})
-            return f"replica groups draw batches of different sizes {sizes}; give all the same batch_size"
+            return (
+                f"replica groups draw batches of different sizes {sizes}; give all the same "
+                "batch_size"
+            )
         overlap = find_overlap(contributions)
         if not overlap and self._may_be_last_step and self._missing_blocks(contributions):
             return "the last step lacks the samples of a group that is gone; it is made again"
@@ -423,15 +405,22 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         elif self._may_be_last_step:
             # Those who are left share out the slots anew. All know that this step was aborted.
             self._contributors = []
-        # What was drawn since the last backward pass belongs to the next step.
-        del self._used[: len(self._used) if decision.is_left_out else self._reduced]
+        if decision.is_left_out:
+            self._used.clear()
+        else:
+            # What was drawn since the last backward pass belongs to the next step.
+            del self._used[: self._reduced]
         self._reduced = 0
         self._forget_moved()
         if self._ahead and not self._is_current(self._ahead[0]):
             self._forget_ahead()
 
     def _blocks_of(self, contributions: Contributions) -> Iterable[int]:
-        """The other ranks of each group drew as often as this one: the group has checked that before it voted."""
+        """Return the numbers of all blocks that have counted in this step.
+
+        The contributions are those of one rank of each group. Its other ranks have drawn as often,
+        which the group has checked before it voted.
+        """
         shard, shards = self._shard
         common = contributions.common(shards)
         if common is not None:
@@ -476,11 +465,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """Count the steps of `global_batch_size` that this epoch has left when nothing fails."""
         assert self._global_batch_size is not None
         left = (self._job_epoch + 1) * self._length - self._reached
-        return -(-left // self._global_batch_size)
+        return _divide_up(left, self._global_batch_size)
 
     @property
     def _may_be_last_step(self) -> bool:
-        """Outside of `epochs` the job may end with any epoch."""
+        """Whether the job may end with this step. Outside of `epochs` any epoch may be the last."""
         if self._global_batch_size is None or self._steps_left > 1:
             return False
         return self._reached + self._global_batch_size >= self._epochs * self._length
@@ -506,9 +495,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     # ---- drawing
 
     def _accept(self) -> bool:
-        """The loader hands out the oldest block: is it still the one that this member takes now?"""
+        """Return whether the batch that the loader has just delivered is still this member's."""
         if not self._used:
-            self._engine.skip_open_step()  # reductions of the script's own, after the last one
+            # The script may have reduced a tensor of its own after the last step.
+            self._engine.skip_open_step()
         ends_here = self._ends_here()
         if not ends_here:
             self._engine.start_step()
@@ -523,27 +513,28 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return True
 
     def _ends_here(self) -> bool:
-        """The epoch, between two steps."""
+        """Return whether the epoch is over. It ends only between two steps."""
         return not self._used and self._engine.ends_loop(self._job_epoch > self._epoch)
 
     def _is_current(self, block: list[int]) -> bool:
+        """Return whether this is the block that this member takes next."""
         self._find_slot()
         return not self.is_at_end and block == self._draw(len(self._used))
 
     def _forget_moved(self) -> None:
-        """What the script still has to train on counts only if it is this member's all the same."""
+        """Forget the blocks that the script holds, if they are no longer this member's."""
         if self._used:
             self._find_slot()
             if self._used[0] != self._draw(0):
                 self._used.clear()
 
     def _draw(self, number: int) -> list[int]:
-        """What this member draws as its batch of that number, from the first of the step at hand."""
+        """Return the positions of this member's batch. The step at hand begins with number 0."""
         slot = self._slot % self._blocks_a_step(self._slots)
         return self._stream.block(self._number(number, slot, self._slots), self._batch_size)
 
     def _number(self, draw: int, slot: int, slots: int) -> int:
-        """Of the block that a member draws so."""
+        """Return the number of the block that the member in `slot` gets in this draw."""
         blocks = self._blocks_a_step(slots)
         step, draw = divmod(draw, len(range(slot, blocks, slots)))
         return step * blocks + draw * slots + slot
@@ -557,7 +548,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return self._global_batch_size // self._batch_size
 
     def _is_beyond_epoch(self, number: int) -> bool:
-        """By the first position that all members' batches of that number take: they agree on where the epoch ends."""
+        """Return whether this member's batch of that number belongs to the next epoch.
+
+        The first position of the batch's step decides, so all members agree on where an epoch ends.
+        """
         steps_ahead = number // max(1, self._share)
         if self._global_batch_size is None:
             first = self._stream.block(steps_ahead * self._blocks, self._batch_size)[0]
@@ -566,19 +560,23 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return first >= (self._epoch + 1) * self._length
 
     def _find_slot(self) -> None:
+        """Work out this rank's slot and share from the members of the step at hand."""
         members, me = self._engine.members()
-        slots = slots_of(self._contributors, members)
+        groups = slots_of(self._contributors, members)
+        if me not in groups:
+            # This group was left out a moment ago. What it draws now will not count.
+            return
         shard, shards = self._shard
-        # else it was left out a moment ago: what it draws now belongs to a step that it has no part in
-        if me in slots:
-            place = slots.index(me) * shards + shard, len(slots) * shards
-            # a joiner has not had what a GradScaler skipped
-            if self._reduced and place != (self._slot, self._slots):
-                self._used.clear()
-                self._reduced = 0
-            self._slot, self._slots = place
-            self._blocks = self._blocks_a_step(self._slots)
-            self._share = len(range(self._slot, self._blocks, self._slots))
+        slot = groups.index(me) * shards + shard
+        slots = len(groups) * shards
+        if self._reduced and (slot, slots) != (self._slot, self._slots):
+            # These blocks are of a step that a GradScaler has skipped. A joiner never had any.
+            self._used.clear()
+            self._reduced = 0
+        self._slot = slot
+        self._slots = slots
+        self._blocks = self._blocks_a_step(slots)
+        self._share = len(range(slot, self._blocks, slots))
 
     @property
     def _job_epoch(self) -> int:
@@ -586,6 +584,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     @property
     def _shard(self) -> tuple[int, int]:
+        """Which share of its group's samples this rank draws, and how many shares there are."""
         if self._given_shard is not None:
             return self._given_shard
         return (0, 1) if self._engine.modules.share_batches else self._engine.group_place()
@@ -595,6 +594,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._ahead.clear()
 
     def _index(self, position: int) -> int:
+        """Return the dataset's index for a position in the line."""
         epoch, offset = divmod(position, self._length)
         if not self._shuffle:
             return offset
@@ -605,22 +605,31 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return int(self._orders[epoch][offset])
 
 
+def _divide_up(dividend: int, divisor: int) -> int:
+    return -(-dividend // divisor)
+
+
 def in_steps(
     engine: Engine, batches: Generator[Any, None, None], wants_more: Callable[[int], bool]
 ) -> Iterator[Iterator[Any]]:
-    """For each step its batches. `wants_more(number)`: does another one belong to the step after so many?"""
-    # at once when the script leaves the loop: it may still hold a step of it
+    """Yield an iterator over the batches of each step.
+
+    `wants_more(number)` says whether a step takes another batch after so many.
+    """
+    # The batches are closed as soon as the script leaves its loop, even if it still holds a step.
     with contextlib.closing(batches):
         for first in batches:
             yield _one_step(engine, itertools.chain([first], batches), wants_more)
-            engine.skip_open_step()  # a GradScaler has skipped its update
+            # The step is still open if a GradScaler has skipped the update.
+            engine.skip_open_step()
 
 
 def _one_step(
     engine: Engine, batches: Iterator[Any], wants_more: Callable[[int], bool]
 ) -> Iterator[Any]:
     for number, batch in enumerate(batches, start=1):
-        engine.step_so_far.accumulated, engine.step_so_far.accumulates = number, wants_more(number)
+        engine.step_so_far.accumulated = number
+        engine.step_so_far.accumulates = wants_more(number)
         yield batch
         if not engine.step_so_far.accumulates:
             engine.end_batches()

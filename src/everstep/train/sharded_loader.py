@@ -1,57 +1,59 @@
-"""Batches from data that streams: a list of shards, each read by one replica group at a time, whoever comes or dies."""
+"""Batches from data that streams: a list of shards, each read by one replica group at a time.
+
+shard_queue.py says who reads which shard, and open_shard.py reads one. This file hands the batches
+to the script, and tells the other members what this group has read.
+"""
 
 import functools
-import itertools
-import logging
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
-import msgspec
 import torch
-import xxhash
 
 from everstep.collectives.process_group import ReduceOp
-from everstep.engine.evaluation import indices_of, like
 from everstep.engine.header import Contribution, bytes_of
 from everstep.engine.journal import TensorReduction
 from everstep.engine.stepper import StepResult
 from everstep.errors import ConfigError
-from everstep.recovery import Arrival, Snapshot
 from everstep.settings.config import check_count
 from everstep.train import formats
 from everstep.train.manager import Manager, engine_of
-from everstep.train.sampler import find_overlap, in_steps, slots_of
+from everstep.train.open_shard import LoaderState, OpenShard, pack, unpack
+from everstep.train.sample_stream import find_overlap, slots_of
+from everstep.train.sampler import in_steps
+from everstep.train.shard_queue import ShardQueue
 
 _LENGTH_BYTES = 8
-
-log = logging.getLogger("everstep")
 
 Shard = TypeVar("Shard")
 
 
 class ShardedLoader(Generic[Shard]):
-    """Batches of a list of shards. Each batch of a committed step counts once, whoever comes or dies.
+    """Yields the batches of a list of shards. Each batch counts once, whoever comes or dies.
 
         loader = es.ShardedLoader(manager, files, open_shard)
         for batch in loader:
             ...
 
-    `open_shard(shard)` returns what iterates over the batches of one of `shards`, a DataLoader say: always the same
-    ones, in the same order. Groups take shards in the order of the list, one at a time each. The shard of a group that
-    died is the next that anybody takes, and goes on after its last committed batch. If the loader has `state_dict` and
-    `load_state_dict`, few batches are read again for that; otherwise all before it are.
+    `open_shard(shard)` returns something that iterates over the shard's batches, such as a
+    DataLoader. It must always give the same batches in the same order. Each group takes one shard
+    at a time, in the order of the list. The shard of a group that has died is the next that anybody
+    takes, and goes on after its last committed batch. If the loader has `state_dict` and
+    `load_state_dict`, few batches are read again to get there. Otherwise all earlier ones are.
 
-    The loop ends on all groups after the same step. Until then a group that has no shard left gets batches that do not
-    count.
+    The loop ends on all groups after the same step. Until then, a group that has no shard left gets
+    batches that do not count.
 
-    With `batches_per_step` all groups' batches of a step are so many, however many groups there are: iterate over
-    `steps()`. Joiners and checkpoints take the position over. All of it belongs to the training thread.
+    With `batches_per_step` each step has so many batches, however many groups there are. Iterate
+    over `steps()` then. Joiners and checkpoints take the position over. Use the loader on the
+    training thread only.
 
-    The ranks of one group read the same shard, and take its batches in turn; tensor parallel ones take all the same.
-    Where a shard's last batches are too few for all ranks, some of them have the same one.
+    The ranks of one group read the same shard, and take its batches in turn. Tensor parallel ranks
+    all take the same ones. Where a shard's last batches are too few, several ranks get the same.
     """
 
-    # batches of a shard, and steps: a group that takes a shard over reads no more than both again
+    # A loader's state is taken after so many batches, and shared after so many steps. A group that
+    # takes a shard over reads at most these batches and steps again.
     STATE_EVERY = 100
 
     def __init__(
@@ -75,19 +77,33 @@ class ShardedLoader(Generic[Shard]):
         self._shards = shards
         self._open_shard = open_shard
         self._batches_per_step = batches_per_step
+
+        # These are the job's, and equal on every member.
         self._queue = ShardQueue(len(shards))
-        self._history = ""  # in which its readers read
-        # of shards' loaders: after how many batches, and what
-        self._states: dict[int, tuple[int, bytes]] = {}
-        self._open: dict[int, _OpenShard] = {}
-        self._slot, self._slots, self._share = 0, 1, 1
-        self._path: list[int] | None = None  # the shards that it may read in the step at hand
-        self._drawn = [1, 0]  # of each of them
-        self._reduced = [0, 0]  # of these, what had come to a backward pass of all members
-        self._held = 0  # batches that the script was given since then
-        self._ended = 0  # of the shards
-        self._latest: list[Any] = []  # the last batch, for when there is none
+        # The history that the queue's readers were members of.
+        self._history = ""
+        # The newest state that was shared of each begun shard's loader.
+        self._states: dict[int, LoaderState] = {}
+
+        # In the step at hand this group has this slot, and takes `_share` batches.
+        self._slot = 0
+        self._slots = 1
+        self._share = 1
+        # It may read these shards, which are at most two. Between steps this is None.
+        self._path: list[int] | None = None
+        self._open: dict[int, OpenShard] = {}
+        # So many shards of the path have ended.
+        self._ended = 0
+        # For each shard of the path: the batches drawn, and how many of them have been reduced.
+        self._drawn = [1, 0]
+        self._reduced = [0, 0]
+        # The script has been given so many batches since the last reduction.
+        self._held = 0
+        # This holds the last batch, which is given again when no other is left.
+        self._latest: list[Any] = []
+        # In a step that shares the loaders' states, this has a row for each slot.
         self._exchange: torch.Tensor | None = None
+
         engine.set_samples(self)
         manager.register_state_dict_fn("loader", self.load_state_dict, self.state_dict)
 
@@ -101,9 +117,10 @@ class ShardedLoader(Generic[Shard]):
         return self._batches()
 
     def steps(self) -> Iterator[Iterator[Any]]:
-        """For each step until the shards end, an iterator over this group's batches: `backward()` once for each.
+        """Yield an iterator over this group's batches for each step, until the shards end.
 
-        The last one's averages the gradients over all batches of the step, whoever had them: do not divide the loss.
+        Call `backward()` once for each batch, and do not divide the loss. The last call averages
+        the gradients over all batches of the step, whoever had them.
         """
         if self._batches_per_step is not None and self._batches_per_step % self._place()[1]:
             raise ConfigError(
@@ -129,18 +146,20 @@ class ShardedLoader(Generic[Shard]):
         self._queue.begun = dict(state["begun"])
         self._queue.readers = dict(state["readers"])
         self._history = state["history"]
-        self._states = {shard: (batches, content) for shard, batches, content in state["states"]}
-        self._path, self._open = None, {}
+        self._states = {shard: LoaderState(*rest) for shard, *rest in state["states"]}
+        self._path = None
+        self._open = {}
 
     # ---- drawing
 
     def _batches(self) -> Generator[Any, None, None]:
-        # the script has left the last loop with one that it did not train on
+        # The script may have left its last loop with a batch that it did not train on.
         if not self._engine.has_begun_batch:
             self._give_back()
         while True:
             if self._path is None:
-                self._engine.skip_open_step()  # reductions of the script's own, after the last one
+                # The script may have reduced a tensor of its own after the last step.
+                self._engine.skip_open_step()
                 if self._engine.ends_loop(self._queue.has_ended):
                     return
             self._engine.start_step()
@@ -153,27 +172,32 @@ class ShardedLoader(Generic[Shard]):
             yield batch
 
     def _begin(self) -> None:
-        """A step."""
+        """Work out this group's slot, path and share for the step at hand."""
         self._forget_the_dead()
         members, me = self._engine.members()
         slots = slots_of([*self._queue.readers], members)
-        # else it was left out a moment ago: what it draws now belongs to a step that it has no part in
+        # A group that was left out a moment ago has no slot. What it draws now will not count.
         if me in slots:
-            self._slot, self._slots = slots.index(me), len(slots)
+            self._slot = slots.index(me)
+            self._slots = len(slots)
         paths = self._queue.paths(self._slots)
-        self._path, self._drawn, self._ended = paths[self._slot], [0, 0], 0
+        self._path = paths[self._slot]
+        self._drawn = [0, 0]
+        self._ended = 0
         self._share = 1 if self._path else 0
         if self._batches_per_step is not None and self._path:
+            # The groups that still have a shard deal the step's batches out among themselves.
             busy = [slot for slot, path in enumerate(paths) if path]
             each = self._batches_per_step // self._place()[1]
             self._share = len(range(busy.index(self._slot), each, len(busy)))
         self._open = {shard: it for shard, it in self._open.items() if shard in self._path}
 
     def _forget_the_dead(self) -> None:
-        """Where a job goes on from a checkpoint, nobody reads yet."""
+        """Free all shards if the job has resumed from a checkpoint, whose readers are gone."""
         history = self._engine.lineage().partition(":")[0]
         if history != self._history:
-            self._history, self._queue.readers = history, {}
+            self._history = history
+            self._queue.readers = {}
 
     def _draw(self) -> Any:
         self._held += 1
@@ -186,47 +210,52 @@ class ShardedLoader(Generic[Shard]):
         return self._latest[0]
 
     def _has_more(self) -> bool:
-        """In this step; goes on to the second shard where the first has ended."""
+        """Return whether the path has another batch. Move on to its second shard as needed."""
         assert self._path is not None
         while self._ended < len(self._path) and self._opened(self._path[self._ended]).has_ended:
             self._ended += 1
         return self._ended < len(self._path)
 
-    def _opened(self, shard: int) -> "_OpenShard":
+    def _opened(self, shard: int) -> OpenShard:
+        """Return this shard, opened at its last committed batch."""
         begins_at = self._queue.begun.get(shard, 0)
-        found = self._open.get(shard)
-        if found is None or found.committed != begins_at:
-            with self._engine.section("loader"):  # the others wait, and may have to for long
-                open_ = functools.partial(self._open_shard, self._shards[shard])
-                found = self._open[shard] = _OpenShard(
-                    open_,
+        if shard not in self._open or self._open[shard].committed != begins_at:
+            # Opening may take long, and the other groups must not take that for a hang.
+            with self._engine.section("loader"):
+                self._open[shard] = OpenShard(
+                    functools.partial(self._open_shard, self._shards[shard]),
                     begins_at,
                     self._states.get(shard),
                     place=self._place(),
                     state_every=self.STATE_EVERY,
                 )
-        return found
+        return self._open[shard]
 
     def _any_batch(self) -> Any:
-        """For a group that has none, and has had none: it takes part in the step with gradients that do not count."""
+        """Return a batch for a group that never had one. Its gradients will not count."""
         for shard in self._shards:
             for batch in self._open_shard(shard):
                 return batch
         raise ConfigError("no shard holds a batch")
 
     def _place(self) -> tuple[int, int]:
+        """Return this rank's number and how many ranks take a shard's batches in turn."""
         return (0, 1) if self._engine.modules.share_batches else self._engine.group_place()
 
     # ---- what the engine calls
 
     def contribution(self) -> Contribution:
+        """Return what this rank has drawn for the step at hand, for the step's header."""
         self._held = 0
-        if self._path is None:  # a second optimizer's step, on the last batch
+        if self._path is None:
+            # This is the step of a second optimizer, on the batch that the first has committed.
             return Contribution(weight=min(sum(self._drawn), 1))
         self._reduced = [*self._drawn]
-        draws, ended = sum(self._drawn), self._ended
-        if ended < len(self._path) and (draws or self._share):
-            ended += self._opened(self._path[ended]).has_ended
+        draws = sum(self._drawn)
+        ended = self._ended
+        is_reading = ended < len(self._path) and (draws > 0 or self._share > 0)
+        if is_reading and self._opened(self._path[ended]).has_ended:
+            ended += 1
         return Contribution(
             slot=self._slot,
             slots=self._slots,
@@ -239,7 +268,11 @@ class ShardedLoader(Generic[Shard]):
     check = staticmethod(find_overlap)
 
     def before_vote(self) -> None:
-        """Every so often each tells the others the state of its loader: they go on from there if it dies."""
+        """Now and then, share the loader's state, for whoever takes this group's shard over.
+
+        Each member fills its own row of a table of zeros, with the state's length and its bytes.
+        The sum of all tables then has every row.
+        """
         self._exchange = None
         if self._engine.current_step() % self.STATE_EVERY:
             return
@@ -258,14 +291,13 @@ class ShardedLoader(Generic[Shard]):
             self._reduce(self._exchange, ReduceOp.SUM)
 
     def _own_state(self) -> bytes:
+        """Return the newest state that is not ahead of what this step commits, or no bytes."""
         for shard, drawn in reversed([*zip(self._path or [], self._reduced, strict=False)]):
-            found = self._open.get(shard)
-            if (
-                found is not None
-                and found.state is not None
-                and found.state[0] <= found.committed + drawn
-            ):
-                return pack([shard, *found.state])
+            opened = self._open.get(shard)
+            if opened is None or opened.state is None:
+                continue
+            if opened.state.batches <= opened.committed + drawn:
+                return pack([shard, *opened.state])
         return b""
 
     def _reduce(self, tensor: torch.Tensor, op: ReduceOp) -> None:
@@ -274,16 +306,20 @@ class ShardedLoader(Generic[Shard]):
 
     def step_decided(self, decision: StepResult) -> None:
         drawing = {str(member): c for member, c in decision.contributions.items() if c.slots}
-        if drawing:  # whether or not this group did
+        # The queue follows every member that has drawn, whether or not this group has.
+        if drawing:
             self._forget_the_dead()
             self._queue.commit(drawing)
             self._take_states()
             for shard, drawn in zip(self._path or [], self._reduced, strict=False):
                 if drawn:
                     self._open[shard].commit(drawn)
-        held, latest = self._held if decision.committed else 0, self._latest
+        held = self._held if decision.committed else 0
+        latest = self._latest
         self._give_back()
-        if held:  # they belong to the next step, if they are this group's all the same
+        if held:
+            # The script has drawn ahead. That counts for the next step if drawing anew gives the
+            # same batches.
             self._begin()
             for _ in range(held):
                 self._draw()
@@ -291,190 +327,21 @@ class ShardedLoader(Generic[Shard]):
                 self._give_back()
 
     def _give_back(self) -> None:
-        """What was drawn in this step and does not count."""
+        """Forget what was drawn and is not committed, so that it is drawn again."""
         for shard in self._open.values():
             shard.give_back()
-        self._path, self._reduced, self._held = None, [0, 0], 0
+        self._path = None
+        self._reduced = [0, 0]
+        self._held = 0
 
     def _take_states(self) -> None:
+        """Keep the states that this step has shared, and drop those of shards that have ended."""
         for row in [] if self._exchange is None else self._exchange:
             content = bytes_of(row)
             size = int.from_bytes(content[:_LENGTH_BYTES], "little")
             if size:
                 shard, batches, state = unpack(content[_LENGTH_BYTES : _LENGTH_BYTES + size])
-                self._states[shard] = batches, state
+                self._states[shard] = LoaderState(batches, state)
         self._states = {
             shard: state for shard, state in self._states.items() if shard in self._queue.begun
         }
-
-
-class ShardQueue:
-    """Which member reads which shard, and how much of each is committed: a function of the committed steps alone.
-
-    Shards are read in their order. A member keeps its shard until that ends. The shard of a member that died is the
-    next that anybody begins. `readers`: who made the last committed step, in the order of their slots, and the shard of
-    each (-1: none).
-    """
-
-    def __init__(self, shards: int) -> None:
-        self.shards = shards
-        self.next = 0  # those before it were begun
-        # and have not ended: how many batches of each are committed
-        self.begun: dict[int, int] = {}
-        self.readers: dict[str, int] = {}
-
-    @property
-    def has_ended(self) -> bool:
-        return self.next >= self.shards and not self.begun
-
-    def paths(self, slots: int) -> list[list[int]]:
-        """For each slot its shard, and the one that it goes on with if that ends within the step; both may be missing.
-
-        Slots are the last step's readers, then who is new (`slots_of`).
-        """
-        held = [*self.readers.values(), *[-1] * (slots - len(self.readers))]
-        free = sorted(self.begun.keys() - set(held))
-        free += range(self.next, min(self.shards, self.next + 2 * slots))
-        waiting = iter(free)
-        own = [shard if shard >= 0 else next(waiting, -1) for shard in held]
-        return [[shard for shard in (first, next(waiting, -1)) if shard >= 0] for first in own]
-
-    def commit(self, readings: Mapping[str, Contribution]) -> None:
-        """What each member has read in a step, of one shard or two."""
-        paths = self.paths(max(reading.slots for reading in readings.values()))
-        self.readers = {}
-        for reader, reading in readings.items():
-            path, drawn = paths[reading.slot], (reading.draws - reading.further, reading.further)
-            for shard, batches in zip(path[: reading.ended + 1], drawn, strict=False):
-                self._begin(shard)
-                self.begun[shard] += batches
-            for shard in path[: reading.ended]:
-                del self.begun[shard]
-            self.readers[reader] = next(iter(path[reading.ended :]), -1)
-
-    def _begin(self, shard: int) -> None:
-        """Others between may belong to members that died before they had read any of it."""
-        for number in range(self.next, shard + 1):
-            self.begun[number] = 0
-        self.next = max(self.next, shard + 1)
-
-
-class _OpenShard:
-    """Reads one batch ahead, so as to know the last one. What an aborted step has taken it gives again."""
-
-    def __init__(
-        self,
-        open_: Callable[[], Any],
-        begins_at: int,
-        state: tuple[int, bytes] | None,
-        *,
-        place: tuple[int, int],
-        state_every: int,
-    ) -> None:
-        """`state`: of its loader, after so many batches. `place`: this rank takes one in turn of so many."""
-        self.committed = begins_at
-        self.state: tuple[int, bytes] | None = None
-        self._rank, self._ranks = place
-        self._state_every = state_every
-        self._loader = loader = open_()
-        self._is_stateful = hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
-        self._read = 0
-        self._buffer: list[Any] = []  # that are read and not committed
-        self._taken = 0  # of them, in the step at hand
-        if state is not None and self._is_stateful:
-            read, content = state
-            of_loader, next_ = unpack(content)
-            loader.load_state_dict(of_loader)
-            batches = iter(loader)
-            first = list(itertools.islice(batches, self._ranks))
-            if _digest(first) == next_:
-                self.state, self._read = state, read
-                self._batches: Iterator[Any] = itertools.chain(first, batches)
-                self._go_to(begins_at)
-                return
-            log.warning(
-                "a loader did not go on where its state was taken, and is read again from its beginning"
-            )
-            self._loader = loader = open_()
-        indices = indices_of(loader)
-        if indices is not None:  # it can begin anywhere, and leave out what is the other ranks'
-            steps = [
-                indices[i : i + self._ranks]
-                for i in range(begins_at * self._ranks, len(indices), self._ranks)
-            ]
-            loader = like(loader, [step[self._rank % len(step)] for step in steps])
-            self._read, self._rank, self._ranks = begins_at, 0, 1
-        self._batches = iter(loader)
-        self._go_to(begins_at)
-
-    def _go_to(self, begins_at: int) -> None:
-        while self._read < begins_at and self._read_on():
-            self._buffer.clear()
-        self._read_on()
-
-    @property
-    def has_ended(self) -> bool:
-        return self._taken == len(self._buffer)
-
-    def take(self) -> Any:
-        self._taken += 1
-        if self.has_ended:
-            self._read_on()
-        return self._buffer[self._taken - 1]
-
-    def commit(self, batches: int) -> None:
-        """The oldest that were taken and not committed."""
-        self.committed += batches
-        self._taken -= batches
-        del self._buffer[:batches]
-
-    def give_back(self) -> None:
-        """What was taken and not committed will be taken again."""
-        self._taken = 0
-
-    def _read_on(self) -> bool:
-        # After the first one as well, so that errors show at once.
-        is_due = self._read == 1 or (self._read > 0 and self._read % self._state_every == 0)
-        is_due = (
-            is_due and self._is_stateful and (self.state is None or self.state[0] != self._read)
-        )
-        of_loader = self._loader.state_dict() if is_due else None
-        batches = list(itertools.islice(self._batches, self._ranks))
-        if is_due:
-            self.state = self._read, pack([of_loader, _digest(batches)])
-        if not batches:
-            self._batches = iter(())  # not every loader's iterator can be asked again
-            return False
-        # too few for all ranks: some of them twice
-        self._buffer.append(batches[self._rank % len(batches)])
-        self._read += 1
-        return True
-
-
-def _digest(batches: list[Any]) -> int:
-    """Tells batches apart. Some loaders go on elsewhere than where their state was taken: `datasets` with a shuffle."""
-    try:
-        return xxhash.xxh3_64_intdigest(pack(batches))
-    except ConfigError:  # they hold objects of the script's own
-        return 0
-
-
-def pack(state: object) -> bytes:
-    """The state of a loader, for other members to keep. Made of what live state may hold; else raises ConfigError."""
-    snapshot = Snapshot.lend({"loader": state})
-    payload = b"".join(
-        piece for index in range(snapshot.chunk_count) for piece in snapshot.chunk(index)
-    )
-    return msgspec.msgpack.encode((snapshot.manifest_bytes, payload))
-
-
-def unpack(content: bytes) -> Any:
-    manifest, payload = msgspec.msgpack.decode(content)
-    arrival, at = Arrival(), 0
-    arrival.begin(manifest)
-    for index in range(arrival.chunk_count):
-        for piece in arrival.chunk(index):
-            piece[:] = payload[at : at + len(piece)]
-            at += len(piece)
-        arrival.verified(index)
-    return arrival.state()["loader"]

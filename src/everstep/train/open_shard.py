@@ -1,0 +1,184 @@
+"""Reads one shard of a ShardedLoader, from the batch at which the job has left it.
+
+There are three ways to get to that batch. The best one that the shard's loader allows is taken:
+
+1. Load a state that the shard's last reader has shared, and read on from there.
+2. Ask a DataLoader over a map-style dataset for the remaining indices alone.
+3. Read from the beginning, and drop what is committed.
+
+The ranks of a group take the loader's batches in turn. All counts here are of such rounds.
+"""
+
+import itertools
+import logging
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import msgspec
+import xxhash
+
+from everstep.engine.evaluation import indices_of, like
+from everstep.errors import ConfigError
+from everstep.recovery import Arrival, Snapshot
+
+log = logging.getLogger("everstep")
+
+
+class LoaderState(NamedTuple):
+    """The state of a shard's loader after it has given so many `batches`."""
+
+    batches: int
+    # The loader's `state_dict()` and a digest of what it gives next, as `pack` has packed them.
+    content: bytes
+
+
+class OpenShard:
+    """Gives a shard's batches, and gives again what an aborted step has taken.
+
+    It reads one batch ahead, in order to know which one is the last.
+    """
+
+    def __init__(
+        self,
+        open_loader: Callable[[], Any],
+        begins_at: int,
+        state: LoaderState | None,
+        *,
+        place: tuple[int, int],
+        state_every: int,
+    ) -> None:
+        """`place` is this rank's number, and how many ranks take turns."""
+        self.committed = begins_at
+        # The newest state of the loader. It is taken after every `state_every` batches.
+        self.state: LoaderState | None = None
+        self._state_every = state_every
+        self._rank, self._ranks = place
+        self._loader = open_loader()
+        self._is_stateful = all(
+            hasattr(self._loader, it) for it in ("state_dict", "load_state_dict")
+        )
+        self._batches: Iterator[Any] = iter(())
+        # So many batches of the shard are read. The buffer has those that are not committed, and
+        # the step at hand has taken the first `_taken` of them.
+        self._read = 0
+        self._buffer: list[Any] = []
+        self._taken = 0
+
+        if state is None or not self._is_stateful:
+            self._begin_without_state(begins_at)
+        elif not self._begin_at_state(state):
+            log.warning(
+                "a loader did not go on where its state was taken, and is read again from its "
+                "beginning"
+            )
+            self._loader = open_loader()
+            self._begin_without_state(begins_at)
+        while self._read < begins_at and self._read_on():
+            self._buffer.clear()
+        self._read_on()
+
+    def _begin_at_state(self, state: LoaderState) -> bool:
+        """Load the state, and return whether the loader goes on with the batches that it should.
+
+        Some do not, such as those of `datasets` with a shuffle.
+        """
+        of_loader, digest_of_next = unpack(state.content)
+        self._loader.load_state_dict(of_loader)
+        batches = iter(self._loader)
+        first = list(itertools.islice(batches, self._ranks))
+        if _digest(first) != digest_of_next:
+            return False
+        self.state = state
+        self._read = state.batches
+        self._batches = itertools.chain(first, batches)
+        return True
+
+    def _begin_without_state(self, begins_at: int) -> None:
+        indices = indices_of(self._loader)
+        if indices is None:
+            self._batches = iter(self._loader)
+            return
+        # This loader can begin anywhere, and need not load the other ranks' batches at all.
+        starts = range(begins_at * self._ranks, len(indices), self._ranks)
+        own = [self._own_of(indices[start : start + self._ranks]) for start in starts]
+        self._batches = iter(like(self._loader, own))
+        self._read = begins_at
+        self._rank = 0
+        self._ranks = 1
+
+    @property
+    def has_ended(self) -> bool:
+        return self._taken == len(self._buffer)
+
+    def take(self) -> Any:
+        """Return the next batch. The shard must not have ended."""
+        self._taken += 1
+        if self.has_ended:
+            self._read_on()
+        return self._buffer[self._taken - 1]
+
+    def commit(self, batches: int) -> None:
+        """Drop so many of the batches that were taken, the oldest first."""
+        self.committed += batches
+        self._taken -= batches
+        del self._buffer[:batches]
+
+    def give_back(self) -> None:
+        """Have `take` return once more what was taken and not committed."""
+        self._taken = 0
+
+    def _read_on(self) -> bool:
+        """Read one more batch into the buffer. Return False at the shard's end."""
+        takes_state = self._is_state_due()
+        of_loader = self._loader.state_dict() if takes_state else None
+        batches = list(itertools.islice(self._batches, self._ranks))
+        if takes_state:
+            self.state = LoaderState(self._read, pack([of_loader, _digest(batches)]))
+        if not batches:
+            # Not every loader's iterator may be asked again after its end.
+            self._batches = iter(())
+            return False
+        self._buffer.append(self._own_of(batches))
+        self._read += 1
+        return True
+
+    def _is_state_due(self) -> bool:
+        if not self._is_stateful or self._read == 0:
+            return False
+        if self.state is not None and self.state.batches == self._read:
+            return False
+        # The first batch counts, too, so that a state that cannot be packed shows at once.
+        return self._read == 1 or self._read % self._state_every == 0
+
+    def _own_of(self, batches: list[Any]) -> Any:
+        """Return this rank's batch of a round. In a short last round several ranks get the same."""
+        return batches[self._rank % len(batches)]
+
+
+def _digest(batches: list[Any]) -> int:
+    """Return a number that tells batches apart, or 0 if they hold objects of the script's own."""
+    try:
+        return xxhash.xxh3_64_intdigest(pack(batches))
+    except ConfigError:
+        return 0
+
+
+def pack(state: object) -> bytes:
+    """Return a loader's state as bytes. Raises ConfigError for what live state may not hold."""
+    snapshot = Snapshot.lend({"loader": state})
+    pieces = (piece for index in range(snapshot.chunk_count) for piece in snapshot.chunk(index))
+    return msgspec.msgpack.encode((snapshot.manifest_bytes, b"".join(pieces)))
+
+
+def unpack(content: bytes) -> Any:
+    """Return what `pack` has packed."""
+    manifest, payload = msgspec.msgpack.decode(content)
+    arrival = Arrival()
+    arrival.begin(manifest)
+    offset = 0
+    for index in range(arrival.chunk_count):
+        for piece in arrival.chunk(index):
+            piece[:] = payload[offset : offset + len(piece)]
+            offset += len(piece)
+        arrival.verified(index)
+    return arrival.state()["loader"]

@@ -1,0 +1,81 @@
+"""Which samples have been trained on, and which member draws which of the others.
+
+Samples stand in one endless line of positions, epoch after epoch. A step cuts the uncommitted
+positions into blocks of one batch each. Every member has a slot, and its j-th batch is block
+`j * slots + slot`. With three members and two batches each:
+
+    block    0  1  2  3  4  5
+    slot     0  1  2  0  1  2
+
+If the member in slot 1 dies, blocks 0, 2, 3 and 5 commit. The positions of blocks 1 and 4 become
+holes, which the next step draws first. So the line depends on nothing but what was committed.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from everstep.engine.header import Contributions
+
+
+class SampleStream:
+    """The positions before `cursor` are committed, except for `holes`, which are ascending."""
+
+    def __init__(self) -> None:
+        self.cursor = 0
+        self.holes: list[int] = []
+
+    @property
+    def first_uncommitted(self) -> int:
+        return self.holes[0] if self.holes else self.cursor
+
+    def block(self, number: int, batch_size: int) -> list[int]:
+        """Return the positions in this block of the step at hand."""
+        start = number * batch_size
+        end = start + batch_size
+        holes = len(self.holes)
+        positions = self.holes[start:end]
+        positions += range(self.cursor + max(0, start - holes), self.cursor + max(0, end - holes))
+        return positions
+
+    def commit(self, numbers: Iterable[int], batch_size: int) -> None:
+        """Note that these blocks of the step have counted, and that those between them have not."""
+        wanted = sorted(numbers)
+        if not wanted:
+            return
+        if wanted == list(range(len(wanted))):
+            # Nearly all steps leave no gap, and need not look at single positions.
+            size = len(wanted) * batch_size
+            self.cursor += max(0, size - len(self.holes))
+            self.holes = self.holes[size:]
+            return
+        taken: set[int] = set()
+        for number in wanted:
+            taken.update(self.block(number, batch_size))
+        reached = max(self.cursor, max(taken) + 1)
+        candidates = [*self.holes, *range(self.cursor, reached)]
+        self.holes = [position for position in candidates if position not in taken]
+        self.cursor = reached
+
+    def skip_to(self, position: int) -> None:
+        """Give up what is uncommitted before `position`."""
+        self.holes = [hole for hole in self.holes if hole >= position]
+        self.cursor = max(self.cursor, position)
+
+
+def slots_of(last_contributors: Sequence[str], members: Sequence[str]) -> list[str]:
+    """Return who draws in which slot: the last step's contributors in their order, then the new.
+
+    Members may learn of a death or of a joiner at different times. Since a contributor's slot never
+    moves, what the contributors draw does not overlap all the same.
+    """
+    known = set(last_contributors)
+    return [*last_contributors, *(member for member in members if member not in known)]
+
+
+def find_overlap(contributions: Contributions) -> str:
+    """Return why the samples of these contributions may overlap, or "" if they do not."""
+    drawing = [it for it in contributions.values() if it.slots]
+    disagree_on_slots = len({it.slots for it in drawing}) > 1
+    share_a_slot = len({it.slot for it in drawing}) < len(drawing)
+    if disagree_on_slots or share_a_slot:
+        return "members drew overlapping samples while the quorum changed; they draw again"
+    return ""

@@ -1,0 +1,74 @@
+"""Which member reads which shard of a ShardedLoader, and how far each shard is committed.
+
+Shards are read in their order, and a member keeps its shard until that ends. The shard of a member
+that has died is the next that anybody begins. The queue depends on the committed steps alone, so
+every member computes the same one without asking anybody.
+"""
+
+from collections.abc import Mapping
+
+from everstep.engine.header import Contribution
+
+NO_SHARD = -1
+
+
+class ShardQueue:
+    """Shards are named by their numbers in the script's list."""
+
+    def __init__(self, shards: int) -> None:
+        self.shards = shards
+        # This is the first shard that nobody has begun.
+        self.next = 0
+        # For each shard that was begun and has not ended, so many batches are committed.
+        self.begun: dict[int, int] = {}
+        # The members that made the last committed step, in the order of their slots, and the shard
+        # that each of them holds.
+        self.readers: dict[str, int] = {}
+
+    @property
+    def has_ended(self) -> bool:
+        return self.next >= self.shards and not self.begun
+
+    def paths(self, slots: int) -> list[list[int]]:
+        """Return for each slot the shards that it may read in the next step.
+
+        They are its own shard, and one to go on with if that ends within the step. Near the end of
+        the list a slot gets only one, or none. The last step's readers have the first slots.
+        """
+        newcomers = slots - len(self.readers)
+        held = [*self.readers.values()] + [NO_SHARD] * newcomers
+        free = sorted(self.begun.keys() - set(held))
+        free += range(self.next, min(self.shards, self.next + 2 * slots))
+        waiting = iter(free)
+        # Every slot gets its first shard before any slot gets a second.
+        firsts = [next(waiting, NO_SHARD) if shard == NO_SHARD else shard for shard in held]
+        paths = []
+        for first in firsts:
+            second = next(waiting, NO_SHARD)
+            paths.append([shard for shard in (first, second) if shard != NO_SHARD])
+        return paths
+
+    def commit(self, readings: Mapping[str, Contribution]) -> None:
+        """Note what each member has read of its path in a committed step."""
+        paths = self.paths(max(reading.slots for reading in readings.values()))
+        self.readers = {}
+        for reader, reading in readings.items():
+            path = paths[reading.slot]
+            # `further` counts the batches from the second shard, and `ended` the finished shards.
+            drawn = (reading.draws - reading.further, reading.further)
+            for shard, batches in zip(path[: reading.ended + 1], drawn, strict=False):
+                self._begin(shard)
+                self.begun[shard] += batches
+            for shard in path[: reading.ended]:
+                del self.begun[shard]
+            rest = path[reading.ended :]
+            self.readers[reader] = rest[0] if rest else NO_SHARD
+
+    def _begin(self, shard: int) -> None:
+        """Count this shard and all before it as begun, so that none of them is skipped.
+
+        An earlier one may belong to a member that has died before it read any of it.
+        """
+        for number in range(self.next, shard + 1):
+            self.begun[number] = 0
+        self.next = max(self.next, shard + 1)
