@@ -1,8 +1,7 @@
-"""Compares the members' weights, a part in each step, and finds out what is wrong where they are not equal."""
+"""Compares the members' weights, a part in each step, and finds out why they differ."""
 
 import dataclasses
 import enum
-import math
 import secrets
 from collections import Counter
 from collections.abc import Hashable, Mapping, Sequence
@@ -15,6 +14,7 @@ from torch import Tensor
 from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import MemberId
+from everstep.engine.rounding import differs_by_rounding
 from everstep.engine.watched import (
     Digest,
     WatchedParameters,
@@ -23,41 +23,71 @@ from everstep.engine.watched import (
     values_in_memory,
 )
 
-NOTHING = 1 << 62  # more than any digest
+# A member brings this to the vote when it has no digest. It is larger than any digest.
+NOTHING = 1 << 62
 WITHIN_STEPS = 100
-PIECE_BYTES = 32 << 20  # of weights that are handed out at a time
+# So many bytes of weights are handed out at a time.
+PIECE_BYTES = 32 << 20
+# The description of a parameter is cut to this length when members exchange it.
+TEXT_BYTES = 400
 _WORD_BYTES = 8
 _SETTINGS_MAX = (1 << 62) - 1
-TEXT_BYTES = 400  # of a parameter's description, where members have different ones
+# This stands for a step that a member does not know of, in what members exchange.
+_NO_STEP = -1
+
+_NO_MAJORITY = (
+    "the replica groups {} train different models: {}. Usually the optimizer steps a parameter "
+    "that no DistributedDataParallel averages: wrap every module that trains. Or each script "
+    "changes gradients or weights by random numbers or data of its own: draw the same ones "
+    "everywhere, from a generator seeded with manager.current_step(). If neither is so, test the "
+    "machines' memory and GPUs."
+)
+_SOME_DIFFER = (
+    "replica group {} has other weights than the majority: {}. Usually memory or a GPU flips bits "
+    "there, or the script takes another branch. If it happens there again, test the machine."
+)
+_ROUNDING = (
+    "the replica groups' weights differ by rounding: {}, {}. Their hardware or libraries do not "
+    "compute alike to the last bit. There is nothing to do: now and then all take over the weights "
+    "of {}."
+)
 
 
 class Verdict(enum.Enum):
-    """What the members are, compared with each other."""
+    """What an investigation has found."""
 
-    EQUAL = "equal"  # the comparison was disturbed
-    SOME_DIFFER = "some differ"  # from a majority that is equal
-    NO_MAJORITY = "no majority"  # so nobody is right; always so with two
-    ROUNDING = "rounding"  # nobody is wrong
+    # The weights are equal after all.
+    EQUAL = "equal"
+    # A majority has equal weights, and the others are wrong.
+    SOME_DIFFER = "some differ"
+    # Nobody can tell whose weights are right. With two members that is always so.
+    NO_MAJORITY = "no majority"
+    # The members' hardware rounds differently, so nobody is wrong.
+    ROUNDING = "rounding"
 
 
 @dataclasses.dataclass(frozen=True)
 class Finding:
-    """The same on every member, but for `text` of what one of them has said before: that is empty."""
+    """The result of an investigation, which is the same on every member."""
 
     verdict: Verdict
-    differing: tuple[int, ...] = ()  # ranks, where a majority is equal
-    text: str = ""  # for people: what, where, since when, and what to do
+    # The ranks that differ from the majority, if there is one.
+    differing: tuple[int, ...] = ()
+    # This tells people what differs, since when, and what to do. It is empty if it was said before.
+    text: str = ""
     # Which parameter differs, and since when.
     what: str = dataclasses.field(default="", compare=False)
 
 
 class Comparison:
-    """Of all parameters that are watched, so that after `within` steps every byte has been compared; 0: never.
+    """Compares all watched parameters, so that every byte has had its turn after `within` steps.
 
-    In each step every member brings `digest(step)` to the vote. Where two differ, all call `investigate` together;
-    where that finds ROUNDING, all call `level` next. The training thread's own.
+    In each step every member brings `digest(step)` to the vote. If two differ, all call
+    `investigate` together. If that finds ROUNDING, all call `level` next. Only the training thread
+    uses it.
 
-    `host`: the type of device whose memory is read directly; tests name another to have all digested as on a GPU.
+    With `within=0` nothing is compared. `host` is the type of device whose memory is read directly.
+    Tests name another one, to have everything digested as on a GPU.
     """
 
     def __init__(
@@ -67,14 +97,18 @@ class Comparison:
             raise ValueError(f"within={within} steps; use 1 or more, or 0 for no comparison")
         self._within = within
         self._host = host
-        self.levels = levels  # also where nobody can tell whose weights are right
+        # The members take over the first one's weights even if nobody can tell whose are right.
+        self.levels = levels
         self._parameters = WatchedParameters(within, host)
-        self._first_step: int | None = None  # of this member's comparisons
-        self._under_way: dict[int, Digest] = {}  # by step, where devices compute them
-        self._levelled_at: int | None = None  # since members were found to round differently
+        # This member has compared since this step.
+        self._first_step: int | None = None
+        # The digests that a device is computing, by step.
+        self._under_way: dict[int, Digest] = {}
+        # If the members round differently, this is the step at which they were last made equal.
+        self._levelled_at: int | None = None
 
     def watch(self, name: str, thing: object) -> None:
-        """Compare the parameters of this module or optimizer, or of the one that this is a method of."""
+        """Compare the parameters of this module or optimizer. A method stands for its object."""
         self._parameters.watch(name, thing)
 
     def another(self) -> "Comparison":
@@ -93,17 +127,18 @@ class Comparison:
         return self._parameters.optimizer_state(module)
 
     def digest(self, step: int) -> int:
-        """Of this step's part of the weights: 0 to 2**62 - 1, or NOTHING.
+        """Return a digest of this step's part of the weights, or NOTHING, which agrees with all.
 
-        NOTHING agrees with everybody. One allreduce with MIN tells whether members differ: bring (digest, -digest), or
-        (NOTHING, NOTHING); they do if the sum of the two results, as Python integers, is negative. Weights on a device
-        are digested there, and what is returned is the digest of the step before.
+        Weights on a device are digested there without waiting, so the digest of the step before is
+        returned. `extremes` and `are_equal` compare the members' digests in one allreduce.
         """
         if not self._within:
             return NOTHING
         if self._levelled_at is not None:
-            # No two members return the same: they differ, and what is due is an investigation.
-            return secrets.randbits(62) if step - self._levelled_at >= self._within else NOTHING
+            # These members are known to drift apart, so digests would differ in every step. When it
+            # is time to level them again, a random number causes the investigation.
+            is_due = step - self._levelled_at >= self._within
+            return secrets.randbits(62) if is_due else NOTHING
         if self._first_step is None or step < self._first_step:
             self._first_step = step
         layout = self._parameters.layout(step)
@@ -112,7 +147,8 @@ class Comparison:
         return self._digest_on_device(step)
 
     def _digest_on_device(self, step: int) -> int:
-        if step not in self._under_way:  # else an aborted step is made again, with the same weights
+        # An aborted step is made again with the same weights, and keeps its digest.
+        if step not in self._under_way:
             layout = self._parameters.layout(step)
             digest = Digest(layout.pieces(step % layout.parts), layout.digest + step)
             self._under_way = {
@@ -123,74 +159,77 @@ class Comparison:
         return before.value() if before is not None else NOTHING
 
     def settings(self) -> int:
-        """Digest of what the optimizers step with: a number from 0 on, equal where the settings are."""
-        # of numbers: the same in every process
+        """Return a digest of the optimizers' settings, such as their learning rates."""
+        # The hash of numbers, unlike that of strings, is the same in every process.
         return hash(tuple(self._parameters.settings())) & _SETTINGS_MAX
 
     def level_settings(self, group: ProcessGroupWithVotes, rank: int) -> str:
-        """Take over the optimizers' settings of this rank; returns the first that was different here, for people."""
+        """Take over that rank's settings, and describe the first that was different here."""
         own = torch.tensor(self._parameters.settings(), dtype=torch.float64, device="cpu")
         return self._parameters.take_over(group.allgather(own)[rank].tolist())
 
     def investigate(self, group: ProcessGroupWithVotes, step: int, names: Sequence[str]) -> Finding:
-        """What is the matter at this step, the same on every member; `names`: the members' names by rank.
+        """Find out why the digests differ. `names` has the members' names, in rank order.
 
-        Reads all weights, and where they differ exchanges those. Call it before the optimizer steps: the gradients are
-        evidence. Raises StepInterrupted or PeerLost when a peer is gone; then nothing has changed here.
+        This reads all weights, and exchanges those that differ. Call it before the optimizer steps,
+        since the gradients are evidence. If a peer is gone it raises StepInterrupted or PeerLost,
+        and nothing has changed here.
         """
         layout = self._parameters.look_again()
         compared = step if layout.is_on_host else step - 1
-        began, equal = self._first_step, compared - layout.parts  # when this part was compared last
-        known = [began, equal if began is not None and equal >= began else None, self._levelled_at]
-        header = torch.tensor(
-            [layout.digest >> 1, *(-1 if at is None else at for at in known)], device="cpu"
-        )
-        layouts, begins, equals, levelled = group.allgather(header).T.tolist()
-        # who joined has compared less than others
-        equal = max(levelled) if max(levelled) >= 0 else max(equals)
-        when = (
-            f"since a step between {equal} and {step}"
-            if equal >= 0
-            else f"at step {step}, when it was first compared"
-        )
+        # The part that differs had its last turn at this step, if this member was there by then.
+        last_turn = compared - layout.parts
+        has_seen_it = self._first_step is not None and last_turn >= self._first_step
+        steps = [self._first_step, last_turn if has_seen_it else None, self._levelled_at]
+        own = [layout.digest >> 1, *(_NO_STEP if at is None else at for at in steps)]
+        gathered = group.allgather(torch.tensor(own, device="cpu"))
+        layouts, first_steps, last_turns, levelled = gathered.T.tolist()
+
+        # A new member has compared fewer steps than the others, so the latest knowledge counts.
+        equal_at = max(levelled) if max(levelled) >= 0 else max(last_turns)
+        if equal_at >= 0:
+            when = f"since a step between {equal_at} and {step}"
+        else:
+            when = f"at step {step}, when it was first compared"
+            # Groups begin with equal weights.
+            equal_at = min((at for at in first_steps if at >= 0), default=step)
         if len(set(layouts)) > 1:
+            # The members do not even have the same parameters.
             rows, what = first_difference(group, layout.texts, names)
-            return _real(rows, names, f"{what}, {when}")
-        digests = [
-            Digest(layout.whole(index), seed=0).value() for index in range(len(layout.watched))
-        ]
+            return _real_difference(rows, names, f"{what}, {when}")
+
+        count = len(layout.watched)
+        digests = [Digest(layout.whole(index), seed=0).value() for index in range(count)]
+        # The leading zero keeps the tensor from being empty.
         values = group.allgather(torch.tensor([0, *digests], device="cpu"))[:, 1:].tolist()
-        differing = [
-            index for index, column in enumerate(zip(*values, strict=True)) if len(set(column)) > 1
-        ]
+        differing = _differing_columns(values)
         self._under_way.clear()
         if not differing:
             if self._levelled_at is not None:
-                # Equal for so many steps: it was a flipped bit, or the other hardware has left. Compare as before.
-                self._levelled_at, self._first_step = None, step
+                # They have stayed equal: a bit had flipped, or the other hardware has left the job.
+                self._levelled_at = None
+                self._first_step = step
             return Finding(Verdict.EQUAL)
-        if equal < 0:  # groups begin with equal weights
-            equal = min((at for at in begins if at >= 0), default=step)
+
+        # People are told of a parameter from the part whose digests differed, if there is one.
         suspects = layout.indices(compared % layout.parts)
         differing.sort(key=lambda index: index not in suspects)
         for watched in (layout.watched[index] for index in differing):
-            if not differs_by_rounding(group, watched.parameter, step - equal):
-                return _real(list(map(tuple, values)), names, f"{watched.name} differs, {when}")
-        text = (
-            _ROUNDING.format(layout.watched[differing[0]].name, when, names[0])
-            if self._levelled_at is None
-            else ""
-        )
+            if not differs_by_rounding(group, watched.parameter, step - equal_at):
+                what = f"{watched.name} differs, {when}"
+                return _real_difference(list(map(tuple, values)), names, what)
+        name = layout.watched[differing[0]].name
+        text = _ROUNDING.format(name, when, names[0]) if self._levelled_at is None else ""
         self._levelled_at = step
-        what = f"{layout.watched[differing[0]].name} differs by rounding, {when}"
-        return Finding(Verdict.ROUNDING, text=text, what=what)
+        return Finding(Verdict.ROUNDING, text=text, what=f"{name} differs by rounding, {when}")
 
     def find_odd(
         self, group: ProcessGroupWithVotes, members: Sequence[MemberId], next_: str
     ) -> tuple[list[int], str]:
-        """Whose script differs from the majority's, by rank, and a sentence; `next_`: what this member is about to do.
+        """Return the ranks whose script differs from the majority's, and a sentence that says how.
 
-        Where there is no majority, the member that has been in the job for longest is right.
+        `next_` says what this member is about to do. Without a majority, the member that has been
+        in the job for longest is right.
         """
         watched = self._parameters.look_again().watched
         own = [
@@ -204,10 +243,10 @@ class Comparison:
         return [rank for rank, row in enumerate(rows) if row != common], what
 
     def level(self, group: ProcessGroupWithVotes, piece_bytes: int = PIECE_BYTES) -> None:
-        """Take over the parameters of rank 0, bit for bit; all members call it together, after ROUNDING was found.
+        """Take over the parameters of rank 0, bit for bit. All members call this together.
 
-        Takes scratch memory of `piece_bytes`. Raises as a collective does: then some parameters are rank 0's, the
-        others are as they were. One that is larger than `piece_bytes` may be a mix of both, which differ by rounding.
+        It needs `piece_bytes` of scratch memory, and raises as a collective does. In that case some
+        pieces are rank 0's, and the others are as they were.
         """
         for watched in self._parameters.look_again().watched:
             values = local_values(watched.parameter)
@@ -218,18 +257,18 @@ class Comparison:
                 words = piece.new_zeros(len(piece) + -len(piece) % _WORD_BYTES)
                 if group.rank == 0:
                     words[: len(piece)] = piece
-                # of one number and zeros
+                # All others bring zeros, so the sum is a broadcast.
                 group.allreduce(words.view(torch.int64), ReduceOp.SUM).wait()
                 piece.copy_(words[: len(piece)])
             if not is_dense(values):
                 values.detach().copy_(flat.view(values.dtype).view(values.shape))
 
     def state_dict(self) -> dict[str, object]:
-        """What a joiner has to know: whether, and since when, members round differently."""
+        """Return what a joiner has to know: whether the members round differently."""
         return {"levelled_at": self._levelled_at}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """With the weights of the member that it comes from."""
+        """Take over this state, which comes with new weights. What was compared before is void."""
         self._levelled_at = state_dict["levelled_at"]
         self._first_step = None
         self._under_way.clear()
@@ -243,11 +282,12 @@ def extremes(digest: int | None) -> tuple[int, int]:
 
 
 def are_equal(least: int, least_negated: int) -> bool:
+    """Return whether all digests were equal, by the results of a MIN over their `extremes`."""
     return least + least_negated >= 0
 
 
-def _real(rows: Sequence[Hashable], names: Sequence[str], what: str) -> Finding:
-    """A difference that is no rounding. `rows`: what each member has; equal ones have the same."""
+def _real_difference(rows: Sequence[Hashable], names: Sequence[str], what: str) -> Finding:
+    """Return the finding for a difference that is no rounding. Equal members have equal rows."""
     common, count = Counter(rows).most_common(1)[0]
     if 2 * count <= len(rows):
         return Finding(
@@ -262,32 +302,18 @@ def _real(rows: Sequence[Hashable], names: Sequence[str], what: str) -> Finding:
     )
 
 
-_NO_MAJORITY = (
-    "the replica groups {} train different models: {}. Usually the optimizer steps a parameter that no "
-    "DistributedDataParallel averages: wrap every module that trains. Or each script changes gradients or weights by "
-    "random numbers or data of its own: draw the same ones everywhere, from a generator seeded with "
-    "manager.current_step(). If neither is so, test the machines' memory and GPUs."
-)
-_SOME_DIFFER = (
-    "replica group {} has other weights than the majority: {}. Usually memory or a GPU flips bits there, or the script "
-    "takes another branch. If it happens there again, test the machine."
-)
-_ROUNDING = (
-    "the replica groups' weights differ by rounding: {}, {}. Their hardware or libraries do not compute alike to the "
-    "last bit. There is nothing to do: now and then all take over the weights of {}."
-)
-
-
 def first_difference(
     group: ProcessGroupWithVotes, own: Sequence[str], names: Sequence[str]
 ) -> tuple[list[Hashable], str]:
-    """What each member has, and a sentence. The members' texts are not all the same."""
+    """Exchange lists of texts that are known to differ among the members.
+
+    Return a row for each member that is equal where the lists are, and a sentence about the first
+    difference.
+    """
     length = int(group.allgather(torch.tensor([len(own)], device="cpu")).max())
     digests = [xxhash.xxh3_64_intdigest(text.encode()) >> 1 for text in own]
     rows = group.allgather(torch.tensor(digests + [0] * (length - len(own)), device="cpu")).tolist()
-    first = next(
-        index for index, column in enumerate(zip(*rows, strict=True)) if len(set(column)) > 1
-    )
+    first = _differing_columns(rows)[0]
     text = own[first] if first < len(own) else "nothing"
     encoded = text.encode()[:TEXT_BYTES].ljust(TEXT_BYTES)
     gathered = group.allgather(torch.frombuffer(bytearray(encoded), dtype=torch.uint8)).tolist()
@@ -297,69 +323,11 @@ def first_difference(
     return list(map(tuple, rows)), what
 
 
+def _differing_columns(rows: Sequence[Sequence[int]]) -> list[int]:
+    columns = zip(*rows, strict=True)
+    return [index for index, column in enumerate(columns) if len(set(column)) > 1]
+
+
 def _listed(names: Sequence[str]) -> str:
+    """Join names as in a sentence: a, b and c."""
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
-
-
-VALUES_SLACK = 2.0  # times eps, the root of the steps, and the largest element
-LARGEST_MIN = 0.01  # a parameter that crosses zero was larger a moment ago
-# of the largest element, beside 2 eps: clipping multiplies by a norm that is rounded, too
-GRADIENT_SLACK = 1e-5
-CHUNK_ELEMENTS = 2 << 20
-
-
-def differs_by_rounding(group: ProcessGroupWithVotes, parameter: Tensor, steps: int) -> bool:
-    """Whether a parameter differs among the members by no more than their hardware rounds, since `steps` ago.
-
-    All call it together, while the gradients of the step are in place. In doubt it is False.
-
-    AdamW and SGD were run on one CPU with and without its vector instructions, with equal gradients, for 1 to 400
-    steps, in float32 and bfloat16, at learning rates from 1e-2 to 1e-6. After n steps no element differed by more than
-
-        0.84 * eps * sqrt(n) * the largest element of the parameter
-
-    With gradients that were not averaged, float32 differed by more than 100 times that; less only where updates are
-    almost too small to change a parameter. In bfloat16 both are of the same size. But averaged gradients are equal, and
-    those that are not averaged differ in the first digit: so the gradients, where there are any, must agree as well.
-    """
-    values, gradient = local_values(parameter), parameter.grad
-    assert values is not None, "there was something to compare"
-    have_gradients = group.allgather(torch.tensor([int(gradient is not None)], device="cpu"))
-    if (
-        not (values.is_floating_point() or values.is_complex())
-        or len(set(have_gradients.flatten().tolist())) > 1
-    ):
-        return False
-    spread, largest = _spread(group, values)
-    eps = torch.finfo(values.dtype).eps
-    is_small = spread <= VALUES_SLACK * eps * math.sqrt(max(1, steps)) * max(largest, LARGEST_MIN)
-    own = (
-        None
-        if gradient is None
-        else local_values(gradient.to_dense() if gradient.is_sparse else gradient)
-    )
-    if own is not None:
-        spread, largest = _spread(group, own)
-        is_small = (
-            is_small and spread <= (2 * torch.finfo(own.dtype).eps + GRADIENT_SLACK) * largest
-        )
-    return is_small
-
-
-def _spread(group: ProcessGroupWithVotes, values: Tensor) -> tuple[float, float]:
-    """By how much any element differs among the members at most, and the largest magnitude of any.
-
-    Exact, so the same on all members. Infinities and NaN are the largest number.
-    """
-    values, found = values.detach(), []
-    flat = (torch.view_as_real(values.resolve_conj()) if values.is_complex() else values).reshape(
-        -1
-    )
-    for chunk in torch.split(flat, CHUNK_ELEMENTS):
-        numbers = torch.nan_to_num(chunk.double(), nan=torch.finfo(torch.float64).max)
-        extremes = torch.cat([numbers, -numbers])
-        group.allreduce(extremes, ReduceOp.MAX).wait()
-        highest, lowest_negated = extremes.chunk(2)
-        found.append(torch.stack([(highest + lowest_negated).max(), extremes.max()]))
-    spread, largest = torch.stack(found).amax(0).tolist()
-    return spread, largest
