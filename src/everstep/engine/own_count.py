@@ -76,7 +76,9 @@ def _loops_around(places: Iterator[_Place]) -> Iterator[tuple[str, ast.For | ast
     for file, line in reversed(list(places)):
         try:
             tree = ast.parse("".join(linecache.getlines(file)))
-        except (SyntaxError, ValueError):  # the file has changed since the script began
+        except (SyntaxError, ValueError, SystemError, RecursionError):
+            # The file has changed since the script began, or is nested too deeply. Python 3.11
+            # also raises SystemError when two threads parse at once. Advice is never worth a crash.
             continue
         for node in ast.walk(tree):
             if isinstance(node, ast.For | ast.While) and _is_within((file, line), file, node):
