@@ -1,7 +1,8 @@
-"""Gradient buckets of our own: fixed by parameter order, and reduced in that order.
+"""Buckets of gradients, which are fixed by the order of the parameters and reduced in that order.
 
-torch's Reducer rebuilds its buckets after the first iteration, which a joiner has not had; then members would issue
-different operations. These never change, so a joiner's equal the veterans', and a missing gradient costs no search.
+torch's Reducer rebuilds its buckets after the first iteration. A joiner has not had that iteration,
+so it would issue other operations than the older members. The buckets here never change. A missing
+gradient needs no search of the graph either: each bucket says which parameters were used.
 """
 
 import zlib
@@ -17,21 +18,23 @@ from everstep.engine.header import ROW_NUMBERS, StepHeader
 from everstep.engine.upload import upload
 from everstep.recovery.layout import is_sharded
 
-FIRST_BUCKET_BYTES = 1 << 20  # small, so that the first reduction starts early
+# The first bucket is small, so that the first reduction starts early.
+FIRST_BUCKET_BYTES = 1 << 20
 BUCKET_BYTES = 25 << 20
-# fewer get no bucket of their own: the operation would cost more than its overlap saves
+# A smaller rest gets no bucket of its own: the operation would cost more than its overlap saves.
 REST_BYTES = 64 << 10
 _LARGE_GRADIENT = 1 << 17  # elements
-_DENSE, _SPARSE = (
-    1.0,
-    2.0**-14,
-)  # 16,000 members' sparse gradients count less than one dense one, in any float
+# Each member marks a parameter that it has used with one of these, and the marks are summed. A sum
+# below 1 says that all gradients were sparse, for up to 16,000 members and in any type of float.
+_DENSE = 1.0
+_SPARSE = 2.0**-14
 
 
 class Bucket:
-    """Some parameters whose gradients are reduced together, and buffers for that, used from pass to pass.
+    """Parameters whose gradients are reduced together, and buffers that are used again for that.
 
-    `what` the members compare before the reduction; None where the bucket before has said it for all.
+    `what` describes the reduction, and members compare it to see that all do the same. Only a
+    pass's first bucket has one, which stands for all its buckets.
     """
 
     def __init__(
@@ -44,7 +47,7 @@ class Bucket:
         self._free: list[_Buffer] = []
 
     def take(self, header_numbers: int) -> "_Buffer":
-        """With room for that many numbers of the step header."""
+        """Return a buffer with room for so many numbers of the step header."""
         while self._free:
             buffer = self._free.pop()
             if buffer.fits(self.parameters[0], header_numbers):
@@ -53,12 +56,12 @@ class Bucket:
         return _Buffer(self.parameters, header_numbers)
 
     def give_back(self, buffer: "_Buffer") -> None:
-        """No operation writes to it any more."""
+        """Keep this buffer for a later pass. No operation may write to it any more."""
         self._free.append(buffer)
 
 
 class _Buffer:
-    """Flat: the gradients, one number a parameter that says who used it, and room for the step header."""
+    """One flat tensor: the gradients, a mark for each parameter, and room for the step header."""
 
     def __init__(self, parameters: Sequence[torch.nn.Parameter], header_numbers: int) -> None:
         parts = [local_part(parameter.detach()) for parameter in parameters]
@@ -72,7 +75,7 @@ class _Buffer:
         self.used = self._all[numel : self._own_numbers]
         self.views: list[torch.Tensor] = []
         offset = 0
-        # with autograd's own strides: copying between others takes ten times as long
+        # The views have autograd's strides. Copying between different ones takes ten times as long.
         for part in parts:
             strides = torch.empty_like(part, device="meta").stride()
             self.views.append(self._all.as_strided(part.shape, strides, offset))
@@ -80,30 +83,32 @@ class _Buffer:
         self.cut(header_numbers)
 
     def fits(self, parameter: torch.nn.Parameter, header_numbers: int) -> bool:
-        """The module may have been moved or cast since; the quorum may have grown."""
+        """Return False if the module was moved or cast since, or if the quorum has grown."""
         is_alike = self._all.dtype == parameter.dtype and self._all.device == parameter.device
         return is_alike and self._all.numel() >= self._own_numbers + header_numbers
 
     def cut(self, header_numbers: int) -> None:
+        """Set `room` to the header's part of the buffer, and `reduced` to all that is sent."""
         end = self._own_numbers + header_numbers
-        if end != self._end:
-            self._end = end
-            self.room = self._all[self._own_numbers : end]
-            self.reduced = (
-                torch.view_as_real(self._all[:end]) if self._all.is_complex() else self._all[:end]
-            )
+        if end == self._end:
+            return
+        self._end = end
+        self.room = self._all[self._own_numbers : end]
+        in_use = self._all[:end]
+        self.reduced = torch.view_as_real(in_use) if in_use.is_complex() else in_use
 
 
 class GradientReduction:
-    """One bucket's part in one backward pass; a Reduction (engine/journal.py).
+    """The reduction of one bucket in one backward pass. It is a Reduction of journal.py.
 
-    Its input stays where autograd put it, in the parameters' `.grad`, and the average is copied there when it is final.
-    A parameter that no member used keeps `.grad = None`. One whose gradients were sparse everywhere gets a sparse one.
+    The input stays in the parameters' `.grad`, so it can be reduced again after a failure. The
+    average is copied there when it is final. A parameter that no member has used keeps `.grad =
+    None`. One whose gradients were sparse on all members gets a sparse one.
     """
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
-        # says what this member's gradients count, and then everybody's
+        # The header says how much this member's gradients weigh, and later how much all do.
         self.header: StepHeader | None = None
         self._carries = False
         self._header_numbers = 0
@@ -111,7 +116,10 @@ class GradientReduction:
         self._work: Work | None = None
 
     def carry(self, header: StepHeader) -> bool:
-        """Let the step header ride along. False where smaller floats cannot hold its numbers: then it comes before."""
+        """Let the step header ride along, and return whether it can.
+
+        Floats of 16 bits cannot hold its numbers. The caller then reduces the header first.
+        """
         self.header = header
         self._carries = self._bucket.parameters[0].dtype in (torch.float32, torch.float64)
         return self._carries
@@ -131,19 +139,19 @@ class GradientReduction:
         return self._work
 
     def _fill(self, buffer: _Buffer, share: float) -> None:
-        local, views = self._gradients(), buffer.views
+        """Write the gradients times `share` into the buffer, and mark those that exist."""
+        local = self._gradients()
+        views = buffer.views
         if _are_all_dense(local):
             gradients = local
             buffer.used.fill_(_DENSE)
         else:
             gradients = [g.to_dense() if g.is_sparse else g for g in local if g is not None]
-            views = [
-                view for view, gradient in zip(views, local, strict=True) if gradient is not None
-            ]
+            views = [view for view, g in zip(views, local, strict=True) if g is not None]
             buffer.gradients.zero_()
-            counts = [0.0 if g is None else _SPARSE if g.is_sparse else _DENSE for g in local]
+            counts = [_mark_of(gradient) for gradient in local]
             upload(buffer.used, torch.tensor(counts, device="cpu"))
-        # worth a call each: one way through memory
+        # A large gradient is worth a call of its own, which passes through memory only once.
         if buffer.gradients.numel() >= _LARGE_GRADIENT * len(buffer.views):
             for view, gradient in zip(views, gradients, strict=True):
                 torch.mul(gradient, share, out=view)
@@ -156,7 +164,10 @@ class GradientReduction:
         return self._buffer.reduced
 
     def clear(self) -> torch.Tensor:
-        """Always a fresh buffer, which is never used again: whoever writes to it does not tell when he is done."""
+        """Return a buffer of zeros, into which a result is received from other members.
+
+        It is new, and is never used again, since nothing tells when the writing to it has ended.
+        """
         self.release()
         self._buffer = _Buffer(self._bucket.parameters, self._header_numbers)
         return self.result()
@@ -168,7 +179,8 @@ class GradientReduction:
         scale = self.header.contributions.scale if self.header is not None else 1.0
         with torch.no_grad():
             self._copy_results(self._buffer)
-            if scale != 1.0:  # not in the buffer, which another member may still need as it is
+            # The buffer is not scaled, since another member may still need it as it is.
+            if scale != 1.0:
                 for gradient in self._gradients():
                     if gradient is not None:
                         gradient.mul_(scale)
@@ -183,17 +195,19 @@ class GradientReduction:
             self._bucket.parameters, buffer.views, counts, strict=True
         ):
             if 0.0 < count < _DENSE:
-                parameter.grad = view.to_sparse(1)  # as an embedding's: whole rows
+                # It is sparse by whole rows, as an embedding's gradient is.
+                parameter.grad = view.to_sparse(1)
             elif count:
                 if parameter.grad is None or parameter.grad.is_sparse:
                     parameter.grad = torch.empty_like(parameter)
                 local_part(parameter.grad).copy_(view)
 
     def release(self) -> None:
-        """A buffer is used again when its operation has ended, and left to one that was given up."""
+        """Give the buffer back, unless an operation that was given up may still write to it."""
         if self._buffer is not None and self._work is not None and self._work.is_completed():
             self._bucket.give_back(self._buffer)
-        self._buffer = self._work = None
+        self._buffer = None
+        self._work = None
 
     def _gradients(self) -> list[torch.Tensor | None]:
         gradients = [parameter.grad for parameter in self._bucket.parameters]
@@ -203,10 +217,19 @@ class GradientReduction:
 
 
 def local_part(tensor: torch.Tensor) -> torch.Tensor:
-    """This rank's part of a DTensor (FSDP2, tensor parallelism): the same rank of every group holds the same part."""
+    """Return this rank's part of a DTensor, or a plain tensor as it is.
+
+    The same rank of every group holds the same part.
+    """
     if type(tensor) is torch.Tensor:
         return tensor
     return tensor.to_local() if hasattr(tensor, "to_local") else tensor
+
+
+def _mark_of(gradient: torch.Tensor | None) -> float:
+    if gradient is None:
+        return 0.0
+    return _SPARSE if gradient.is_sparse else _DENSE
 
 
 def _are_all_dense(gradients: list[torch.Tensor | None]) -> TypeGuard[list[torch.Tensor]]:
@@ -216,9 +239,10 @@ def _are_all_dense(gradients: list[torch.Tensor | None]) -> TypeGuard[list[torch
 def make_buckets(
     parameters: Sequence[torch.nn.Parameter], which: Sequence[bool] = ()
 ) -> list[Bucket]:
-    """Last parameters first: their gradients come first. One dtype and device a bucket; same everywhere.
+    """Return the buckets of these parameters, each of one dtype and one device.
 
-    `which` of the module's they are.
+    The last parameters come first, as their gradients do. `which` says for each parameter of the
+    module whether it is among them. Members compare that, and the sizes, before they reduce.
     """
     buckets: list[list[torch.nn.Parameter]] = []
     open_bucket: dict[tuple[torch.dtype, torch.device], int] = {}

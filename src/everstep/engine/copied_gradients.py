@@ -160,7 +160,7 @@ class _Rows:
 
 
 def _views_like(parameters: Sequence[torch.Tensor], flat: torch.Tensor) -> list[torch.Tensor]:
-    """Return a piece of `flat` for each parameter, with the strides that autograd gives its `.grad`."""
+    """Return a piece of `flat` for each parameter, with the strides of its `.grad`."""
     views = []
     offset = 0
     for parameter in parameters:

@@ -23,9 +23,9 @@ PIECE_BYTES = 64 << 20
 _DIFFER = (
     "the ranks of a replica group hold copies of one model, and these have come to differ: {}. "
     "Usually the script changes weights or gradients on some ranks only, or by random numbers or "
-    "data of each rank's own: do the same on all. If the ranks are meant to hold different weights, "
-    'write es.DistributedDataParallel(manager, model, ranks="parts"). If neither is so, test the '
-    "machine's memory and GPUs."
+    "data of each rank's own: do the same on all. If the ranks are meant to hold different "
+    'weights, write es.DistributedDataParallel(manager, model, ranks="parts"). If neither is so, '
+    "test the machine's memory and GPUs."
 )
 _LEVELLED = (
     "the copies of the model in this replica group differ: %s. All take over those of rank 0"

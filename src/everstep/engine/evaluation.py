@@ -1,12 +1,15 @@
-"""Validation shared out over the replica groups, without a step, and without any of them having to live.
+"""Shares a validation out over the replica groups, without a step, and whichever of them dies.
 
-The groups that made the last step have equal weights, and are at the same place of the script. Each sums the measure
-over its share of the batches, and exchanges sums with each of the others: two meet in the store of the first of them.
-Where one has died, or does not come, each of the others evaluates that share, too. So nobody decides anything, nobody
-waits for good, and all get the same bits: the shares, and the order in which they are added, stay what they were.
+The groups that made the last step have equal weights, and are at the same place of the script. Each
+sums the measure over its share of the batches, and exchanges sums with each of the others. Two
+groups meet for that in the store of the first of them.
 
-Ranks that hold copies of the model each take a part of the batches. Rank r does all of the above for
-part r, with rank r of the other groups. At the end the ranks of each group add up their parts.
+If a group has died or does not come, each of the others evaluates that share, too. So nobody
+decides anything, and nobody waits for ever. All get the same bits, since the shares and the order
+in which they are added stay what they were.
+
+Ranks that hold copies of the model each take a part of the batches. Rank r does all of the above
+for part r, with rank r of the other groups. At the end the ranks of each group add up their parts.
 """
 
 import contextlib
@@ -31,45 +34,52 @@ from everstep.engine.presence import Presence
 from everstep.engine.siblings import Siblings
 from everstep.errors import ConfigError, StepInterrupted
 
-LOOK_S = 0.05  # how soon a wait notices what else has happened
+# A wait looks this often whether a member has gone.
+LOOK_S = 0.05
+# A request to a store may take this long.
 BRING_S = 10.0
-# with one that does not come, at least; else so many times as long as the own share took:
-SHARE_TIMEOUT_S = 60.0
+# A member that does not come is waited for so many times as long as this group's share has taken,
+# but at least for SHARE_TIMEOUT_S.
 SHARE_TIMEOUT_FACTOR = 5.0
+SHARE_TIMEOUT_S = 60.0
+# All keys of evaluations begin with this.
 _KEYS = "evaluation "
-_KEPT = (  # settings of a DataLoader that hold for any batches
-    *(
-        "num_workers",
-        "collate_fn",
-        "pin_memory",
-        "timeout",
-        "worker_init_fn",
-        "multiprocessing_context",
-    ),
-    *("generator", "prefetch_factor", "persistent_workers"),
+# These settings of a DataLoader hold for any batches of its dataset.
+_KEPT = (
+    "num_workers",
+    "collate_fn",
+    "pin_memory",
+    "timeout",
+    "worker_init_fn",
+    "multiprocessing_context",
+    "generator",
+    "prefetch_factor",
+    "persistent_workers",
 )
 
 log = logging.getLogger("everstep")
 
 
 class Share(msgspec.Struct, frozen=True, array_like=True):
-    """The result of one share: the sum, flat, and its shape. `order` is a digest of which samples each batch has."""
+    """The result of one share."""
 
+    # A digest of which samples each batch of the loader has. It must be the same in all groups.
     order: int
+    # The shape of the sum, and its numbers. A share without a batch has none.
     shape: tuple[int, ...] = ()
     sums: tuple[float, ...] = ()
 
 
 @functools.lru_cache
 def _warn_of_missing(member: MemberId) -> None:
-    """Once: a trainer evaluates several times between two steps."""
+    """Warn only once for each member, since a trainer evaluates several times in a row."""
     log.warning(
         "evaluating the share of group %s, which is gone or did not come", member.replica_id
     )
 
 
 class Evaluation:
-    """One evaluation. `members` made the last step. `name` is the same on all of them, and of no other evaluation."""
+    """This rank's part in one evaluation."""
 
     def __init__(
         self,
@@ -79,7 +89,11 @@ class Evaluation:
         settle: Callable[[], None],
         copies: Siblings | None = None,
     ) -> None:
-        """`copies` are the ranks of this group, if each holds the whole model."""
+        """`members` have made the last step. `name` is the same on all of them, and is unique.
+
+        `settle` takes part in the handling of a failure. `copies` are the ranks of this group, if
+        each holds the whole model.
+        """
         self._copies = copies
         self._presence = presence
         self._settle = settle
@@ -91,12 +105,13 @@ class Evaluation:
         self._rank = self._members.index(self._me)
 
     def run(self, loader: Iterable[Any], measure: Callable[[Any], Any]) -> torch.Tensor:
-        """Each share is every n-th batch."""
+        """Return the sum over all batches. With n members, a share is every n-th batch."""
         if iter(loader) is loader:
             raise ConfigError(
-                "evaluate() may have to read batches again: give it a DataLoader or a list, no iterator"
+                "evaluate() may have to read batches again: give it a DataLoader or a list, no "
+                "iterator"
             )
-        # known where the loader is torch's: then only a share's batches are read
+        # torch's own loader tells its indices, so that only a share's batches need to be loaded.
         indices = indices_of(loader)
         if indices is not None and isinstance(getattr(loader, "sampler", None), RandomSampler):
             raise ConfigError(
@@ -105,9 +120,11 @@ class Evaluation:
         order = 0 if indices is None else xxhash.xxh3_64_intdigest(repr(indices).encode())
 
         def evaluate(number: int) -> Share:
-            first, stride = number, len(self._members)
+            first = number
+            stride = len(self._members)
             if self._copies is not None:
-                first, stride = first + stride * self._copies.rank, stride * self._copies.size
+                first += stride * self._copies.rank
+                stride *= self._copies.size
             batches: Iterable[Any] = (
                 itertools.islice(loader, first, None, stride)
                 if indices is None
@@ -147,38 +164,39 @@ class Evaluation:
     def _sum(
         self, batches: Iterable[Any], measure: Callable[[Any], Any]
     ) -> tuple[tuple[int, ...], tuple[float, ...]]:
-        """Its shape, and its numbers; none without a batch."""
+        """Return the shape and the numbers of the sum. Without a batch both are empty."""
         total: torch.Tensor | None = None
         with torch.no_grad():
             for batch in batches:
                 self._presence.timekeeper.note_evaluation()
                 found = torch.as_tensor(measure(batch)).double()
                 total = found if total is None else total + found
-        return ((), ()) if total is None else (tuple(total.shape), tuple(total.flatten().tolist()))
+        if total is None:
+            return (), ()
+        return tuple(total.shape), tuple(total.flatten().tolist())
 
     # ---- with the others
 
     def _exchange(self, own: Share, timeout_s: float) -> dict[int, Share]:
-        """The shares of all members that are alive and come in time. Two meet in the store of the first of them."""
-        value, found = msgspec.msgpack.encode(own), dict[int, Share]()
+        """Return the shares of all other members that are alive and come in time."""
+        value = msgspec.msgpack.encode(own)
+        found: dict[int, Share] = {}
         with contextlib.ExitStack() as stack:
             meetings = {}
             for number in range(len(self._members)):
                 if number != self._rank and not self._is_gone(number):
                     first, second = sorted((number, self._rank))
-                    # each rank of a group has its own
+                    # Each rank of a group has meetings of its own.
                     name = f"{self._presence.rank_prefix} {first} {second}"
-                    meetings[number] = self._meet(
-                        stack, first, name, int(number < self._rank), 2, value
-                    )
+                    own_place = 0 if self._rank == first else 1
+                    meetings[number] = self._meet(stack, first, name, own_place, 2, value)
             self._presence.timekeeper.mark(Activity.WAITING)
             stack.callback(self._presence.timekeeper.mark, Activity.COMPUTING)
             deadline = time.monotonic() + timeout_s
             for number, take in meetings.items():
                 if values := take(number, deadline):
-                    found[number] = msgspec.msgpack.decode(
-                        values[int(number > self._rank)], type=Share
-                    )
+                    their_place = 0 if number < self._rank else 1
+                    found[number] = msgspec.msgpack.decode(values[their_place], type=Share)
         return found
 
     def _of_all_ranks(self, copies: Siblings, own: list[Share]) -> list[Share]:
@@ -196,37 +214,45 @@ class Evaluation:
         return found
 
     def _settle_after_failure(self) -> None:
-        """The one that is waited for may have to settle with this one before it can come."""
+        """Help to build a new quorum if one is due. The awaited member may need that to come."""
         if len(self._members) > 1 and not self._presence.replica.is_settled:
             self._settle()
             self._presence.timekeeper.mark(Activity.WAITING)
 
     def _missing_on_a_rank(self, missing: list[int]) -> list[int]:
-        """The shares that any rank lacks. All ranks evaluate the same: forward passes may need each other."""
-        place, size = self._presence.group_rank, self._presence.group_size
+        """Return the shares that any rank of this group lacks.
+
+        All its ranks must evaluate the same batches, since their forward passes may need each
+        other.
+        """
+        place = self._presence.group_rank
+        size = self._presence.group_size
         if size == 1:
             return missing
         with contextlib.ExitStack() as stack:
             take = self._meet(
                 stack, self._rank, "ranks", place, size, msgspec.msgpack.encode(missing)
             )
-            every = take(self._rank, math.inf)  # a rank that dies ends its group
-        return sorted(
-            {number for value in every for number in msgspec.msgpack.decode(value, type=list[int])}
-            or missing
-        )
+            # This needs no deadline: a rank that dies ends its whole group.
+            every = take(self._rank, math.inf)
+        lacking: set[int] = set()
+        for value in every:
+            lacking.update(msgspec.msgpack.decode(value, type=list[int]))
+        return sorted(lacking or missing)
 
     def _meet(
         self, stack: contextlib.ExitStack, host: int, name: str, place: int, size: int, value: bytes
     ) -> Callable[[int, float], list[bytes]]:
-        """Bring `value` to a meeting in the store of the member `host`. What it returns waits for the others."""
+        """Bring `value` to a meeting of `size` parties, in the store of the member `host`.
+
+        Return a function `take(awaited member, deadline)`. It waits for the others, and returns all
+        values by their `place`, or an empty list if the meeting has failed.
+        """
         rank = self._quorum.rank_of(self._members[host]) if self._quorum is not None else None
         if self._quorum is None or rank is None:
             return lambda *_: []
-        key, address = (
-            f"{_KEYS}{self._name} {name}",
-            host_and_port(self._quorum.members[rank].store),
-        )
+        key = f"{_KEYS}{self._name} {name}"
+        address = host_and_port(self._quorum.members[rank].store)
         try:
             client = connect_store(
                 address, lambda: self._is_gone(host), token=self._presence.token, keys=_KEYS
@@ -245,7 +271,7 @@ class Evaluation:
         return take
 
     def _comes(self, number: int, client: StoreClient, deadline: float) -> bool:
-        """Wait for the member's value. False if the member is gone or late."""
+        """Wait for the member's value. Return False if the member is gone or late."""
         poll = select.poll()
         poll.register(client.fileno(), select.POLLIN)
         while not poll.poll(LOOK_S * 1000):
@@ -262,13 +288,13 @@ class Evaluation:
 
 
 def like(loader: Any, batches: Iterable[list[int]]) -> DataLoader[Any]:
-    """A DataLoader for other batches of the same dataset. `batches`: indices of samples."""
+    """Return a DataLoader like this one, for these batches of indices into its dataset."""
     same = {name: getattr(loader, name) for name in _KEPT}
     return DataLoader(loader.dataset, batch_sampler=batches, **same)
 
 
 def indices_of(loader: Any) -> list[list[int]] | None:
-    """Of the samples in each of its batches; None where only the loader itself knows."""
+    """Return the indices of each of the loader's batches, or None if only it knows them."""
     if (
         type(loader) is not DataLoader
         or loader.batch_sampler is None

@@ -1,12 +1,14 @@
-"""The step header: by which every member learns who put which samples into the step.
+"""The step header, from which every member learns who has put which samples into the step.
 
-Each member fills one row of a small matrix of integers and leaves the others zero; the sum is everybody's rows. They
-ride at the end of a bucket of gradients, as floats that hold 21 bits each exactly, or are a reduction of their own.
-Each backward pass of a step has a header, for a script may draw a batch for each; the last one counts. Their digest
-makes the lineage depend on the samples.
+Each member fills its own row of a small matrix and leaves the others zero, so the sum has all rows.
+The matrix rides at the end of a bucket of gradients, or is a reduction of its own. To survive as
+floats, each integer is cut into three limbs of 21 bits.
 
-With a thousand members the matrix has 24,000 numbers, and each step reads it: so its bytes are hashed as they are, and
-become numbers and Contributions when somebody asks for them.
+Each backward pass has a header, since a script may draw a batch for each. The last one counts. Its
+digest goes into the lineage, which thereby depends on the samples.
+
+With a thousand members the matrix has 24,000 numbers, and every step reads it. So its bytes are
+hashed as they are, and become Contributions only when somebody asks for them.
 """
 
 import array
@@ -22,42 +24,54 @@ from everstep.collectives.process_group import ReconfigurableProcessGroup, Reduc
 from everstep.core.types import MemberId, Quorum, RemoteProtocolError
 from everstep.engine.upload import upload
 
-LIMB_BITS = 21  # exact in float32, whose integers reach 2**24
+# float32 holds integers exactly up to 2**24.
+LIMB_BITS = 21
 _LIMBS = 3
 _LIMB_MASK = (1 << LIMB_BITS) - 1
 
 
 @dataclasses.dataclass(frozen=True)
 class Contribution:
-    """What one member puts into a step. `digest` is of its sample ids; the rest is where its sampler drew them.
+    """What one member puts into a step. It is one row of the header."""
 
-    `weight`: its gradients are the sum of so many; the average is over all members' sums. 0: they do not count.
-    `ended`, `further`: of a ShardedLoader, so many shards came to their end, and so many draws are of the second one.
-    """
-
-    digest: int = 0  # 63 bits
+    # A digest of the member's sample ids, with 63 bits.
+    digest: int = 0
+    # The member has drawn in this slot of so many. `slots` is 0 if it has no sampler of ours.
     slot: int = 0
-    slots: int = 0  # 0: it does not draw from a DistributedSampler
+    slots: int = 0
+    # It has drawn so many batches, of this size.
     draws: int = 0
     batch_size: int = 0
+    # Its gradients are the sum over so many batches. With 0 they do not count.
     weight: int = 1
+    # With a ShardedLoader, so many of its shards have ended, and so many of its draws are from the
+    # second shard.
     ended: int = 0
     further: int = 0
 
     @property
     def columns(self) -> tuple[int, ...]:
-        return tuple(vars(self).values())  # dataclasses.astuple would copy each
+        # dataclasses.astuple would copy each value, which is slow.
+        return tuple(vars(self).values())
 
 
-_TYPE_CODES = {torch.float32: "f", torch.float64: "d", torch.int64: "q"}  # Python's, of the matrix
+# memoryview knows the matrix's types by these letters.
+_TYPE_CODES = {torch.float32: "f", torch.float64: "d", torch.int64: "q"}
 _COLUMNS = len(dataclasses.fields(Contribution))
-_SLOT, _SLOTS, _WEIGHT = 1, 2, 5  # columns; from _SLOTS on they say how much a member drew
+# These are numbers of columns. The columns from _SLOTS on say how much a member has drawn.
+_SLOT = 1
+_SLOTS = 2
+_WEIGHT = 5
 ROW_NUMBERS = _COLUMNS * _LIMBS
 _NONSENSE = "the step header's sum holds numbers that no member writes"
 
 
 class Contributions(Mapping[MemberId, Contribution]):
-    """Who put what into a step, in rank order. Counting them costs nothing; each is read when it is asked for."""
+    """Who has put what into a step, in rank order.
+
+    Counting the members costs nothing. Whatever looks into the matrix raises RemoteProtocolError if
+    it holds numbers that no member writes.
+    """
 
     def __init__(
         self,
@@ -65,7 +79,7 @@ class Contributions(Mapping[MemberId, Contribution]):
         content: bytes = b"",
         dtype: torch.dtype = torch.int64,
     ) -> None:
-        """`content` is the matrix."""
+        """`content` has the bytes of the summed matrix, whose numbers are of `dtype`."""
         self._members = members
         self._content = content
         self._dtype = dtype
@@ -77,15 +91,15 @@ class Contributions(Mapping[MemberId, Contribution]):
         return iter(self._members)
 
     def __getitem__(self, member: MemberId) -> Contribution:
-        """Raises RemoteProtocolError, as whatever looks into the matrix."""
         return self._by_member[member]
 
     @functools.cached_property
     def _columns(self) -> torch.Tensor:
-        """Members, columns, limbs."""
+        """The matrix, with the dimensions member, column and limb."""
         numbers = torch.frombuffer(bytearray(self._content), dtype=self._dtype)
         lowest, highest = (float(number) for number in torch.aminmax(numbers))
-        if not (lowest >= 0 and highest <= _LIMB_MASK):  # nan is neither
+        # The comparison is negated so that a NaN fails it, too.
+        if not (lowest >= 0 and highest <= _LIMB_MASK):
             raise RemoteProtocolError(_NONSENSE)
         return numbers.long().view(len(self), _COLUMNS, _LIMBS)
 
@@ -95,42 +109,48 @@ class Contributions(Mapping[MemberId, Contribution]):
         return {member: _contribution(row) for member, row in zip(self._members, rows, strict=True)}
 
     def common(self, shards: int) -> Contribution | None:
-        """The first member's, if all drew as often as it did, in the order of their ranks, and no slot is missing.
+        """Return the first member's contribution if it stands for all, and else None.
 
-        `shards`: how many ranks of each group draw. Then there is no need to look at the others. Costs the same for any
-        number of members.
+        It does in an undisturbed step: all have drawn equally often, in the order of their ranks,
+        and no slot is missing. `shards` says how many ranks of each group draw. This takes a few
+        tensor operations, however many members there are.
         """
         if not self._members:
             return None
         first = _contribution(self._columns[0].tolist())
         if first.slot >= shards or first.slots != shards * len(self) or first.slots > _LIMB_MASK:
             return None
+        # Build the matrix that such a step would have, and compare.
         alike = self._columns[:1, _SLOT:].expand(len(self), -1, -1).clone()
         alike[:, 0, 0] = torch.arange(first.slot, first.slots, shards, device="cpu")
         return first if torch.equal(self._columns[:, _SLOT:], alike) else None
 
     @functools.cached_property
     def scale(self) -> float:
-        """What makes an average over the members one over all that they have added up.
+        """The factor that turns an average over the members into one over all their batches.
 
-        Each step asks for it: so it takes no tensor operation.
+        Every step asks for it, so it uses no tensor operation.
         """
         numbers = memoryview(self._content).cast(_TYPE_CODES[self._dtype])  # type: ignore[call-overload]
         total = sum(numbers[_WEIGHT * _LIMBS :: ROW_NUMBERS])
-        if not 0 <= total <= _LIMB_MASK * len(self):  # nan is neither
+        if not 0 <= total <= _LIMB_MASK * len(self):
             raise RemoteProtocolError(_NONSENSE)
         return len(self) / total if total else 1.0
 
     def after(self, earlier: "Contributions") -> "Contributions":
-        """And those who have died since the earlier backward passes of this step, in which their samples counted."""
+        """Return these contributions, and those of members that have died since `earlier`.
+
+        `earlier` is of a former backward pass of this step, in which their samples have counted.
+        """
         if not earlier or earlier._members == self._members:
             return self
-        rows = {**self, **earlier, **self}  # the living first
+        # The living come first, and keep their newest rows.
+        rows = {**self, **earlier, **self}
         content = array.array("q", [limb for row in rows.values() for limb in _limbs(*row.columns)])
         return Contributions(tuple(rows), content.tobytes())
 
     def shares(self) -> bytes:
-        """Who drew how much, without which samples: all ranks of one group must say the same."""
+        """Return a digest of who has drawn how much. All ranks of a group must have the same."""
         return xxhash.xxh3_64_digest(bytes_of(self._columns[:, _SLOTS:].contiguous()))
 
 
@@ -141,20 +161,22 @@ def _contribution(columns: list[list[int]]) -> Contribution:
 
 
 class StepHeader:
-    """Everybody's contributions; by itself a Reduction (engine/journal.py)."""
+    """Carries this member's contribution out, and everybody's back. It is a journal's Reduction."""
 
     def __init__(self, own: Contribution) -> None:
         self.is_weightless = own.weight == 0
         self._own = array.array("q", _limbs(*own.columns))
-        self._rows: torch.Tensor  # as a reduction of its own
+        # This holds the matrix if the header is a reduction of its own.
+        self._rows: torch.Tensor
         self._members: tuple[MemberId, ...] = ()
-        self.contributions = Contributions()  # once reduced
+        # These are empty until the header has been reduced.
+        self.contributions = Contributions()
         self._digest = b""
 
     # ---- riding on a bucket
 
     def write(self, room: torch.Tensor, quorum: Quorum, rank: int) -> None:
-        """`room` has ROW_NUMBERS elements a member."""
+        """Write the matrix into `room`, which has ROW_NUMBERS elements for each member."""
         self._members = quorum.member_ids
         rows = array.array("q", bytes(8 * ROW_NUMBERS * len(quorum.members)))
         rows[rank * ROW_NUMBERS : (rank + 1) * ROW_NUMBERS] = self._own
@@ -188,7 +210,7 @@ class StepHeader:
     # ---- results
 
     def digest(self, made_by: bytes) -> bytes:
-        """Over all rows, and `made_by`: where each result of the step was reduced."""
+        """Return a digest of all rows and of `made_by`, the quorums that made the results."""
         return xxhash.xxh3_128_digest(self._digest + made_by)
 
 
@@ -201,5 +223,8 @@ def _limbs(*columns: int) -> list[int]:
 
 
 def bytes_of(tensor: torch.Tensor) -> bytes:
-    """Of a contiguous tensor on the CPU. (Tensors give their bytes to NumPy alone, which need not be there.)"""
+    """Return the bytes of a contiguous tensor on the CPU.
+
+    torch's own way to them leads through NumPy, which need not be installed.
+    """
     return ctypes.string_at(tensor.data_ptr(), tensor.nbytes)

@@ -96,7 +96,7 @@ class Holdings:
         self._commits = 0
 
     def start(self, siblings: Siblings | None, *, is_one_world: bool) -> None:
-        """`is_one_world`: the ranks were started as torchrun starts them, without replica groups."""
+        """`is_one_world` says that the ranks were started as by torchrun, without groups."""
         self._is_one_world = is_one_world
         self._copies = None if siblings is None else Copies(siblings, self._comparison.another())
         self._may_doubt = siblings is not None and siblings.size <= MEMBERS_MAX
@@ -137,7 +137,7 @@ class Holdings:
         return self.copies_of(name)
 
     def copies_of_all(self) -> Copies | None:
-        """Return the Copies if the ranks hold nothing but copies: then they are alike to a script."""
+        """Return the Copies if the ranks hold nothing but copies, and else None."""
         if self._copies is None:
             return None
         self._add_registered()
@@ -195,12 +195,12 @@ class Holdings:
         return Holding.COPIES
 
     def _make_equal(self, module: torch.nn.Module, copies: Copies) -> None:
-        """A checkpoint in which each rank has its own weights has its own momentum for each, too."""
+        """If a checkpoint has weights of each rank, it has a momentum of each rank, too."""
         if copies.make_equal(module):
             copies.share(self._comparison.optimizer_state(module))
 
     def _compare_in_doubt(self, siblings: Siblings) -> None:
-        """A rank without such a module takes part, too: it cannot know that the others have none."""
+        """A rank without such a module takes part, too, since the others may have one."""
         self._add_registered()
         in_doubt = {
             name: held.module
@@ -228,9 +228,11 @@ def _said(ranks: str | None, module: torch.nn.Module) -> Holding | None:
     if ranks == "parts":
         return Holding.PARTS
     if spans_ranks(module):
-        holding, why = Holding.PARTS, "DTensors, FSDP or torch's DDP in it"
+        holding = Holding.PARTS
+        why = "DTensors, FSDP or torch's DDP in it"
     elif has_parameters_of_each_rank(module):
-        holding, why = Holding.IN_DOUBT, "parameters that torch's DDP is told to ignore"
+        holding = Holding.IN_DOUBT
+        why = "parameters that torch's DDP is told to ignore"
     else:
         return None if ranks is None else Holding.COPIES
     if ranks == "copies":

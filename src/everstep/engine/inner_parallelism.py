@@ -1,7 +1,8 @@
-"""What a replica group's ranks do with the module among themselves: FSDP, tensor parallelism, torch's DDP.
+"""Recognises what a group's ranks do among themselves: FSDP, tensor parallelism, torch's DDP.
 
-FSDP2 (`fully_shard`) and tensor parallelism make the parameters DTensors. Rank r of every group holds the same part of
-each, and reduces that part. Torch's distributed packages are not imported here: whoever uses them has done so.
+FSDP2 (`fully_shard`) and tensor parallelism turn the parameters into DTensors. Rank r of every
+group holds the same part of each, and reduces that part. torch's packages for all this are not
+imported here, since a script that uses them has done so.
 """
 
 import sys
@@ -13,13 +14,13 @@ from everstep.recovery.layout import is_sharded
 
 
 class FlatState:
-    """What a joiner copies of a module that FSDP1 has flattened: each rank's own part, without a collective."""
+    """The state of a module that FSDP1 has flattened: this rank's shards, without a collective."""
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = module
 
     def state_dict(self) -> dict[str, torch.Tensor]:
-        """The live tensors."""
+        """Return the live tensors, and no copies."""
         shards = {
             f"flat_param.{number}": shard for number, shard in enumerate(flat_shards(self._module))
         }
@@ -32,10 +33,10 @@ class FlatState:
 
 
 def parameters_in_order(module: torch.nn.Module) -> list[torch.nn.Parameter]:
-    """Each parameter once, so that in the backward pass the gradients of the last ones come first.
+    """Return each parameter once, in the reverse of the order in which their gradients come.
 
-    FSDP2 reduces the gradients of a module together, when the pass leaves it. Those of the outermost module come last,
-    an output layer's among them, wherever they stand in it.
+    FSDP2 reduces the gradients of a module together, when the backward pass leaves it. So those of
+    the outermost module come last, even an output layer's.
     """
     units: list[list[torch.nn.Parameter]] = [[]]
     _collect(module, units[0], units)
@@ -45,6 +46,7 @@ def parameters_in_order(module: torch.nn.Module) -> list[torch.nn.Parameter]:
 def _collect(
     module: torch.nn.Module, unit: list[torch.nn.Parameter], units: list[list[torch.nn.Parameter]]
 ) -> None:
+    """Add the module's parameters to `unit`. Each FSDP2 module begins a new one in `units`."""
     if _is_a(module, "FSDPModule"):
         unit = []
         units.append(unit)
@@ -54,10 +56,11 @@ def _collect(
 
 
 def changes_gradients_at_the_end(module: torch.nn.Module) -> bool:
-    """Of the backward pass: torch's DDP and FSDP1 do.
+    """Return whether something in the module changes gradients at the end of a backward pass.
 
-    FSDP2 calls a parameter's hooks when its gradient is complete; but some versions of torch do so while it is still
-    on its way from a GPU to the CPU (CPUOffloadPolicy).
+    torch's DDP and FSDP1 do. FSDP2 calls a parameter's hooks when its gradient is complete. With
+    CPUOffloadPolicy, however, some versions of torch call them while it is still on its way to the
+    CPU.
     """
     if (
         fsdp2_parts(module)
@@ -73,7 +76,7 @@ def changes_gradients_at_the_end(module: torch.nn.Module) -> bool:
 
 
 def fsdp2_parts(module: torch.nn.Module) -> int:
-    """How many modules in it `fully_shard` was called for."""
+    """Return for how many of its modules `fully_shard` was called."""
     return sum(_is_a(part, "FSDPModule") for part in module.modules())
 
 
@@ -94,15 +97,16 @@ def has_parameters_of_each_rank(module: torch.nn.Module) -> bool:
 
 
 def is_tensor_parallel(module: torch.nn.Module) -> bool:
-    """All ranks of the group work on the same batch: nothing within the module averages over them."""
+    """Return whether the module is sharded without FSDP2, so that its ranks share a batch."""
     return any(map(is_sharded, module.parameters())) and not fsdp2_parts(module)
 
 
 def spread_gradient_as_parameter(parameter: torch.Tensor) -> None:
-    """With tensor parallelism each rank may hold one term of a gradient's sum; the optimizer would add them up later.
+    """Give a DTensor's gradient the placements that its parameter has.
 
-    Before groups are averaged the ranks do it here, so that `.grad` means the same in a group that did not use the
-    parameter. A collective among the ranks of the group, in the order of the backward pass, as others of its own.
+    With tensor parallelism each rank may hold one term of a gradient's sum, which the optimizer
+    would add up later. Doing it before the groups are averaged makes `.grad` mean the same in a
+    group that has not used the parameter. This is a collective among the ranks of the group.
     """
     gradient = parameter.grad
     if gradient is None or not is_sharded(gradient) or gradient.placements == parameter.placements:  # type: ignore[attr-defined]
@@ -112,6 +116,6 @@ def spread_gradient_as_parameter(parameter: torch.Tensor) -> None:
 
 
 def _is_a(module: torch.nn.Module, name: str) -> bool:
-    """An instance of this class of torch.distributed.fsdp."""
+    """Return whether the module is an instance of this class of torch.distributed.fsdp."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
     return fsdp is not None and isinstance(module, getattr(fsdp, name))

@@ -1,4 +1,4 @@
-"""The module's buffers (BatchNorm's statistics, masks, tables): every member takes over the first one's."""
+"""Keeps a module's buffers, such as BatchNorm's statistics, equal to the first member's."""
 
 import itertools
 from collections.abc import Sequence
@@ -12,32 +12,34 @@ from everstep.engine.buckets import local_part
 from everstep.engine.upload import upload
 from everstep.errors import ConfigError
 
-_ALIGNMENT = 16  # bytes of the widest dtype, complex128
+# The widest dtype, complex128, has so many bytes.
+_ALIGNMENT = 16
 
 
 class ModuleBuffers:
-    """A Reduction (engine/journal.py), issued once a step; its result takes effect when the step commits.
+    """A Reduction that is issued once in each step, and takes effect when the step commits.
 
-    Buffers travel as bytes, so any dtype will do: the first member's, to which the others add zeros. One whose shape
-    has changed since the module was wrapped, such as a cache that grows, stays each member's own. So do those that
-    torch's DistributedDataParallel is told to ignore.
+    Buffers travel as bytes, so any dtype will do. The first member brings its values, and the
+    others add zeros. A buffer whose shape has changed since the module was wrapped, such as a cache
+    that grows, stays each member's own. So do those that torch's DDP is told to ignore.
     """
 
     def __init__(self, module: torch.nn.Module) -> None:
-        ignored = {*getattr(module, "_ddp_params_and_buffers_to_ignore", ())} & dict(
-            module.named_buffers()
-        ).keys()
-        found = [
-            (f"{path}.{name}".lstrip("."), owner, name)
-            for path, owner in module.named_modules()
-            for name, value in self._of(owner)
-            if value.numel() and f"{path}.{name}".lstrip(".") not in ignored
-        ]
-        self._names = [path for path, _, _ in found]
-        self._owners = [(owner, name) for _, owner, name in found]
+        ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
+        ignored &= dict(module.named_buffers()).keys()
+        # Each buffer has its full name, and the module and attribute at which it is found.
+        self._names: list[str] = []
+        self._owners: list[tuple[torch.nn.Module, str]] = []
+        for path, owner in module.named_modules():
+            for attribute, value in self._of(owner):
+                name = f"{path}.{attribute}".lstrip(".")
+                if value.numel() and name not in ignored:
+                    self._names.append(name)
+                    self._owners.append((owner, attribute))
         values = [local_part(getattr(owner, name).detach()) for owner, name in self._owners]
         self._layout = [(value.shape, value.dtype) for value in values]
         self._device = values[0].device if values else torch.device("cpu")
+        # These hold the values before the step at hand, and the first member's after it.
         self._committed = _Values(self._layout, self._device)
         self._firsts = _Values(self._layout, self._device)
         self._work: Work | None = None
@@ -49,7 +51,7 @@ class ModuleBuffers:
         return len(self._owners)
 
     def _now(self) -> list[torch.Tensor | None]:
-        """Looked up anew: modules replace their buffers at times."""
+        """Return the buffers. They are looked up each time, since modules may replace them."""
         values = [getattr(owner, name, None) for owner, name in self._owners]
         return [None if value is None else local_part(value.detach()) for value in values]
 
@@ -61,7 +63,7 @@ class ModuleBuffers:
         ]
 
     def remember(self) -> None:
-        """These values are what every member has; an aborted step returns to them."""
+        """Keep the values that the buffers have now, so that an aborted step returns to them."""
         if self._owners:
             self._committed.keep(self._now())
 
@@ -86,7 +88,7 @@ class ModuleBuffers:
     # ---- part of the live state, so that a joiner whose buffers have other sizes is told
 
     def state_dict(self) -> dict[str, object]:
-        """What each was when the module was wrapped."""
+        """Return the dtype and shape that each buffer had when the module was wrapped."""
         return {
             name: f"{str(dtype).removeprefix('torch.')} {list(shape)}"
             for name, (shape, dtype) in zip(self._names, self._layout, strict=True)
@@ -98,13 +100,14 @@ class ModuleBuffers:
             if own.get(name) != theirs.get(name):
                 raise ConfigError(
                     f"the buffer {name!r} is {own.get(name, 'missing')} in this replica group, and "
-                    f"{theirs.get(name, 'missing')} in the others: build the model alike in every group"
+                    f"{theirs.get(name, 'missing')} in the others: build the model alike in "
+                    "every group"
                 )
 
     # ---- the Reduction
 
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:  # noqa: ARG002
-        # somebody else's, or given up: it may be written to
+        # Something may still write to a tensor whose operation is not known to have ended.
         if self._work is None or not self._work.is_completed():
             self.clear()
         if group.rank == 0:
@@ -123,16 +126,16 @@ class ModuleBuffers:
         return self._firsts.flat
 
     def hand_over(self) -> None:
-        """Not yet: see `step_decided`."""
+        """Do nothing yet. `step_decided` writes the result to the buffers."""
 
     def release(self) -> None:
-        """`step_decided` may still read it; the next step's `issue` uses it again."""
+        """Keep the result: `step_decided` still reads it, and the next step uses its memory."""
 
 
 class InitialValues(ModuleBuffers):
-    """Of a module that is wrapped while the job runs: its parameters too, and in effect at once.
+    """Gives a module that is wrapped while the job runs the first member's weights, at once.
 
-    Whatever is there when the job begins, or when a group joins, comes with the live state.
+    Modules that are there when the job begins, or when a group joins, get them with the live state.
     """
 
     def _of(self, owner: torch.nn.Module) -> list[tuple[str, torch.Tensor]]:
@@ -144,7 +147,7 @@ class InitialValues(ModuleBuffers):
 
 
 class _Values:
-    """A copy of the buffers in one flat tensor, after a byte for each that says whether it is there."""
+    """A copy of the buffers in one flat tensor. It begins with a flag for each that is there."""
 
     def __init__(
         self, layout: Sequence[tuple[torch.Size, torch.dtype]], device: torch.device
@@ -185,12 +188,16 @@ class _Values:
         torch.where(has_word, other._words, self._words, out=self._words)
 
     def write_to(self, buffers: Sequence[torch.Tensor | None]) -> None:
-        """By way of `.data`: a graph that is kept for another backward pass stays valid."""
+        """Copy the values that are there into the buffers.
+
+        Writing to `.data` keeps a graph valid that the script has retained for another backward
+        pass.
+        """
         there = {i: buffer for i, buffer in self._fitting(buffers).items() if self._is_there[i]}
         copy_each([buffer.data for buffer in there.values()], [self._views[i] for i in there])
 
     def _fitting(self, buffers: Sequence[torch.Tensor | None]) -> dict[int, torch.Tensor]:
-        """Those that have the shape for which there is room, by their place."""
+        """Return the buffers that still have their first shape and dtype, by their places."""
         return {
             place: buffer
             for place, (buffer, view) in enumerate(zip(buffers, self._views, strict=True))

@@ -1,10 +1,11 @@
-"""Groups that train alone for many steps and then average: LocalSGD, DiLoCo, and DiLoCo in fragments (streaming).
+"""Groups that train alone for many steps and then average: LocalSGD and DiLoCo.
 
-LocalSGD is of Stich, 2018. DiLoCo is of Douillard et al., 2023 (arXiv 2311.08105); in fragments, while training goes
-on, of 2025 (arXiv 2501.18512).
+LocalSGD is by Stich, 2018. DiLoCo is by Douillard et al., 2023 (arXiv 2311.08105). Their streaming
+variant of 2025 (arXiv 2501.18512) averages fragments of the model while training goes on.
 
-A step of the job is one such average. Every group keeps the last weights that all agreed on, beside those it trains.
-How far it has come from there is the outer optimizer's gradient, and is averaged as any gradient.
+A step of the job is one such average. Beside the weights that it trains, every group keeps the last
+weights that all have agreed on. The difference between the two is the outer optimizer's gradient,
+and is averaged as any gradient is.
 """
 
 import weakref
@@ -17,10 +18,11 @@ from everstep.collectives.torch_private import copy_each
 from everstep.engine.buckets import Bucket, GradientReduction, make_buckets
 from everstep.engine.copied_gradients import CopiedGradients
 from everstep.engine.engine import Engine
+from everstep.engine.reducer import BeforeForward
 from everstep.engine.stepper import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.config import check_count
-from everstep.train.ddp import BeforeForward, DistributedDataParallel
+from everstep.train.ddp import DistributedDataParallel
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
 from everstep.train.optimizer_state import load_exactly
@@ -29,12 +31,12 @@ Parameters = list[torch.nn.Parameter]
 
 
 def nesterov(parameters: Parameters) -> torch.optim.Optimizer:
-    """The paper's."""
+    """Return the outer optimizer that the DiLoCo paper recommends."""
     return torch.optim.SGD(parameters, lr=0.7, momentum=0.9, nesterov=True)
 
 
 class DiLoCo:
-    """`step()` in place of the optimizer's: every `sync_every` steps the groups agree on weights again.
+    """Call its `step()` for the optimizer's. Every `sync_every` steps the groups agree on weights.
 
         diloco = es.DiLoCo(manager, net, adamw, sync_every=500)
         for x, y in sampler.batches(loader):
@@ -42,15 +44,17 @@ class DiLoCo:
             loss_of(net(x), y).backward()
             diloco.step()
 
-    - `outer_optimizer` makes the optimizer that steps from the weights agreed on, with the averaged way of all groups.
-    - `fragments`: so many parts of the model take turns, one every `sync_every / fragments` steps. Or name the modules.
-    - `delay`: a part travels while so many steps more are made; then the group goes on with
-      `alpha` * its own weights + (1 - `alpha`) * those agreed on.
+    - `outer_optimizer` makes the optimizer that moves the agreed weights. Its gradient is the
+      groups' average distance from them.
+    - `fragments`: so many parts of the model take turns, one every `sync_every / fragments` steps.
+      A list of modules names the parts.
+    - `delay`: a part travels while so many more steps are made. The group then goes on with
+      `alpha` * its own weights + (1 - `alpha`) * the agreed ones.
     - `ranks`: as for DistributedDataParallel. Ranks that hold copies average their gradients within
       the group in `step()`.
 
-    Takes torch's own module and optimizer. Buffers stay each group's own. Joiners recover everything from one group.
-    All on one thread.
+    Pass torch's own module and optimizer, without Everstep's wrappers. Each group keeps its own
+    buffers. A joiner takes everything over from one group. Use it on the training thread only.
     """
 
     def __init__(
@@ -73,7 +77,8 @@ class DiLoCo:
         check_count("fragments", count, 1, sync_every)
         if sync_every % count:
             raise ConfigError(f"sync_every={sync_every} is no multiple of fragments={count}")
-        self.interval = sync_every // count  # inner steps from one average to the next
+        # So many inner steps lie between two averages.
+        self.interval = sync_every // count
         check_count("delay", delay, 0, self.interval - 1)
         if not 0.0 <= alpha < 1.0:
             raise ConfigError(f"alpha={alpha} is not within 0 and 1")
@@ -89,8 +94,10 @@ class DiLoCo:
         self._within_group: CopiedGradients | None = None
         self._delay = delay
         self._alpha = alpha
-        self.made = 0  # inner steps since the last average
-        self._is_new = True  # the script may still load a model
+        # So many inner steps were made since the last average.
+        self.made = 0
+        # Until the first step the script may still load other weights into the module.
+        self._is_new = True
         self._own = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._agreed = torch.nn.ParameterList(parameter.detach().clone() for parameter in self._own)
         self._own_buckets = make_buckets(self._own)
@@ -98,10 +105,11 @@ class DiLoCo:
         self._fragments = [
             _Fragment(*pairs) for pairs in _split(self._own, [*self._agreed], fragments)
         ]
-        module.register_forward_pre_hook(
-            BeforeForward(weakref.ref(engine), self._before_forward, module), prepend=True
-        )  # joins, recovers
-        # By functions, so that only the weights agreed on are compared between groups.
+        # The first forward pass joins the job, and takes its state over.
+        begin = BeforeForward(weakref.ref(engine), self._before_forward, module)
+        module.register_forward_pre_hook(begin, prepend=True)
+        # Whatever is registered by a bound method has its weights compared between the groups. The
+        # lambdas keep each group's own weights out of that.
         manager.register_state_dict_fn(
             f"{name}.model", module.load_state_dict, lambda: module.state_dict()
         )
@@ -114,16 +122,17 @@ class DiLoCo:
         manager.register(f"{name}.outer", self.outer_optimizer)
 
     def step(self) -> StepResult | None:
-        """Step the optimizer; returns what became of the average where one was due, else None.
+        """Step the optimizer. If an average was due, return what has become of it, and else None.
 
-        One that did not commit changes nothing: the group goes on from its own weights, and the next one includes them.
+        An average that does not commit changes nothing. The group goes on from its own weights, and
+        the next average includes them.
         """
         self.begin_step()
         self._optimizer.step()
         return self.note_step()
 
     def begin_step(self) -> None:
-        """What `step` does before the optimizer's."""
+        """Do what `step` does before the optimizer's step."""
         self._before_forward()
         self._agree_at_first()
         self._is_new = False
@@ -144,7 +153,7 @@ class DiLoCo:
             self._within_group = CopiedGradients(copies.siblings, reduce=lambda _: None)
 
     def note_step(self) -> StepResult | None:
-        """What `step` does after the optimizer's, for those who step that themselves."""
+        """Do what `step` does after the optimizer's step, for a script that makes that itself."""
         self.made += 1
         fragment = self._fragments[self._engine.current_step() % len(self._fragments)]
         if self.made == self.interval - self._delay:
@@ -160,7 +169,7 @@ class DiLoCo:
         return decision
 
     def _agree_at_first(self) -> None:
-        """On the weights with which training begins."""
+        """Before the first step, take the weights that the module has now as the agreed ones."""
         if self._is_new:
             with torch.no_grad():
                 copy_each([*self._agreed], self._own)
@@ -170,12 +179,13 @@ class DiLoCo:
         return self._agreed.state_dict()
 
     def _load_agreed(self, state: dict[str, Any]) -> None:
-        self.made, self._is_new = 0, False
+        self.made = 0
+        self._is_new = False
         self._agreed.load_state_dict(state)
 
 
 class LocalSGD(DiLoCo):
-    """DiLoCo whose groups simply take over the average of their weights every `sync_every` steps."""
+    """DiLoCo whose groups take over the average of their weights every `sync_every` steps."""
 
     def __init__(
         self,
@@ -199,6 +209,7 @@ class LocalSGD(DiLoCo):
 
 
 def whole_way(parameters: Parameters) -> torch.optim.Optimizer:
+    """Return an outer optimizer whose step ends exactly at the groups' average."""
     return torch.optim.SGD(parameters, lr=1.0)
 
 
@@ -219,6 +230,7 @@ class _Fragment:
             engine.reduce(GradientReduction(bucket))
 
     def take_over(self, alpha: float) -> None:
+        """Go on from the agreed weights, mixed with a share `alpha` of the group's own."""
         with torch.no_grad():
             for own, agreed in zip(self._own, self._agreed, strict=True):
                 own.copy_(agreed if alpha == 0.0 else own * alpha + agreed * (1.0 - alpha))
@@ -227,25 +239,16 @@ class _Fragment:
 def _split(
     own: Parameters, agreed: Parameters, fragments: int | Sequence[torch.nn.Module]
 ) -> Sequence[tuple[Parameters, Parameters]]:
-    """As the modules have them, or neighbouring layers together, in parts of about the same size.
+    """Return the own and the agreed parameters of each fragment.
 
-    ConfigError where a part would be empty, or a parameter in none.
+    Raises ConfigError if a fragment would be empty, or a parameter would be in none.
     """
     if isinstance(fragments, int):
-        total, before, places = sum(parameter.numel() for parameter in own), 0, []
-        for each in own:
-            places.append(int((before + each.numel() / 2) * fragments / total))
-            before += each.numel()
+        count = fragments
+        places = _places_by_size(own, count)
     else:
-        place_of = {
-            id(each): place for place, part in enumerate(fragments) for each in part.parameters()
-        }
-        places = [place_of.get(id(each), -1) for each in own]
-        if -1 in places:
-            raise ConfigError(
-                "a parameter that is trained belongs to none of the fragments: it would differ for ever"
-            )
-    count = fragments if isinstance(fragments, int) else len(fragments)
+        count = len(fragments)
+        places = _places_by_module(own, fragments)
     parts: list[tuple[Parameters, Parameters]] = [([], []) for _ in range(count)]
     for each, its_agreed, place in zip(own, agreed, places, strict=True):
         parts[place][0].append(each)
@@ -255,3 +258,25 @@ def _split(
             f"the model has no {count} fragments with something to train in each: use fewer"
         )
     return parts
+
+
+def _places_by_size(parameters: Parameters, count: int) -> list[int]:
+    """Return each parameter's fragment, so that neighbours form parts of about the same size."""
+    total = sum(parameter.numel() for parameter in parameters)
+    before = 0
+    places = []
+    for parameter in parameters:
+        middle = before + parameter.numel() / 2
+        places.append(int(middle * count / total))
+        before += parameter.numel()
+    return places
+
+
+def _places_by_module(parameters: Parameters, modules: Sequence[torch.nn.Module]) -> list[int]:
+    """Return for each parameter the number of the module that has it."""
+    place_of = {id(it): place for place, module in enumerate(modules) for it in module.parameters()}
+    if any(id(parameter) not in place_of for parameter in parameters):
+        raise ConfigError(
+            "a parameter that is trained belongs to none of the fragments: it would differ for ever"
+        )
+    return [place_of[id(parameter)] for parameter in parameters]

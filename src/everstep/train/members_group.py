@@ -1,8 +1,9 @@
-"""`manager.process_group`: the members of the quorum as a process group of torch's, for code that wants one.
+"""`manager.process_group`: the quorum's members as a process group, for code that wants one.
 
-Each operation is a reduction of the step (engine/journal.py). When a member fails it is repeated with those
-that are left; its result is the same on all of them. Members are told apart by their names, never by their ranks: one
-script may have asked for its rank before a failure, and another after it.
+Each operation is a reduction of the step (engine/journal.py). When a member fails it is repeated
+with those that are left, and its result is the same on all of them. Members are told apart by their
+names and never by their ranks, since one script may have asked for its rank before a failure, and
+another after it.
 """
 
 import datetime
@@ -24,17 +25,20 @@ _numbers = itertools.count()
 
 
 class MembersGroup(torch.distributed.ProcessGroup):
-    """All-reduce, broadcast, all-gather, reduce-scatter and barrier, over the same ranks of all replica groups.
+    """All-reduce, broadcast, all-gather, reduce-scatter and barrier, between the replica groups.
 
-    `size()` is the number of members that the step was begun with, `rank()` this one's place among them. Every member
-    issues the same operations in the same order. Belongs to the training thread.
+    `size()` is the number of members that the step was begun with, and `rank()` is this one's place
+    among them. Every member must issue the same operations in the same order, on its training
+    thread.
 
-    For one that has failed since the step began, an all-gather repeats what the first member brought, so that a script
-    can read it, a pickled object too; a broadcast from it aborts the step.
+    A member may fail within the step. An all-gather then repeats the first member's value in its
+    place, so that the script can read it even if it is a pickled object. A broadcast from that
+    member aborts the step.
     """
 
     def __init__(self, engine: "Engine") -> None:
-        super().__init__(0, 1)  # type: ignore[call-arg]  # without a store of its own
+        # This form of the constructor needs no store.
+        super().__init__(0, 1)  # type: ignore[call-arg]
         self._engine: Engine = weakref.proxy(engine)
         self._name = f"everstep_{next(_numbers)}"
         register_group(self, self._name)
@@ -46,7 +50,9 @@ class MembersGroup(torch.distributed.ProcessGroup):
         members, me = self._engine.members()
         return members.index(me) if me in members else 0
 
-    getSize, getRank = size, rank  # as C++ calls them  # noqa: N815
+    # torch's C++ side calls them by these names.
+    getSize = size  # noqa: N815
+    getRank = rank  # noqa: N815
 
     def getBackendName(self) -> str:  # noqa: N802 - torch's name
         return "everstep"
@@ -54,16 +60,16 @@ class MembersGroup(torch.distributed.ProcessGroup):
     def getGroupName(self) -> str:  # noqa: N802 - torch's name
         return self._name
 
-    # ---- operations; torch passes its options last
+    # ---- the operations, which leave out the overloads of torch's that take no `opts`
 
-    def allreduce(self, tensors: Any, opts: Any = None) -> "Ended":  # type: ignore[override]  # torch has other overloads
+    def allreduce(self, tensors: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         op = "sum" if opts is None else name_of_reduction(opts)
         return Ended([self._engine.allreduce(tensor, op=op) for tensor in tensors], tensors)
 
     allreduce_coalesced = reduce = allreduce  # type: ignore[assignment]
 
-    def broadcast(self, tensors: Any, opts: Any = None) -> "Ended":  # type: ignore[override]  # torch has other overloads
+    def broadcast(self, tensors: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         members, me = self._members()
         root = 0 if opts is None else opts.rootRank
@@ -95,8 +101,9 @@ class MembersGroup(torch.distributed.ProcessGroup):
     def all_gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Ended":
         return self.allgather([_rows(output, self.size())], [source], opts)
 
-    def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "Ended":  # type: ignore[override]  # torch has other overloads
-        (members, me), op = self._members(), "sum" if opts is None else name_of_reduction(opts)
+    def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
+        members, me = self._members()
+        op = "sum" if opts is None else name_of_reduction(opts)
         for rows in inputs:
             _check_count(len(rows), members)
         stacks = [torch.stack(rows) for rows in inputs]
@@ -117,18 +124,18 @@ class MembersGroup(torch.distributed.ProcessGroup):
     def barrier(self, opts: Any = None) -> "Ended":  # noqa: ARG002
         return self.allreduce([torch.zeros(1, device="cpu")])
 
-    # What torch called them before 2.13.
+    # torch before 2.13 calls them by these names.
     _allgather_base = all_gather_single  # type: ignore[assignment]
     _reduce_scatter_base = reduce_scatter_single  # type: ignore[assignment]
 
     def _members(self) -> tuple[Sequence[str], int]:
-        """Who begins the step, and this one's place among them."""
+        """Begin the step, and return its members and this one's place among them."""
         self._engine.start_step()
         return self._engine.members()[0], self.rank()
 
 
 def _rows(tensor: Tensor, size: int) -> list[Tensor]:
-    """Of a tensor whose first dimension holds the members' parts, one after another or stacked."""
+    """Split a tensor along its first dimension into one part for each member."""
     if len(tensor) % size:
         raise ConfigError(f"a tensor with {len(tensor)} rows has no equal parts for {size} members")
     return list(tensor.chunk(size))
@@ -137,13 +144,14 @@ def _rows(tensor: Tensor, size: int) -> list[Tensor]:
 def _check_count(count: int, members: Sequence[str]) -> None:
     if count != len(members):
         raise ConfigError(
-            f"{count} tensors for {len(members)} members: ask process_group.size() in each step. Torch's DDP needs "
-            "init_sync=False and find_unused_parameters=True with it (`everstep help sharded`)"
+            f"{count} tensors for {len(members)} members: ask process_group.size() in each step. "
+            "Torch's DDP needs init_sync=False and find_unused_parameters=True with it "
+            "(`everstep help sharded`)"
         )
 
 
 class Ended(torch.distributed.Work):
-    """torch's handle of an operation. What was asked for is there when `wait` returns, or the step is aborted."""
+    """torch's handle of an operation. After `wait` its result is there, or the step is aborted."""
 
     def __init__(
         self,
@@ -167,22 +175,28 @@ class Ended(torch.distributed.Work):
         return True
 
     def get_future(self) -> Any:
-        """One that is complete: it waits."""
+        """Wait for the operation, and return a future that is complete."""
         self.wait()
         future: torch.futures.Future[Any] = torch.futures.Future()
         future.set_result(self._outputs)
         return future
 
 
-_HEAD_BYTES = 16  # 1 where a row was filled; keeps what follows aligned for every dtype
+# Each row begins with a head, whose first byte is 1 if the row was filled. The head's length keeps
+# what follows aligned for every dtype.
+_HEAD_BYTES = 16
 
 
 def _rows_for(count: int, tensor: Tensor, own: int | None) -> Tensor:
-    """Tensors of any dtype travel as bytes: each member fills a row of its own, to which the others add zeros."""
+    """Return `count` rows of zeros, with the tensor's bytes in row `own`, if there is one.
+
+    Each member fills only its own row. So a sum over the members gathers tensors of any dtype.
+    """
     content = (
         tensor.detach().clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
     )
-    rows = content.new_zeros(count, _HEAD_BYTES - (-len(content) // _HEAD_BYTES) * _HEAD_BYTES)
+    padding = -len(content) % _HEAD_BYTES
+    rows = content.new_zeros(count, _HEAD_BYTES + len(content) + padding)
     if own is not None:
         rows[own, 0] = 1
         rows[own, _HEAD_BYTES : _HEAD_BYTES + len(content)] = content
@@ -190,7 +204,7 @@ def _rows_for(count: int, tensor: Tensor, own: int | None) -> Tensor:
 
 
 def hand_out(rows: Tensor, outputs: Sequence[Tensor]) -> None:
-    """The first row that there is stands in for that of a member that has failed."""
+    """Copy each row to its output. The first filled row stands in for a failed member's."""
     first = int(rows[:, 0].argmax())
     for row, output in zip(rows, outputs, strict=True):
         content = (row if int(row[0]) else rows[first])[_HEAD_BYTES : _HEAD_BYTES + output.nbytes]

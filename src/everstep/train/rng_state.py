@@ -3,7 +3,7 @@
 import random
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import xxhash
@@ -14,10 +14,11 @@ from everstep.train.manager import Manager, engine_of
 
 
 class RngState:
-    """`es.RngState(manager)`: torch's generator (the current GPU's, too), Python's and NumPy's are part of the state.
+    """`es.RngState(manager)` makes the random number generators a part of the job's state.
 
-    A job that goes on from a checkpoint draws the numbers that it would have drawn. Each replica group draws its own:
-    one that takes over another's state begins with a seed made of that state and of its own name.
+    They are torch's (the current GPU's, too), Python's and NumPy's. A job that resumes from a
+    checkpoint draws the numbers that it would have drawn. Each replica group draws its own: one
+    that takes over another's state begins with a seed made of that state and of its own name.
 
     Without a manager it is as in release 0.1.0: the script registers it, and a group that joins
     draws the same numbers as its donor.
@@ -32,41 +33,48 @@ class RngState:
             manager.register("rng", self)
 
     def state_dict(self) -> dict[str, object]:
-        states = {name: get() for name, get, _, _ in _generators()}
+        states = {it.name: it.get_state() for it in _generators()}
         return formats.RNG.write({"owner": self._owner} | states)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         state = formats.RNG.read(state)
         own = self._owner
         if own is None or state["owner"] in (None, own):
-            for name, _, set_, _ in _generators(has_cuda="cuda" in state):
-                if name in state:
-                    set_(state[name])
+            for generator in _generators(has_cuda="cuda" in state):
+                if generator.name in state:
+                    generator.set_state(state[generator.name])
             return
         seed = xxhash.xxh3_64_intdigest(
             repr((own, state["python"], state["torch"].tolist())).encode()
         )
-        for _, _, _, begin in _generators():
-            begin(seed % (1 << 32))
+        for generator in _generators():
+            generator.seed(seed % (1 << 32))
 
     @property
     def _owner(self) -> str | None:
         return None if self._engine is None else self._engine.rank_name
 
 
-def _generators(
-    has_cuda: bool = False,
-) -> Iterator[tuple[str, Callable[[], Any], Callable[[Any], object], Callable[[int], object]]]:
-    """The name of each, and what reads its state, sets it, and begins with a seed.
+class _Generator(NamedTuple):
+    name: str
+    get_state: Callable[[], Any]
+    set_state: Callable[[Any], object]
+    seed: Callable[[int], object]
 
-    `has_cuda`: a GPU's state is to be set, even if this process has not used its GPU yet.
+
+def _generators(has_cuda: bool = False) -> Iterator[_Generator]:
+    """Yield the generators that this process uses.
+
+    With `has_cuda` the GPU's is among them, even if this process has not used its GPU yet.
     """
-    # the GPUs' seeds, too
-    yield "torch", torch.get_rng_state, torch.set_rng_state, torch.manual_seed
-    yield "python", random.getstate, random.setstate, random.seed
-    is_used = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-    if is_used or (has_cuda and torch.cuda.is_available()):
-        yield "cuda", torch.cuda.get_rng_state, torch.cuda.set_rng_state, torch.cuda.manual_seed
-    numpy = sys.modules.get("numpy")  # who has not imported it has drawn nothing from it
+    # torch.manual_seed also seeds the GPUs that are used later.
+    yield _Generator("torch", torch.get_rng_state, torch.set_rng_state, torch.manual_seed)
+    yield _Generator("python", random.getstate, random.setstate, random.seed)
+    cuda = torch.cuda
+    is_used = cuda.is_initialized()  # type: ignore[no-untyped-call]
+    if is_used or (has_cuda and cuda.is_available()):
+        yield _Generator("cuda", cuda.get_rng_state, cuda.set_rng_state, cuda.manual_seed)
+    # A script that has not imported NumPy has drawn nothing from it.
+    numpy = sys.modules.get("numpy")
     if numpy is not None:
-        yield "numpy", numpy.random.get_state, numpy.random.set_state, numpy.random.seed
+        yield _Generator("numpy", numpy.random.get_state, numpy.random.set_state, numpy.random.seed)
