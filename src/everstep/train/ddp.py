@@ -53,8 +53,8 @@ class DistributedDataParallel(torch.nn.Module):
 
     In a replica group of several ranks, `ranks="copies"` says that each holds the whole module: all
     begin with the weights of rank 0, and are averaged as one model. `ranks="parts"` says that they
-    hold stages or shards: rank r is averaged with rank r of the other groups alone. docs/groups.md
-    says what is assumed without the argument.
+    hold stages or shards: rank r is averaged with rank r of the other groups alone.
+    `everstep help copies` says what is assumed without the argument.
 
     Sparse gradients are reduced as dense ones. A copy, or what comes out of a pickle, is an
     `Unmanaged` module. Options of torch's class such as `find_unused_parameters` are accepted, and
