@@ -115,7 +115,7 @@ def test_every_topic_of_everstep_help_that_is_named_anywhere_exists() -> None:
 
 
 def test_every_page_that_a_script_names_exists() -> None:
-    for folder in ("examples", "bench"):
+    for folder in ("examples", "bench", "src"):
         for file in (ROOT / folder).rglob("*.py"):
             for page in re.findall(r"docs/[\w/-]+\.md", file.read_text(encoding="utf-8")):
                 assert (ROOT / page).is_file(), f"{file.name} names {page}"

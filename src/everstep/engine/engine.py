@@ -474,7 +474,7 @@ class Engine:
         presence.replica.saved_at = checkpoints.saved_at
 
     def check_averaged(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Raise ConfigError for a parameter that is about to be stepped, and that nobody averages."""
+        """Raise ConfigError for a parameter that is to be stepped, and that nobody averages."""
         # A script that reduces tensors by itself may have averaged any of them.
         if not self.step_so_far.reduces_itself:
             self.modules.check_averaged(parameters)

@@ -1,6 +1,6 @@
 """The Presence of the leader and of the followers in a replica group of several ranks.
 
-The group fails as a whole (docs/groups.md). When a rank ends without leaving, the others at once
+The group fails as a whole (docs/protocol.md). When a rank ends without leaving, the others at once
 abort their collectives and raise GroupFailed in the script. The leader closes its link, so that the
 lighthouse sees the group fail. A script that hangs elsewhere is ended a little later.
 """

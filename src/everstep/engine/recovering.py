@@ -28,7 +28,6 @@ from everstep.core.types import NO_ROUND, Lineage, Quorum, QuorumId
 from everstep.engine.fetch_watch import first_line, watched
 from everstep.engine.journal import StepJournal
 from everstep.engine.live_state import Checkpoints, LiveState
-from everstep.engine.live_state import Stateful as Stateful
 from everstep.engine.presence import Presence
 from everstep.engine.rank_exchange import RankExchange
 from everstep.errors import (

@@ -287,7 +287,7 @@ def transport_for(choice: object) -> RecoveryTransport:
         raise ConfigError(
             f"recovery_transport={choice!r} is unknown; use {' or '.join(map(repr, _OURS))}, "
             "or an object of your own with name, open, offer, withdraw, fetch and close "
-            "(docs/recovery.md)"
+            "(`everstep help recovery`)"
         )
     return _OURS[choice]()
 

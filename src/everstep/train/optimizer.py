@@ -10,7 +10,7 @@ import torch
 from everstep.collectives.torch_private import untraced
 from everstep.compat.releases import run_before_step
 from everstep.engine.buckets import local_part
-from everstep.engine.recovering import Stateful
+from everstep.engine.live_state import Stateful
 from everstep.engine.stepper import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.config import check_flag

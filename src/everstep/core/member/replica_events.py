@@ -5,7 +5,7 @@ From its process the machine gets settings and events, and it gives moves to the
 In a group of several ranks, rank 0 is the leader and the others are its followers. Only the
 leader's machine takes part in the protocol with other groups. A follower's machine keeps what the
 leader has sent last. Each follower has one ordered connection to the leader, which is never
-reopened: when it ends, the group ends. docs/groups.md has the whole picture.
+reopened: when it ends, the group ends. docs/protocol.md has the whole picture.
 """
 
 import dataclasses
