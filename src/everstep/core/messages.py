@@ -1,9 +1,9 @@
-"""All messages between members and the lighthouse.
+"""Every message between members and the lighthouse, and the effects that state machines return.
 
-Messages are tagged MessagePack maps. A receiver ignores unknown keys, and a key that is added later needs a default.
-A lighthouse serves workers and agents of the release before it and of the one after it. So a release
-raises PROTOCOL_VERSION by one at most, and sends a new kind of message, or a new value of an enum,
-only to a peer whose version knows it.
+Messages are tagged MessagePack maps. A receiver ignores unknown keys, and a key that is added later
+needs a default. A lighthouse serves workers and agents of the release before it and of the one
+after it. So a release raises PROTOCOL_VERSION by one at most, and sends a new kind of message, or a
+new value of an enum, only to a peer whose version knows it.
 """
 
 import enum
@@ -45,42 +45,62 @@ def speak_together(one: int, other: int) -> bool:
 class Cause(str, enum.Enum):
     """The evidence that a member failed."""
 
-    PROCESS_EXITED = "process-exited"  # the agent that started it says so; conclusive
-    LINK_CLOSED = "link-closed"  # without Goodbye, and not open again within the grace
-    SILENT = "silent"  # nothing heard on an open link for the heartbeat timeout
-    SUPERSEDED = "superseded"  # a newer incarnation of it said Hello
-    LEFT = "left"  # said Goodbye while the others go on
-    COLLECTIVE_FAILED = "collective-failed"  # a member said Failed; nobody need have died
-    NO_READY = "no-ready"  # it did not answer a round within the heartbeat timeout
-    # two members cannot reach each other, though both reach the lighthouse
+    # The agent that started the process reports its end. This is conclusive.
+    PROCESS_EXITED = "process-exited"
+    # The member's link closed without a Goodbye, and did not open again within the grace.
+    LINK_CLOSED = "link-closed"
+    # Nothing was heard on the member's open link for the heartbeat timeout.
+    SILENT = "silent"
+    # A newer incarnation of the same group said Hello.
+    SUPERSEDED = "superseded"
+    # The member said Goodbye while the others go on.
+    LEFT = "left"
+    # A member sent Failed. This does not prove that anybody has died.
+    COLLECTIVE_FAILED = "collective-failed"
+    # The member did not answer a round within the heartbeat timeout.
+    NO_READY = "no-ready"
+    # Two members cannot reach each other, though both reach the lighthouse.
     BROKEN_PATH = "broken-path"
-    STUCK = "stuck"  # its training thread stands still while the others wait for it
-    WARMING_UP = "warming-up"  # its first steps take long; it joins again when they are done
-    DIVERGED = "diverged"  # its weights are not those of the other members
-    CONTRADICTORY = "contradictory"  # what it says cannot be, by what most others say
-    OUT_OF_STEP = "out-of-step"  # it (re)connected in a state that only a round can mend
+    # The member's training thread stands still while the others wait for it.
+    STUCK = "stuck"
+    # A newcomer's first steps take long. It joins again when they are done.
+    WARMING_UP = "warming-up"
+    # The member's weights differ from those of the other members.
+    DIVERGED = "diverged"
+    # The member's report contradicts the reports of most others.
+    CONTRADICTORY = "contradictory"
+    # The member connected in a state that only a round can resolve.
+    OUT_OF_STEP = "out-of-step"
 
 
 class Activity(enum.IntEnum):
     """What a member's training thread is doing."""
 
-    STARTING = 0  # not a member yet
-    COMPUTING = 1  # the script runs: forward, backward, optimizer, data
-    WAITING = 2  # for a collective, or for a decision: for somebody else
-    RECOVERING = 3  # fetching live state
-    # the script runs forward passes in eval mode; the last one began `activity_s` ago
+    # The group is not a member yet.
+    STARTING = 0
+    # The script runs: a forward or backward pass, the optimizer, or the loading of data.
+    COMPUTING = 1
+    # The thread waits for somebody else: for a collective, or for a decision.
+    WAITING = 2
+    # The thread fetches live state from its peers.
+    RECOVERING = 3
+    # The script runs forward passes in eval mode. The last one began `activity_s` ago.
     EVALUATING = 4
 
 
+# During these activities the training thread runs the user's script, and waits for nobody.
 OF_THE_SCRIPT = (Activity.COMPUTING, Activity.EVALUATING)
-# What its computing time goes to, besides the script's own sections.
-LOADING, MODEL, EVALUATION = "loading data", "the forward and backward pass", "evaluation"
+# A heartbeat splits the computing time into these parts, besides the script's own sections.
+LOADING = "loading data"
+MODEL = "the forward and backward pass"
+EVALUATION = "evaluation"
 BETWEEN = "the script's own code between steps"
 
 
 class MembersChange(msgspec.Struct, frozen=True, array_like=True):
-    """A member list: whole if `base` is None, else the difference from the list of the quorum `base`."""
+    """A member list as it travels: whole, or as its difference from the list of another quorum."""
 
+    # The list differs from that of this quorum. With None, `added` is the whole list.
     base: QuorumId | None
     removed: tuple[MemberId, ...]
     added: tuple[Member, ...]
@@ -91,31 +111,40 @@ class MembersChange(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hello(msgspec.Struct, frozen=True, tag="hello"):
-    """First message on every new link: everything that the member knows about itself.
+    """The first message on every new link. It says everything that the member knows about itself.
 
-    `report.member.incarnation` is 0 in a new process; Welcome assigns one.
+    `report.member.incarnation` is 0 in a new process, and Welcome assigns one.
     """
 
     report: Report
-    nonce: str  # names the process: two live processes with one replica_id differ here
+    # The nonce names the process. It tells two live processes with the same replica_id apart.
+    nonce: str
     store: str = ""
     recovery: str = ""
-    lighthouse: str = ""  # identity that Welcome told it; "" in a fresh process
-    expected_replicas: int = 0  # how many groups the first step waits for; 0: not known
+    # The identity of the lighthouse, as the last Welcome told it. It is "" in a fresh process.
+    lighthouse: str = ""
+    # The first step waits for this many groups. It is 0 if the number is not known.
+    expected_replicas: int = 0
     min_replicas: int = 1
+    # If this is set, all groups of a new history copy their initial state from one of them.
     init_sync: bool = True
-    start_step: int = 0  # the step a fresh process starts from (a checkpoint on disk)
-    # the processes of its ranks, in order, as their agents name them; "": no agent
+    # A fresh process starts from this step, because it has a checkpoint of it on disk.
+    start_step: int = 0
+    # The names that the agents gave to the group's processes, by rank. "" means there is no agent.
     workers: tuple[str, ...] = ()
-    # its own, whole, where the lighthouse has refused it as a stranger
+    # The member's whole quorum. It is sent after the lighthouse has refused it as a stranger.
     quorum: Quorum | None = None
-    # of its quorum: named by a failed collective, or victims of an undecided round
+    # These members of its quorum were named by a failed collective, or by an undecided round.
     gone: tuple[MemberId, ...] = ()
-    script: str = ""  # the file name of what it runs; "": not known
-    gaps: tuple[Gap, ...] = ()  # as the last Welcome told them
-    # the first groups of its quorum, or of the newest that it has heard of: they may hold state
+    # The file name of the script that the process runs, or "" if that is not known.
+    script: str = ""
+    # The gaps in the quorum ids, as the last Welcome told them (core/branches.py).
+    gaps: tuple[Gap, ...] = ()
+    # These groups may hold state. They are the first ones of the member's quorum, or of the newest
+    # quorum that it has heard of.
     peers: tuple[str, ...] = ()
-    round: FailureRound = NO_ROUND  # the newest that it has answered; it ignores older ones
+    # The newest round that the member has answered. It ignores older ones.
+    round: FailureRound = NO_ROUND
     # The releases of Everstep that its ranks run, sorted, each once. Release 0.2.0 names none.
     releases: tuple[str, ...] = ()
     # It sets how long the group stays for a successor, if an operator drains it as the last one.
@@ -123,7 +152,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
 
 
 class Ready(msgspec.Struct, frozen=True, tag="ready"):
-    """Answer to a Notice: the member is frozen for this round, and this is its state."""
+    """The answer to a Notice. The member is frozen for this round, and reports its state."""
 
     round: FailureRound
     report: Report
@@ -141,41 +170,54 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     quorum_id: QuorumId
     peer: MemberId | None = None
     detail: str = ""
-    is_unreachable: bool = False  # nothing came back from its host; not: it closed the connection
+    # The peer's host did not answer at all. A connection that the peer closed does not count.
+    is_unreachable: bool = False
 
 
 class Diverged(msgspec.Struct, frozen=True, tag="diverged"):
-    """The members' weights differ; `detail` says where. `is_odd`: the sender's do, and it has dropped its state."""
+    """The members' weights differ, and `detail` says where."""
 
     quorum_id: QuorumId
     detail: str
+    # The sender is the one whose weights differ from the others', and it has dropped its state.
     is_odd: bool = False
 
 
 class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
-    """The member lives; how far it is, and what its training thread is doing."""
+    """The member is alive. It says how far it is, and what its training thread is doing."""
 
     step: int = 0
     phase: int = 0
     activity: Activity = Activity.STARTING
-    activity_s: Seconds = 0.0  # since the training thread last moved on
-    section: str = ""  # the innermost that the script has open
-    steps: int = 0  # committed in this process
-    longest_s: Seconds = 0.0  # that it computed between two collectives lately
-    computed_ms: dict[str, int] = {}  # in all, between its waits for others, by what the script did
-    slowest_rank: int | None = None  # of a group of several: it loads its data for longest, say
-    spent: Spent = Spent()  # where the training thread's time went
-    recovery: RecoveryReport | None = None  # while it fetches live state, and a little longer
+    # This much time has passed since the training thread last moved on.
+    activity_s: Seconds = 0.0
+    # The innermost section that the script has open.
+    section: str = ""
+    # This process has committed so many steps.
+    steps: int = 0
+    # The longest time that the member has lately computed between two collectives.
+    longest_s: Seconds = 0.0
+    # The total computing time, split by what the script did. Waits for others are not counted.
+    computed_ms: dict[str, int] = {}
+    # In a group of several ranks, this one spends the most time outside the model, as on data.
+    slowest_rank: int | None = None
+    # Where the training thread's time went.
+    spent: Spent = Spent()
+    # It is set while the member fetches live state, and for a little longer.
+    recovery: RecoveryReport | None = None
     job_time: JobTime = JobTime()
-    saved_s_ago: Seconds = 0.0  # the newest checkpoint that this member knows of; 0: none
-    loss: tuple[int, float] | None = None  # the last that the script has told, and after which step
+    # The age of the newest checkpoint that this member knows of, or 0 if it knows of none.
+    saved_s_ago: Seconds = 0.0
+    # A step, and the loss after it. This is the last loss that the script has reported.
+    loss: tuple[int, float] | None = None
 
 
 class Drain(msgspec.Struct, frozen=True, tag="drain"):
     """The member asks to leave at a step boundary."""
 
 
-DONE = "done"  # the reason of a Goodbye when the script has come to its end
+# A Goodbye gives this reason when the script has come to its end.
+DONE = "done"
 
 
 class Goodbye(msgspec.Struct, frozen=True, tag="goodbye"):
@@ -183,49 +225,54 @@ class Goodbye(msgspec.Struct, frozen=True, tag="goodbye"):
 
     reason: str = ""
     had_state: bool = False
-    is_failure: bool = False  # by an exception: the others go on at once, while it cleans up
+    # An exception ends the process. The others go on at once, while it cleans up.
+    is_failure: bool = False
 
 
 # ---- lighthouse to member
 
 
 class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
-    """Answer to Hello: the member's id, and how often it must send heartbeats."""
+    """The answer to Hello. It gives the member its id, and says how often to send heartbeats."""
 
     member: MemberId
-    # identity of the job's memory there; a member that holds state accepts no other
+    # This names the lighthouse's record of the job. A member that holds state accepts no other.
     lighthouse: str
     heartbeat_interval_s: Interval
     min_replicas: int = 1
-    gaps: tuple[Gap, ...] = ()  # the quorum ids that the job's record knows nothing of
+    # The job's record knows nothing of the quorum ids in these gaps.
+    gaps: tuple[Gap, ...] = ()
 
 
 class Waiting(msgspec.Struct, frozen=True, tag="waiting"):
     """There is nothing to do yet; `reason` is for the log."""
 
     reason: str
-    is_warning: bool = False  # the member need not wait, but somebody has to act
+    # The member need not wait, but a person has to act.
+    is_warning: bool = False
 
 
 class Proposal(msgspec.Struct, frozen=True, tag="proposal"):
-    """The next quorum. It is adopted at a step boundary when all members vote for it: MIN(p) == MAX(p)."""
+    """The next quorum. It is adopted at a step boundary, when all members vote for the same one."""
 
     quorum_id: QuorumId
     members: MembersChange
 
 
 class Switch(msgspec.Struct, frozen=True, tag="switch"):
-    """For a member without state: enter this quorum now. `founder` has the initial state of a new history."""
+    """Tells a member without state to enter this quorum now."""
 
     quorum_id: QuorumId
     members: MembersChange
+    # It is set if the quorum begins a new history, and is that history's first lineage.
     founding: Lineage | None = None
-    # None with `founding`: every member keeps its own initial state
+    # This member has the initial state of the new history. If `founding` is set and this is None,
+    # every member keeps its own initial state.
     founder: MemberId | None = None
 
 
 class Notice(msgspec.Struct, frozen=True, tag="notice"):
-    """A failure round is open: freeze. `victims` and `cause` are for the log."""
+    """A failure round is open, so the member must freeze. The other fields are for the log."""
 
     round: FailureRound
     victims: tuple[MemberId, ...] = ()
@@ -234,13 +281,15 @@ class Notice(msgspec.Struct, frozen=True, tag="notice"):
 
 
 class Grant(msgspec.Struct, frozen=True, tag="grant"):
-    """The decision of a round: the quorum of the survivors, and what becomes of the interrupted step."""
+    """The decision of a round: the survivors' quorum, and what becomes of the interrupted step."""
 
     round: FailureRound
     quorum_id: QuorumId
     members: MembersChange
-    step: int  # T: the highest committed step among the survivors
-    attempt: int  # K: the highest attempt among those at T
+    # The highest committed step among the survivors.
+    step: int
+    # The highest attempt among the survivors that are at `step`.
+    attempt: int
     action: Action
 
 
@@ -249,12 +298,13 @@ class Probe(msgspec.Struct, frozen=True, tag="probe"):
 
 
 class Refused(msgspec.Struct, frozen=True, tag="refused"):
-    """The process is refused. After EVICTED it goes on as `incarnation`, without state; else it ends."""
+    """The lighthouse refuses the process. RefusalCode says after which codes it goes on."""
 
     code: RefusalCode
     detail: str
-    # whom it concerns: a newer incarnation on the same link ignores it
+    # The refusal concerns this member. A newer incarnation on the same link ignores it.
     member: MemberId | None = None
+    # After EVICTED the process goes on under this incarnation, without state.
     incarnation: int = 0
 
 
@@ -266,34 +316,37 @@ ToMember = Welcome | Waiting | Proposal | Switch | Notice | Grant | Probe | Refu
 
 
 class LinkClosed(msgspec.Struct, frozen=True):
-    """To a machine of the lighthouse."""
+    """Tells a machine of the lighthouse that one of its links has closed."""
 
     link: int
     detail: str = ""
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send `message` on each of these links of the lighthouse. A member has one link: `()`."""
+    """Send `message` on each of these links. A member has only one link, and names none."""
 
     message: ToLighthouse | ToMember
     links: tuple[int, ...] = ()
 
 
 class SendToNodes(msgspec.Struct, frozen=True):
-    """For a rendezvous: send `message` on each of these links."""
+    """Send `message` to the nodes' agents on these links."""
 
     message: ToNode
     links: tuple[int, ...]
 
 
 class Sever(msgspec.Struct, frozen=True):
-    """For a member: abort all collectives of the quorums up to this one, from any thread, at once."""
+    """Abort at once all of the member's collectives in the quorums up to this one.
+
+    Any thread may do this.
+    """
 
     up_to: QuorumId
 
 
 class Exit(msgspec.Struct, frozen=True):
-    """For a member whose training thread is stuck: print the stacks of all threads and end the process."""
+    """Print the stacks of all threads and end the process, since its training thread is stuck."""
 
     reason: str
 
@@ -312,7 +365,7 @@ class Persist(msgspec.Struct, frozen=True):
 
 
 class Log(msgspec.Struct, frozen=True):
-    """One line for people: what changed, and why. `fields` are plain values."""
+    """Log one line for people, which says what changed and why. `fields` are plain values."""
 
     event: str
     fields: dict[str, object]
@@ -325,37 +378,45 @@ class Publish(msgspec.Struct, frozen=True):
 
 
 class JournalRecord(msgspec.Struct, frozen=True):
-    """Everything that the lighthouse must remember of a job. Each record replaces the previous one."""
+    """All that the lighthouse must remember of a job. Each record replaces the previous one."""
 
     job_id: str
     lighthouse: str
     epoch: int
-    incarnation_limit: int  # no incarnation above it was ever assigned
+    # No incarnation above this one was ever assigned.
+    incarnation_limit: int
     history: str = ""
     current: Quorum | None = None
     proposals: tuple[Quorum, ...] = ()
-    is_founding: bool = False  # `current` is the first quorum of its history
-    ended: bool = False  # every member left on purpose
-    # members of `current` that were asked to leave, and have not left yet
+    # `current` is the first quorum of its history.
+    is_founding: bool = False
+    # Every member has left on purpose.
+    ended: bool = False
+    # These members of `current` were asked to leave, and have not left yet.
     leaving: tuple[MemberId, ...] = ()
-    # the operator gave the members' state up, and the new history is not founded yet
+    # The operator has given the members' state up, and the new history is not founded yet.
     gives_up: bool = False
-    # Groups that may hold state outside of `current`. Empty: somebody may, and nobody knows who.
+    # These groups may hold state outside of `current`. None means that no group does. An empty
+    # tuple means that some group may, and nobody knows which.
     forgotten: tuple[str, ...] | None = None
-    # the highest id ever issued: a member that knows a higher one proves this old
+    # The highest id ever issued. A member that knows a higher one proves that this record is old.
     newest: QuorumId = QuorumId(0, 0)
-    # members' processes, by the names that agents know
+    # The processes of each member, under the names that their agents know.
     workers: tuple[tuple[MemberId, tuple[str, ...]], ...] = ()
     # The ids below `newest` that this record knows nothing of.
     gaps: tuple[Gap, ...] = ()
-    # State that counts no more: the job has finished with it, or the operator has given it up.
+    # The state on these branches counts no more: the job has finished with it, or the operator has
+    # given it up.
     closed: tuple[Branch, ...] = ()
     # The step of the checkpoint that `history` began with.
     start_step: int = 0
 
 
 class Tell(msgspec.Struct, frozen=True):
-    """Within a replica group: the leader to every follower, or a follower to the leader (member/replica_events.py)."""
+    """Send a message within a replica group (member/replica_events.py).
+
+    The leader's message goes to every follower, and a follower's goes to the leader.
+    """
 
     message: object
 
@@ -365,20 +426,23 @@ Effect = Send | SendToNodes | Sever | Exit | Close | Persist | Log | Publish | T
 
 def changed(new: Quorum, base: Quorum) -> MembersChange:
     """Describe `new` as its difference from `base`."""
-    old = dict.fromkeys(base.members)
-    now = dict.fromkeys(new.members)
-    removed = tuple(m.id for m in base.members if m not in now)
-    return MembersChange(base.id, removed, tuple(m for m in new.members if m not in old), new.store)
+    old_members = set(base.members)
+    new_members = set(new.members)
+    removed = tuple(member.id for member in base.members if member not in new_members)
+    added = tuple(member for member in new.members if member not in old_members)
+    return MembersChange(base.id, removed, added, new.store)
 
 
 def whole(new: Quorum) -> MembersChange:
+    """Describe `new` by its whole member list."""
     return MembersChange(None, (), new.members, new.store)
 
 
 def applied(change: MembersChange, quorum_id: QuorumId, base: Quorum | None) -> Quorum:
-    """The quorum that `change` describes, given the list that it differs from."""
-    removed = dict.fromkeys(change.removed)
-    kept = [m for m in base.members if m.id not in removed] if base is not None else []
-    added = dict.fromkeys(m.id for m in change.added)
-    members = in_rank_order([*(m for m in kept if m.id not in added), *change.added])
+    """Return the quorum that `change` describes. `base` is the quorum that it differs from."""
+    # An added member replaces the entry that `base` has under the same id.
+    dropped = {*change.removed, *(member.id for member in change.added)}
+    old_members = base.members if base is not None else ()
+    kept = [member for member in old_members if member.id not in dropped]
+    members = in_rank_order([*kept, *change.added])
     return Quorum(quorum_id, members, change.store)

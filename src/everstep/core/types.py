@@ -1,6 +1,7 @@
 """The basic types of the protocol: members, quorums, steps, and the identity of weights.
 
-All are immutable and travel as they are (msgspec, MessagePack). Frequent ones are encoded as arrays.
+The structs are immutable, and travel as they are (msgspec, MessagePack). The frequent ones are
+encoded as arrays, so the order of their fields is part of the wire format.
 """
 
 import enum
@@ -14,11 +15,13 @@ import msgspec
 
 REPLICA_ID_CHARS_MAX = 128
 JOB_ID_CHARS_MAX = 128
-NAMES_MAX = 64  # in one event or line of a log; the snapshot of a resync names every member
+# An event or a log line names at most so many members. A resync's snapshot names all of them.
+NAMES_MAX = 64
 _NATURAL = re.compile(r"(\d+)")
 _encoder = msgspec.msgpack.Encoder()
-SECONDS_MAX = 1e12  # of any duration or instant
-# Of a message: what is negative, infinite or no number does not decode.
+# No duration or instant is larger than this.
+SECONDS_MAX = 1e12
+# A message does not decode if a field of these types is negative, infinite or not a number.
 Seconds = Annotated[float, msgspec.Meta(ge=0.0, le=SECONDS_MAX)]
 Interval = Annotated[float, msgspec.Meta(gt=0.0, le=SECONDS_MAX)]
 Address = tuple[str, int]  # numeric host, port
@@ -27,7 +30,7 @@ _Kept = TypeVar("_Kept")
 
 
 class Newest(dict[_Key, _Kept]):
-    """Keeps the `most` keys that were set last for the first time."""
+    """A dict of at most `most` keys. When it is full, the key that was added first is dropped."""
 
     def __init__(self, most: int) -> None:
         super().__init__()
@@ -40,7 +43,10 @@ class Newest(dict[_Key, _Kept]):
 
 
 class LocalProtocolError(Exception):
-    """We broke the protocol ourselves: a bug. Nothing was changed; let it end the process."""
+    """Everstep itself broke the protocol, which is a bug. Nothing was changed.
+
+    Let it end the process.
+    """
 
 
 class RemoteProtocolError(Exception):
@@ -48,7 +54,10 @@ class RemoteProtocolError(Exception):
 
 
 class QuorumId(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """Identifies one membership for ever. Grows whenever collectives are rebuilt, also across lighthouse restarts."""
+    """Names one membership for ever.
+
+    The id grows whenever the collectives are rebuilt, also across restarts of the lighthouse.
+    """
 
     epoch: int
     seq: int
@@ -71,7 +80,10 @@ NO_ROUND = FailureRound(0, 0)
 
 
 class RendezvousRound(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """An agreement of nodes on their ranks. `n` grows; `life` names the start of the lighthouse that numbered it."""
+    """One agreement of nodes on their ranks.
+
+    `n` grows with each round. `life` names the start of the lighthouse that numbered the round.
+    """
 
     n: int
     life: str
@@ -91,15 +103,20 @@ class MemberId(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """A member and its addresses: the store of its collectives (`host:port`) and its recovery server (URL)."""
+    """A member's id and its addresses."""
 
     id: MemberId
+    # The `host:port` of the store that the member can host for a quorum's collectives.
     store: str = ""
+    # The URL of the server from which joiners fetch its state.
     recovery: str = ""
 
 
 class Quorum(msgspec.Struct, frozen=True, array_like=True, dict=True):
-    """An agreed membership. A member's position is its replica_rank; `store` is where the members meet."""
+    """An agreed membership.
+
+    A member's position is its replica_rank. `store` is the address at which the members meet.
+    """
 
     id: QuorumId
     members: tuple[Member, ...]
@@ -128,39 +145,52 @@ class Quorum(msgspec.Struct, frozen=True, array_like=True, dict=True):
 class Phase(enum.IntEnum):
     """How far a member is with its step."""
 
-    RUNNING = 0  # forward, backward, reductions; the script may have been given results already
-    VOTING = 1  # has been given every result of the step, and has voted; the vote is a promise
+    # The member computes and reduces. Its script may have received some results already.
+    RUNNING = 0
+    # The script has received every result of the step, and the member has voted. The vote is a
+    # promise.
+    VOTING = 1
 
 
 class Action(enum.IntEnum):
     """What the survivors do with the interrupted step after a Grant."""
 
-    # results that a script was given stand; the rest is reduced over the survivors, who vote then
+    # Results that a script has received remain. The survivors reduce the rest, and then vote.
     GO_ON = 0
-    COMMIT = 1  # everybody voted ok: it is committed, no second vote
-    ABORT = 2  # everybody voted, and somebody no: the attempt counts on no member
+    # Everybody voted ok, so the step commits without a second vote.
+    COMMIT = 1
+    # Everybody voted, and somebody voted no. The attempt counts on no member.
+    ABORT = 2
 
 
 class LineageEntry(msgspec.Struct, frozen=True, array_like=True):
-    """One committed step. It is fixed at the vote, so every way to commit the step appends the same entry."""
+    """One committed step.
+
+    The entry is fixed at the vote, so every way to commit the step appends the same one.
+    """
 
     step: int
     attempt: int
-    quorum_id: QuorumId  # that made its first result, which says who contributed
-    contributors: int  # how many members of that quorum put samples in
-    # digest of who they are, of their sample ids, and of how each result of the step came about
+    # This quorum made the step's first result, which says who contributed.
+    quorum_id: QuorumId
+    # So many members of that quorum contributed samples.
+    contributors: int
+    # A digest of the contributors, of their sample ids, and of how each result came about.
     samples: bytes = b""
 
 
 class Lineage(msgspec.Struct, frozen=True, array_like=True):
-    """A hash chain over committed steps: equal lineages mean equal weights. It starts with a history id."""
+    """A hash chain over the committed steps of a history. Equal lineages mean equal weights."""
 
     history: str
     step: int
     digest: bytes
 
     def extended(self, entry: LineageEntry) -> "Lineage":
-        """The lineage after `entry`. Raises LocalProtocolError unless that is the very next step."""
+        """Return the lineage after `entry`.
+
+        Raises LocalProtocolError unless that is the very next step.
+        """
         if entry.step != self.step + 1:
             raise LocalProtocolError(f"entry of step {entry.step} cannot follow step {self.step}")
         digest = hashlib.blake2b(self.digest + _encoder.encode(entry), digest_size=16).digest()
@@ -171,10 +201,12 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
 
 
 def genesis(history: str, step: int = 0) -> Lineage:
-    """The lineage before the first committed step of a history (step > 0 when it continues from a checkpoint)."""
-    return Lineage(
-        history, step, hashlib.blake2b(f"{history}/{step}".encode(), digest_size=16).digest()
-    )
+    """Return the lineage before the first committed step of a history.
+
+    `step` is above 0 if the history continues from a checkpoint.
+    """
+    digest = hashlib.blake2b(f"{history}/{step}".encode(), digest_size=16).digest()
+    return Lineage(history, step, digest)
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True):
@@ -182,15 +214,20 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
     member: MemberId
     quorum_id: QuorumId | None
-    is_unsettled: bool  # frozen, or between quorums: it needs the lighthouse to go on
+    # The member is frozen or between two quorums, so it needs the lighthouse to go on.
+    is_unsettled: bool
     lineage: Lineage | None
     attempt: int
     phase: Phase
     vote: bool | None
+    # The member appends this entry to its lineage if the step that it has voted on commits.
     tag: LineageEntry | None
-    voted_for: QuorumId | None = None  # the proposal that its vote carried, while it is VOTING
-    has_dropped: bool = False  # the state that it held in its last quorum
-    newest: QuorumId | None = None  # that it has heard of: its own, or one that was proposed
+    # While the member is VOTING, this is the proposal that its vote carried.
+    voted_for: QuorumId | None = None
+    # The member has dropped the state that it held in its last quorum.
+    has_dropped: bool = False
+    # The newest quorum that the member has heard of: its own, or one that was proposed.
+    newest: QuorumId | None = None
 
     @property
     def has_state(self) -> bool:
@@ -198,7 +235,10 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def never_had_state(self) -> bool:
-        """If so, no step was committed in its quorum: that takes every member."""
+        """Whether the member has held no state in its quorum at any time.
+
+        Then that quorum has committed no step, because a commit needs every member.
+        """
         return self.lineage is None and not self.has_dropped
 
     @property
@@ -207,44 +247,60 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RefusalCode(str, enum.Enum):
-    """Why the lighthouse refuses a process. After EVICTED, BUSY and STRANGER the same process goes on."""
+    """Why the lighthouse refuses a process.
 
-    EVICTED = "evicted"  # a grant left it out; it goes on under a new incarnation, without state
-    REPLICA_ID_TAKEN = "replica-id-taken"  # by another live process
-    WRONG_JOB = "wrong-job"  # not served here, or no job id at all
-    STRANGER = "stranger"  # holds state of this job that this lighthouse knows nothing of
-    BAD_VERSION = "bad-version"  # another PROTOCOL_VERSION, or no client of ours
-    BAD_TOKEN = "bad-token"  # wrong or missing, on either side
-    BAD_CONFIG = "bad-config"  # settings that contradict each other; a journal that cannot be used
-    DRAINED = "drained"  # the others went on without it, as it or the operator asked
-    STUCK = "stuck"  # its training thread stood still while the others waited; the process ends
-    BUSY = "busy"  # no room for another job, or it is just starting anew; try again
-    # the groups' weights are not equal, and there is no majority; all end
+    After EVICTED, BUSY and STRANGER the process goes on.
+    """
+
+    # A Grant left the member out. The process goes on under a new incarnation, without state.
+    EVICTED = "evicted"
+    # Another live process has this replica_id.
+    REPLICA_ID_TAKEN = "replica-id-taken"
+    # This lighthouse does not serve the job, or the name is not a valid job id.
+    WRONG_JOB = "wrong-job"
+    # The process holds state of this job that the lighthouse knows nothing of.
+    STRANGER = "stranger"
+    # The client's PROTOCOL_VERSION is too far from the lighthouse's, or it is not Everstep's.
+    BAD_VERSION = "bad-version"
+    # The job token is wrong or missing, on either side.
+    BAD_TOKEN = "bad-token"
+    # Settings contradict each other, or the journal cannot be used.
+    BAD_CONFIG = "bad-config"
+    # The others went on without the member, as it or the operator asked.
+    DRAINED = "drained"
+    # The member's training thread stood still while the others waited. The process ends.
+    STUCK = "stuck"
+    # The lighthouse has no room for another job, or the job is just starting again. The process
+    # tries again.
+    BUSY = "busy"
+    # The groups' weights differ, and there is no majority. All groups end.
     REPLICAS_DIFFER = "replicas-differ"
-    # it died before the end, and is back after it: the others have done its work
+    # The group died before the job's end, and came back after it. The others have done its work.
     JOB_FINISHED = "job-finished"
-    # every member left while it was joining or away; or the operator gave its state up
+    # Every member left while the group was joining or away, or the operator gave its state up.
     JOB_ENDED = "job-ended"
 
 
-@functools.lru_cache(maxsize=1 << 17)  # every change of a quorum sorts all its members
+# The cache is needed because every change of a quorum sorts all its members.
+@functools.lru_cache(maxsize=1 << 17)
 def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
-    """Sort key that orders `node2` before `node10`."""
+    """Return a sort key that puts `node2` before `node10`."""
     parts = _NATURAL.split(text)
-    return tuple((0, int(p), "") if p.isdecimal() else (1, 0, p) for p in parts if p)
+    return tuple((0, int(part), "") if part.isdecimal() else (1, 0, part) for part in parts if part)
 
 
 def in_rank_order(members: Iterable[Member]) -> tuple[Member, ...]:
-    """Members in the order of a quorum: natural order of replica_id, then incarnation."""
-    return tuple(
-        sorted(
-            members, key=lambda m: (natural_key(m.id.replica_id), m.id.replica_id, m.id.incarnation)
-        )
-    )
+    """Sort members as a quorum has them: by the natural order of replica_id, then incarnation."""
+
+    def position(member: Member) -> tuple[object, ...]:
+        name = member.id.replica_id
+        return natural_key(name), name, member.id.incarnation
+
+    return tuple(sorted(members, key=position))
 
 
 def host_and_port(text: str) -> Address:
-    """`host:port` or `[v6]:port` taken apart; ValueError when it is neither."""
+    """Take `host:port` or `[v6]:port` apart. Raises ValueError if the text is neither."""
     host, _, port = text.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not host:
@@ -253,5 +309,6 @@ def host_and_port(text: str) -> Address:
 
 
 def joined(address: Address) -> str:
+    """Write an address as `host:port`, with brackets around an IPv6 host."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
