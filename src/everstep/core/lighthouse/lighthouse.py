@@ -1,8 +1,11 @@
 """The lighthouse's state machine for one job (rules G1 to G12 of docs/protocol.md).
 
-It takes no part in training steps. It learns of failures, opens numbered rounds, decides them from the members'
-answers, and proposes larger or smaller quorums. It returns Persist for what must survive its own death, before the
-messages that depend on it.
+It takes no part in training steps. It learns of failures, opens numbered rounds, decides them from
+the members' answers, and proposes larger or smaller quorums. It returns Persist for what must
+survive its own death, before the messages that depend on it.
+
+This file receives every event, and hands most of the work on: a Hello to admission.py, rounds and
+proposals to reconfiguration.py, the first quorum to founding.py, and agents' reports to agents.py.
 """
 
 import msgspec
@@ -46,7 +49,7 @@ from everstep.core.types import MemberId, QuorumId, RefusalCode
 
 
 class LinkMessage(msgspec.Struct, frozen=True):
-    """Of a member, or of a node's agent about its workers."""
+    """A message has arrived from a member, or from a node's agent about its workers."""
 
     link: int
     message: ToLighthouse | FromAgent
@@ -83,14 +86,15 @@ class LighthouseMachine:
     def __init__(
         self, config: JobConfig, record: JournalRecord | None = None, *, is_doubtful: bool = False
     ) -> None:
-        """`is_doubtful`: there is no record because the journal could not be read."""
+        """Continue from the journal's record, if there is one.
+
+        `is_doubtful` means that there is no record because the journal could not be read.
+        """
         self._config = config
         self._state = JobState(config, record, is_doubtful=is_doubtful)
-        self._roster, self._joiners, self._detector = (
-            self._state.roster,
-            self._state.joiners,
-            self._state.detector,
-        )
+        self._roster = self._state.roster
+        self._joiners = self._state.joiners
+        self._detector = self._state.detector
         self._progress = ProgressJudge(
             timeout_s=config.stuck_timeout_s,
             floor_s=config.stuck_floor_s,
@@ -102,9 +106,9 @@ class LighthouseMachine:
         self._stragglers = Stragglers()
         self._recoveries = RecoveryBook()
         self._books = Books()
-        # everybody left or is gone; who is gone has until then to come back
+        # Once every member has left or is gone, the job ends at this time unless one comes back.
         self._ends_at: float | None = None
-        # named by a failed collective since the last quorum
+        # A failed collective has named these members.
         self._witnessed: dict[MemberId, None] = {}
         self._workers = WorkerBook()
         self._strangers = Strangers(self._state, self._changes)
@@ -112,7 +116,10 @@ class LighthouseMachine:
         self._agents = Agents(self._state, self._changes, self._workers, self._judge_progress)
 
     def start(self, now: float) -> list[Effect]:
-        """Take the next epoch. Members of the journal's quorum have `return_timeout_s` to connect."""
+        """Take the next epoch.
+
+        The members that the journal names have `return_timeout_s` to connect.
+        """
         self._state.begin(now)
         started = JobEvent(kind=EventKind.LIGHTHOUSE_STARTED, evidence=f"epoch {self._state.epoch}")
         return [self._state.persist(), Publish(started)]
@@ -126,7 +133,8 @@ class LighthouseMachine:
                 else:
                     out += self._message(link, message, now)
                 if not out and isinstance(message, Heartbeat):
-                    # thousands a second: what depends on the time alone can wait for its deadline
+                    # Thousands of heartbeats come in a second, so they skip the tick. What depends
+                    # only on the time can wait for its deadline.
                     return out
             case LinkClosed(link, detail):
                 out += self._link_closed(link, detail, now)
@@ -146,17 +154,15 @@ class LighthouseMachine:
     def tick(self, now: float) -> list[Effect]:
         out: list[Effect] = []
         for finding in self._detector.expire(now):
-            out += (
-                self._agents.ask_about(finding.member)
-                if isinstance(finding, Doubt)
-                else self._lost(finding, now)
-            )
+            if isinstance(finding, Doubt):
+                out += self._agents.ask_about(finding.member)
+            else:
+                out += self._lost(finding, now)
         if self._state.round is not None and now >= self._state.round.deadline:
             out += self._changes.give_up_waiting(now)
         put_off_until = self._changes.next_deadline()
-        if self._state.paths.end_pauses(now) or (
-            put_off_until is not None and now >= put_off_until
-        ):
+        is_proposal_due = put_off_until is not None and now >= put_off_until
+        if self._state.paths.end_pauses(now) or is_proposal_due:
             out += self._changes.propose(now)
         out += self._end_if_all_left(now)
         self._strangers.tidy()
@@ -168,7 +174,9 @@ class LighthouseMachine:
         return out + self._agents.fence_left_out() + self._agents.tell_failures()
 
     def _lost(self, suspicion: Suspicion[MemberId], now: float) -> list[Effect]:
-        member, is_departed = suspicion.member, suspicion.member in self._state.departed
+        """Act on a suspicion of the failure detector, under the firmest cause that is known."""
+        member = suspicion.member
+        is_departed = member in self._state.departed
         ended = self._agents.has_ended(member)
         if ended is not None and not is_departed:
             return self._agents.end(ended, self._workers.why_ended(ended.hello.workers), now)
@@ -177,9 +185,14 @@ class LighthouseMachine:
 
     def next_deadline(self) -> float | None:
         round_ = self._state.round
-        deadlines = [self._detector.next_deadline(), self._founding.next_deadline(), self._ends_at]
-        deadlines += [self._changes.next_deadline(), self._state.paths.next_deadline()]
-        deadlines.append(round_.deadline if round_ is not None else self._progress.next_deadline())
+        deadlines = [
+            self._detector.next_deadline(),
+            self._founding.next_deadline(),
+            self._ends_at,
+            self._changes.next_deadline(),
+            self._state.paths.next_deadline(),
+            round_.deadline if round_ is not None else self._progress.next_deadline(),
+        ]
         return min((deadline for deadline in deadlines if deadline is not None), default=None)
 
     def _message(self, link: int, message: ToLighthouse, now: float) -> list[Effect]:
@@ -196,15 +209,16 @@ class LighthouseMachine:
         out: list[Effect] = []
         match message:
             case Heartbeat():
-                has_come_to_join = is_of_the_script(peer.heartbeat) and not is_of_the_script(
-                    message
-                )
+                # A joiner is not proposed while its script still computes.
+                was_computing = is_of_the_script(peer.heartbeat)
+                has_come_to_join = was_computing and not is_of_the_script(message)
                 peer.heartbeat = message
                 self._books.heard(peer.member.replica_id, peer.hello.nonce, message.spent, now)
-                peer.holds_state |= message.step > 0
+                if message.step > 0:
+                    peer.holds_state = True
                 if has_come_to_join and peer.member in self._joiners:
                     out += self._changes.propose(now)
-                # else its step says nothing
+                # The step of a member that is recovering says nothing about the job's pace.
                 has_state = message.activity is not Activity.RECOVERING
                 if has_state and state.is_current(peer.member):
                     if self._pace.history != state.history:
@@ -232,7 +246,9 @@ class LighthouseMachine:
         return out
 
     def _judge_progress(self, peer: Peer, beat: Heartbeat, now: float) -> list[Effect]:
-        state, member = self._state, peer.member
+        """Suspect the member if this heartbeat shows that it is stuck, or too slow to warm up."""
+        state = self._state
+        member = peer.member
         if not state.is_current(member) or member in state.suspects:
             self._progress.forget(member)
             return self._take_back(member, beat)
@@ -240,16 +256,17 @@ class LighthouseMachine:
         if state.round is not None:
             return []
         stuck = self._progress.verdict(member, now)
-        stuck = stuck or self._progress.judge_newcomer(
-            member, now, lambda: self._can_go_on_without(peer)
-        )
+        if stuck is None:
+            stuck = self._progress.judge_newcomer(
+                member, now, lambda: self._can_go_on_without(peer)
+            )
         if stuck is None:
             return []
         state.stuck[member] = stuck.cause
         return self._changes.suspect(member, stuck.cause, stuck.detail, now)
 
     def _can_go_on_without(self, newcomer: Peer) -> bool:
-        """Without it there are enough members to commit."""
+        """Return whether the quorum has enough members to commit without this newcomer."""
         members = self._state.current.member_ids if self._state.current is not None else ()
         peers = [
             peer
@@ -260,7 +277,10 @@ class LighthouseMachine:
         return len(peers) >= wanted
 
     def _take_back(self, member: MemberId, beat: Heartbeat) -> list[Effect]:
-        """Take a stuck member back that moves on before the Grant: it may be the only one with the state."""
+        """Take back a stuck member that moves on before the Grant.
+
+        It may be the only one with the state.
+        """
         state = self._state
         is_undecided = (
             state.round is not None and state.is_current(member) and member in state.stuck
@@ -271,6 +291,7 @@ class LighthouseMachine:
         return [*self._changes.clear(member, "it moves on"), *self._changes.notice_again(member)]
 
     def _adopted(self, quorum_id: QuorumId, now: float) -> list[Effect]:
+        """Make the proposal that a member has adopted the current quorum (rule G4)."""
         state = self._state
         out: list[Effect] = []
         if not self._changes.learn(quorum_id, out):
@@ -280,12 +301,12 @@ class LighthouseMachine:
             return out + self._changes.restate_round(now)
         dead = state.dead()
         if dead:
-            return out + self._changes.open_round(
-                dead, state.suspects[dead[0]], "died while joining", now
-            )
+            cause = state.suspects[dead[0]]
+            return out + self._changes.open_round(dead, cause, "died while joining", now)
         return out + self._changes.switch_joiners() + self._changes.propose(now)
 
     def _failed(self, peer: Peer, message: Failed, now: float) -> list[Effect]:
+        """Note the evidence of a failed collective, and open a round unless one is open."""
         state = self._state
         if not state.is_current(peer.member):
             return []
@@ -302,8 +323,12 @@ class LighthouseMachine:
         return self._changes.open_round((), cause, f"{peer.member}: {message.detail}{named}", now)
 
     def _diverged(self, peer: Peer, message: Diverged, now: float) -> list[Effect]:
-        """The member whose weights differ has dropped its state. It rejoins when the others have gone on."""
-        state, member = self._state, peer.member
+        """Publish that weights differ, and open a round if the sender's are the odd ones.
+
+        That member has dropped its state. It joins again when the others have gone on.
+        """
+        state = self._state
+        member = peer.member
         if not state.is_current(member):
             return []
         told = of_member(
@@ -314,7 +339,9 @@ class LighthouseMachine:
         return [told, *self._changes.open_round((member,), Cause.DIVERGED, message.detail, now)]
 
     def _drain_group(self, request: DrainGroup, now: float) -> list[Effect]:
-        state, name = self._state, request.replica_id
+        """Ask a group to leave. If the job misses that group, give it up as dead instead."""
+        state = self._state
+        name = request.replica_id
         out: list[Effect] = []
         is_given_up = not request.is_stop and self.is_missed(name, now)
         if is_given_up and not state.known_as(name):
@@ -333,10 +360,14 @@ class LighthouseMachine:
         return out
 
     def _drain(self, member: MemberId, now: float, successor_s: float = 0.0) -> list[Effect]:
-        """If `member` is the last one to leave, it waits `successor_s` for a group to take over."""
+        """Have the member leave at a step boundary.
+
+        If it is the last one to leave, it waits `successor_s` for a group to take over.
+        """
         state = self._state
         if not state.is_current(member):
-            return []  # a joiner leaves by itself; one that is being switched in asks again
+            # A joiner leaves by itself, and one that is being switched in asks again.
+            return []
         if member in state.leaving:
             if successor_s or self._changes.stays_until is None:
                 return []
@@ -348,7 +379,8 @@ class LighthouseMachine:
         is_last = len(state.leaving) >= len(state.current.members)
         self._changes.stays_until = now + successor_s if is_last and successor_s else None
         asked = of_member(EventKind.DRAIN_ASKED, member, quorum=state.current)
-        # The operator asks once: it must outlive this process, also where a round puts the proposal off.
+        # The operator asks only once, so the request must outlive this process. A proposal writes
+        # the journal itself. If a round puts the proposal off, it is written here.
         return [asked, *(self._changes.propose(now) or [state.persist()])]
 
     def _goodbye(self, peer: Peer, message: Goodbye, now: float) -> list[Effect]:
@@ -356,10 +388,11 @@ class LighthouseMachine:
             return self._agents.end(peer, message.reason, now)
         state = self._state
         peer.leaving = True
-        was_joiner = self._joiners.pop(peer.member, 0) is None
+        was_joiner = peer.member in self._joiners
+        self._joiners.pop(peer.member, None)
         self._detector.forget(peer.member)
         out: list[Effect] = []
-        # else its leaving was told when it was adopted
+        # Any other peer has left with a proposal, and that was published when it was adopted.
         if peer.member in state.known_members or was_joiner:
             left = of_member(
                 EventKind.MEMBER_LEFT, peer.member, quorum=state.current, evidence=message.reason
@@ -369,7 +402,8 @@ class LighthouseMachine:
             return out + self._changes.propose(now)
         state.note_gone(peer.member.replica_id)
         state.departed[peer.member] = message.had_state
-        # The others may be about to leave as well: end of training. If not, their next collective tells at once.
+        # At the end of the training the others are about to leave as well, so there is a grace. If
+        # they go on instead, their next collective fails and tells us at once.
         self._detector.ends(
             peer.member, f"left: {message.reason}", now + self._config.leave_grace_s
         )
@@ -378,7 +412,7 @@ class LighthouseMachine:
         return out
 
     def _end_if_all_left(self, now: float) -> list[Effect]:
-        """The job is over when every member of the quorum has left, or has failed and not come back."""
+        """End the job when every member has left, or has failed and not come back."""
         if not self._has_everybody_gone():
             self._ends_at = None
             return []
@@ -393,10 +427,13 @@ class LighthouseMachine:
         if state.current is None:
             return False
         if not state.current.members:
-            return True  # the last ones left at one step boundary
+            # The last members have all left at one step boundary.
+            return True
         reports = state.round.reports if state.round is not None else ()
         if len(state.departed) + len(state.suspects) + len(reports) < len(state.current.members):
-            return False  # most often, and with every message: so it must not look at every member
+            # This is the usual case, and every message gets here, so it must not look at every
+            # member.
+            return False
         if not any(state.departed.values()):
             return False
         members = state.current.member_ids
@@ -409,21 +446,27 @@ class LighthouseMachine:
         )
 
     def _has_finished(self, member: MemberId) -> bool:
-        """Its script reached the end of the training."""
+        """Return whether the member's script has reached the end of the training."""
         return self._state.departed.get(member, False) and member not in self._state.leaving
 
     def _lacks_state(self, member: MemberId) -> bool:
-        """It joined with the last vote, and nobody was left to send it the state."""
+        """Return whether the member has answered the open round without state.
+
+        At the job's end this means that it joined with the last vote, and nobody was left to send
+        it the state.
+        """
         report = self._state.round.reports.get(member) if self._state.round is not None else None
         return report is not None and not report.has_state
 
     def _end_job(self, now: float) -> list[Effect]:
-        state, self._ends_at = self._state, None
+        state = self._state
+        self._ends_at = None
         out: list[Effect] = []
         members = state.current.member_ids if state.current is not None else ()
         finishers = {m.replica_id: None for m in members if self._has_finished(m)}
         self._workers.job_ended(finishers, now)
-        # Those of finishers train a second time: they wait for the others to begin that, too.
+        # A joiner from a group that has finished trains a second time. It is not sent away, and
+        # waits for the others to begin again too.
         waiting = [member for member in self._joiners if member.replica_id not in finishers]
         waiting += [
             member
@@ -432,14 +475,16 @@ class LighthouseMachine:
         ]
         out += self._roster.send(JOB_FINISHED if finishers else ENDED_MEANWHILE, waiting)
         for member in state.known_members:
-            if not self._roster.is_connected(member):  # else it may be heard of
+            # A connected member stays watched, since more may be heard of it.
+            if not self._roster.is_connected(member):
                 self._detector.forget(member)
         for member in waiting:
             self._joiners.pop(member, None)
-        ended = state.history
+        ended_history = state.history
         state.close(state.issued)
         out += self._founding.forget_history(keep=tuple(self._joiners))
-        state.history, state.ended = ended, True
+        state.history = ended_history
+        state.ended = True
         return [
             *out,
             state.persist(),
@@ -458,7 +503,7 @@ class LighthouseMachine:
             if not is_in_grace:
                 self._detector.watch(member, now)
                 self._detector.link_closed(member, detail or "link closed without Goodbye", now)
-                # A second witness: no grace ("Evidence" in docs/protocol.md).
+                # If a peer or an agent has seen the member fail too, it gets no grace.
                 if member in self._witnessed or self._agents.has_ended(member) is not None:
                     self._detector.confirm(member, now)
         else:
@@ -466,7 +511,7 @@ class LighthouseMachine:
             self._roster.forget(member)
         self._joiners.pop(member, None)
         out = self._recoveries.gone(member, "its link to the lighthouse closed")
-        # who waited for it to join need not wait any more
+        # Leavers that waited for this process to join need not wait any longer.
         return out if is_known else out + self._changes.propose(now)
 
     def members(self) -> list[str]:
@@ -487,8 +532,9 @@ class LighthouseMachine:
         return self._strangers.can_keep(group, now)
 
     def status(self, now: float) -> dict[str, object]:
-        """Plain JSON values: the quorum, the round, a row a peer, and what the job waits for."""
-        state, config = self._state, self._config
+        """Return the quorum, the round, the peers and the job's waits, as plain JSON values."""
+        state = self._state
+        config = self._config
         rivals = self._strangers.rivals(now)
         return {
             **overview(state, self._roster, self._joiners, self._recoveries, now),

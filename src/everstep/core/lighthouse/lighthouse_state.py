@@ -1,4 +1,8 @@
-"""The state of one job at the lighthouse: its settings, its connected processes, and what the journal stores."""
+"""The state of one job at the lighthouse: its settings, its processes and its quorums.
+
+All parts of the lighthouse's machine share one JobState. `JobState.persist` picks from it what the
+journal stores.
+"""
 
 import dataclasses
 from collections.abc import Iterable, Iterator
@@ -32,14 +36,16 @@ from everstep.core.types import (
     in_rank_order,
 )
 
+# The lighthouse counts on a member to keep so many member lists. Members keep more than that.
 LISTS_KNOWN_MAX = 8
 STUCK_KEPT_MAX = 1000
-# reserved in the journal at a time, so that a start costs no write of its own
+# The journal reserves so many incarnations at a time, so that a group's start costs no write.
 INCARNATIONS_RESERVED = 1000
 CLOSED_KEPT_MAX = 16
 GONE_KEPT_MAX = 100_000
-HEARD_S = 6.0  # a stranger asks again within two seconds
-# Its agent says so, or it has said so itself: no process of this member trains.
+# A stranger counts as here for this long after its Hello. It asks again within two seconds.
+HEARD_S = 6.0
+# These causes prove that no process of a member trains: its agent or the member itself said so.
 KNOWN_DEAD = (Cause.PROCESS_EXITED, Cause.LEFT)
 
 
@@ -49,14 +55,16 @@ class Peer(msgspec.Struct):
     member: MemberId
     hello: Hello
     link: int | None
-    # Whose member lists it has, or is being sent. Members keep more lists than we count on.
+    # The process has the member lists of these quorums, or they are on their way to it.
     known: dict[QuorumId, None] = msgspec.field(default_factory=lambda: Newest(LISTS_KNOWN_MAX))
     heartbeat: Heartbeat = Heartbeat()
     heard_at: float = 0.0
-    leaving: bool = False  # said Goodbye
-    # By its last Hello or Ready, or by a heartbeat that has counted a step since.
+    # The process has said Goodbye.
+    leaving: bool = False
+    # Its last Hello or Ready showed state, or a heartbeat has counted a step since.
     holds_state: bool = False
-    unvouched: dict[str, None] = {}  # workers whose agents were asked
+    # The agents of these workers were asked whether they live, and have not answered yet.
+    unvouched: dict[str, None] = {}
     # What a joiner was told of its release, if that keeps it out (releases.py).
     kept_out_for: str = ""
     # It was kept out while the job trained, so newer checkpoints than its own may exist.
@@ -70,13 +78,14 @@ class Peer(msgspec.Struct):
 class Roster:
     """The processes that said Hello, by member and by link.
 
-    Links deliver in order, so a peer knows what was sent before.
+    Links deliver in order, so a peer knows everything that was sent to it before.
     """
 
     def __init__(self) -> None:
         self._by_member: dict[MemberId, Peer] = {}
         self._by_link: dict[int, Peer] = {}
-        self.groups: dict[str, Peer] = {}  # the connected peers, by replica_id
+        # These are the connected peers, by replica_id.
+        self.groups: dict[str, Peer] = {}
         self._by_worker: dict[str, Peer] = {}
 
     def add(self, peer: Peer) -> None:
@@ -115,11 +124,11 @@ class Roster:
         return self._by_member.values()
 
     def running_as(self, worker: str) -> Peer | None:
-        """The latest peer that named this worker as its own."""
+        """Return the latest peer that named this worker as its own."""
         return self._by_worker.get(worker)
 
     def is_replaced(self, member: MemberId) -> bool:
-        """A newer process of its replica group is connected."""
+        """Return whether a newer process of the member's replica group is connected."""
         peer = self.groups.get(member.replica_id)
         return peer is not None and peer.member.incarnation > member.incarnation
 
@@ -132,12 +141,12 @@ class Roster:
         return tuple(peer.link for peer in peers if peer is not None and peer.link is not None)
 
     def send(self, message: ToMember, members: Iterable[MemberId]) -> list[Send]:
-        """One message, encoded once, to those of `members` that are connected."""
+        """Send one message, which is encoded once, to those of `members` that are connected."""
         links = self.links_of(members)
         return [Send(message, links)] if links else []
 
     def unaware_of(self, quorum: Quorum) -> list[MemberId]:
-        """Connected members of this quorum that were not sent its member list."""
+        """Return the connected members of this quorum that were not sent its member list."""
         peers = (self._by_member.get(member) for member in quorum.member_ids)
         return [
             peer.member
@@ -148,18 +157,19 @@ class Roster:
     def split_by_known(
         self, new: Quorum, base: Quorum | None, members: Iterable[MemberId]
     ) -> list[tuple[MembersChange, tuple[int, ...]]]:
-        """The member list of `new` for each of `members`, with the links to send it to.
+        """Return the member list of `new` for `members`, in at most two forms, each with its links.
 
-        Members that know `base` get the difference from it, others the whole list: at most two messages. Marks `new` as
-        known.
+        Members that know `base` get the difference from it, and the others get the whole list. All
+        of them are marked as knowing `new`.
         """
         having: list[int] = []
         lacking: list[int] = []
         for peer in map(self._by_member.get, members):
             if peer is not None and peer.link is not None:
-                (having if base is not None and base.id in peer.known else lacking).append(
-                    peer.link
-                )
+                if base is not None and base.id in peer.known:
+                    having.append(peer.link)
+                else:
+                    lacking.append(peer.link)
                 peer.known[new.id] = None
         groups: list[tuple[MembersChange, tuple[int, ...]]] = []
         if having and base is not None:
@@ -171,9 +181,10 @@ class Roster:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class JobConfig:
-    """Settings of one job at its lighthouse. Durations in seconds; identity and history are random names."""
+    """The settings of one job at its lighthouse. Durations are in seconds."""
 
     job_id: str
+    # These random names identify a new record of the job, and the histories that it founds.
     lighthouse: str
     history: str
     # How people reach this lighthouse, for the commands that they are told.
@@ -186,18 +197,21 @@ class JobConfig:
     heartbeat_timeout_s: float = 2.0
     link_grace_s: float = 0.02
     leave_grace_s: float = 0.2
-    stuck_timeout_s: float | None = None  # None: learned from the job's steps
+    # With None, the limit is learned from the job's steps.
+    stuck_timeout_s: float | None = None
     stuck_floor_s: float = 10.0
     stuck_initial_s: float = 300.0
-    # between two proposals, for each member: who comes meanwhile shares the next one
+    # Two proposals are this long apart for each member of the quorum. The groups that come
+    # meanwhile share the next proposal.
     proposal_pause_s: float = 1e-4
-    # that a member first stays out for which there is no path to another
+    # A member that cannot reach another stays out for this long the first time.
     path_pause_s: float = 10.0
-    # epochs begin above it after a restart; it grows with each start, as a clock does
+    # After a restart, epochs begin above this number. It grows with each start, as a clock does.
     ids_above: int = 0
-    # after a restart of the lighthouse: members have this long to connect again
+    # After a restart of the lighthouse, members have this long to connect again.
     return_timeout_s: float = 10.0
-    # the same for one that others say is gone: no less than a link's longest pause
+    # A member that others report as gone has only this long. It must be no less than the longest
+    # pause between a link's attempts to connect.
     gone_return_timeout_s: float = 2.5
 
 
@@ -205,10 +219,13 @@ class OpenRound(msgspec.Struct):
     """One handling of a failure, from the first evidence to the Grant."""
 
     id: FailureRound
-    deadline: float  # who has not answered then becomes a suspect
+    # A member that has not answered by this time becomes a suspect.
+    deadline: float
     opened_at: float
+    # The round still waits for the answers of these members.
     missing: dict[MemberId, None]
     reports: dict[MemberId, Report] = {}
+    # The members were last told this reason why the round cannot be decided.
     reported_why: str = ""
 
 
@@ -232,12 +249,18 @@ class Missed(msgspec.Struct, frozen=True):
 
 
 class JobState:
-    """The mutable state of one job, shared by the parts of the lighthouse's state machine. It only keeps records."""
+    """The mutable state of one job, which the parts of the lighthouse's machine share.
+
+    It only keeps records, and decides nothing.
+    """
 
     def __init__(
         self, config: JobConfig, record: JournalRecord | None, *, is_doubtful: bool = False
     ) -> None:
-        """`is_doubtful`: there is no record because the journal could not be read."""
+        """Continue from the journal's record, if there is one.
+
+        `is_doubtful` means that there is no record because the journal could not be read.
+        """
         self.config = config
         self.roster = Roster()
         self.detector: FailureDetector[MemberId] = FailureDetector(
@@ -246,7 +269,7 @@ class JobState:
             ask_before_s=config.heartbeat_timeout_s / 2,
         )
         self.joiners: dict[MemberId, None] = {}
-        # Any record may be a copy that was put back.
+        # Any record may be an old copy that somebody has put back.
         may_be_old = record is not None or is_doubtful
         record = record or JournalRecord(
             config.job_id, config.lighthouse, epoch=0, incarnation_limit=0
@@ -258,7 +281,7 @@ class JobState:
         self.missed: dict[str, Missed] = {}
         self.is_clueless = is_doubtful or record.forgotten == ()
         self.strangers: dict[str, Stranger] = {}
-        # Groups that hold no state for certain: they started anew, died, or were given up.
+        # These groups certainly hold no state: they started anew, died, or were given up.
         self.gone: dict[str, None] = Newest(GONE_KEPT_MAX)
         # The newest id of the record as it was loaded, or that a Hello has told of since.
         self.counter = record.newest
@@ -267,17 +290,19 @@ class JobState:
         self.lighthouse = record.lighthouse
         self.epoch = record.epoch + 1
         self.seq = 0
-        self.newest = record.newest  # the highest id ever issued
+        # This is the highest id ever issued.
+        self.newest = record.newest
         self.rounds = 0
         self.history = record.history
         self.current: Quorum | None = record.current
+        # These proposals were sent, and the members may still adopt any of them.
         self.proposals: dict[QuorumId, Quorum] = {q.id: q for q in record.proposals}
         # The newest proposal, while every member of the current quorum has been sent it.
         self.wanted = next(reversed(self.proposals.values())) if self.proposals else None
         self.is_founding = record.is_founding
         self.ended = record.ended
         self.gives_up = record.gives_up
-        # who has not connected since this lighthouse began
+        # These members have not connected since this lighthouse began. Each has until its time.
         self.may_return_until: dict[MemberId, float] = {}
         self._journaled_workers = dict(record.workers)
         self.incarnation_limit = record.incarnation_limit
@@ -296,16 +321,20 @@ class JobState:
         self.round: OpenRound | None = None
         self.paths = BrokenPaths(config.path_pause_s)
         self.suspects: dict[MemberId, Cause] = {}
-        self.evicted: dict[str, int] = {}  # highest evicted incarnation of each replica_id
-        # Why a member is left out though its link answers, and perhaps not told yet.
+        # For each replica_id, this is the highest incarnation that was evicted.
+        self.evicted: dict[str, int] = {}
+        # These members are left out though their links answer. They may not have been told yet.
         self.stuck: dict[MemberId, Cause] = Newest(STUCK_KEPT_MAX)
+        # These members are to leave at a step boundary.
         self.leaving: dict[MemberId, None] = {m: None for m in record.leaving if self.is_current(m)}
-        # who of known_members said Goodbye, and whether it held the state
+        # These known members have said Goodbye. The value says whether the member held the state.
         self.departed: dict[MemberId, bool] = {}
-        # by the last Grant, and not looked at by the Agents yet
+        # The last Grant left these members out, and agents.py has not dealt with them yet.
         self.left_out: dict[MemberId, Cause] = {}
-        self.went_on = ""  # how the members did after the last Grant, for people
+        # This tells people how the members went on after the last Grant.
+        self.went_on = ""
         self.failures = 0
+        # `known_members` keeps its result here, with the ids of the quorums that it was made from.
         self._known_of: tuple[QuorumId | None, ...] = (None,)
         self._known: dict[MemberId, Member] = {}
         self._known_as: dict[str, list[MemberId]] = {}
@@ -319,7 +348,10 @@ class JobState:
             self.miss(name, now, None)
 
     def expect_back(self, member: MemberId, until: float) -> None:
-        """The member has not said Hello to this lighthouse, and is suspected if it stays away."""
+        """Wait for a member that has not said Hello to this lighthouse.
+
+        It is suspected if it stays away past `until`.
+        """
         self.may_return_until[member] = until
         self.detector.watch(member, until - self.config.heartbeat_timeout_s)
 
@@ -363,12 +395,15 @@ class JobState:
         self.strangers.pop(group, None)
 
     def note_gone(self, group: str) -> None:
-        """No process of this group holds state, until one enters a quorum or says otherwise."""
+        """Note that no process of this group holds state.
+
+        That lasts until one enters a quorum, or says otherwise.
+        """
         self.gone[group] = None
         self.stop_missing(group)
 
     def close(self, branch: Branch) -> None:
-        """State on this branch counts no more."""
+        """Note that the state on this branch counts no more."""
         if branch.history and not any(closed.continues(branch) for closed in self.closed):
             self.closed = (*self.closed, branch)[-CLOSED_KEPT_MAX:]
 
@@ -376,31 +411,38 @@ class JobState:
 
     @property
     def known_members(self) -> dict[MemberId, Member]:
-        """Members of the current quorum and of every outstanding proposal, in a fixed order."""
+        """The members of the current quorum and of every outstanding proposal, in a fixed order."""
         key = (self.current.id if self.current else None, *self.proposals)
-        if key != self._known_of:  # asked for with every message, while quorums change seldom
+        # The result is kept, because every message asks for it and quorums seldom change.
+        if key != self._known_of:
             members = {m.id: m for m in self.current.members} if self.current else {}
             for proposal in self.proposals.values():
                 for member in proposal.members:
                     members.setdefault(member.id, member)
-            self._known_of, self._known, self._known_as = key, members, {}
+            self._known_of = key
+            self._known = members
+            self._known_as = {}
             for member_id in members:
                 self._known_as.setdefault(member_id.replica_id, []).append(member_id)
         return self._known
 
     def known_as(self, replica_id: str) -> list[MemberId]:
-        """The incarnations of this group among the known members."""
+        """Return the incarnations of this group among the known members."""
+        # Reading `known_members` brings `_known_as` up to date.
         return self._known_as.get(replica_id, []) if self.known_members else []
 
     def dead(self) -> tuple[MemberId, ...]:
-        """Suspects in the current quorum."""
+        """Return the suspects that are in the current quorum."""
         return tuple(member for member in self.suspects if self.is_current(member))
 
     def is_current(self, member: MemberId) -> bool:
         return self.current is not None and self.current.is_member(member)
 
     def new_quorum(self, members: dict[MemberId, Member], store: str = "") -> Quorum:
-        """A quorum under the next id. `store` defaults to the first member's."""
+        """Return a quorum of these members under the next id.
+
+        `store` defaults to the first member's.
+        """
         self.seq += 1
         ordered = in_rank_order(members.values())
         self.newest = QuorumId(self.epoch, self.seq)
@@ -415,21 +457,27 @@ class JobState:
     def begin_epoch(self, epoch: int) -> None:
         """Issue ids of this later epoch from now on."""
         self.gaps = with_gap(self.gaps, self.newest, epoch)
-        self.epoch, self.seq = epoch, 0
+        self.epoch = epoch
+        self.seq = 0
 
     def take_over(self, quorum: Quorum, branch: Branch) -> None:
         """Continue from the members' own quorum, the last of `branch`."""
         self.forget_quorums()
-        self.lighthouse, self.history, self.current = branch.lighthouse, branch.history, quorum
-        self.newest, self.gaps = branch.newest, branch.gaps
+        self.lighthouse = branch.lighthouse
+        self.history = branch.history
+        self.current = quorum
+        self.newest = branch.newest
+        self.gaps = branch.gaps
         self.begin_epoch(max(self.epoch, self.config.ids_above, quorum.id.epoch) + 1)
-        self.newest = self.counter = QuorumId(self.epoch, 0)
-        self.ended, self.gives_up, self.start_step = False, False, 0
+        self.newest = QuorumId(self.epoch, 0)
+        self.counter = self.newest
+        self.ended = False
+        self.gives_up = False
+        self.start_step = 0
         self.evicted.clear()
         self.stuck.clear()
-        self._journaled_workers = {
-            s.hello.report.member: s.hello.workers for s in self.strangers.values()
-        }
+        hellos = [stranger.hello for stranger in self.strangers.values()]
+        self._journaled_workers = {hello.report.member: hello.workers for hello in hellos}
         for name, missed in list(self.missed.items()):
             stranger = self.strangers.get(name)
             where = stranger.branch if stranger is not None else missed.branch
@@ -437,13 +485,16 @@ class JobState:
                 self.stop_missing(name)
 
     def raise_incarnations(self, taken: int) -> None:
-        """Give no number up to this one, and none that a lost record may have given."""
+        """Assign no incarnation up to `taken`, and none that a lost record may have assigned."""
         floor = max(taken, self.config.ids_above * INCARNATIONS_RESERVED)
         self._incarnation = max(self._incarnation, floor)
         self.incarnation_limit = max(self.incarnation_limit, floor)
 
     def new_incarnation(self, out: list[Effect]) -> int:
-        """A number that no lighthouse of this job has used before."""
+        """Return an incarnation that no lighthouse of this job has used before.
+
+        If more incarnations must be reserved, a Persist is appended to `out`.
+        """
         self._incarnation += 1
         if self._incarnation > self.incarnation_limit:
             self.incarnation_limit = self._incarnation - 1 + INCARNATIONS_RESERVED
@@ -451,6 +502,12 @@ class JobState:
         return self._incarnation
 
     def persist(self) -> Persist:
+        """Return the effect that writes the present state to the journal."""
+        named_workers = []
+        for member in self.known_members:
+            workers = self.workers_of(member)
+            if any(workers):
+                named_workers.append((member, workers))
         record = JournalRecord(
             job_id=self.config.job_id,
             lighthouse=self.lighthouse,
@@ -465,9 +522,7 @@ class JobState:
             gives_up=self.gives_up,
             forgotten=tuple(self.missed) if self.missed or self.is_clueless else None,
             newest=self.newest,
-            workers=tuple(
-                (m, workers) for m in self.known_members if any(workers := self.workers_of(m))
-            ),
+            workers=tuple(named_workers),
             gaps=self.gaps,
             closed=self.closed,
             start_step=self.start_step,
@@ -475,25 +530,31 @@ class JobState:
         return Persist(record)
 
     def workers_of(self, member: MemberId) -> tuple[str, ...]:
-        """The names of its processes. One that has not said Hello to this lighthouse did so to the one before."""
+        """Return the names of the member's processes.
+
+        If the member has not said Hello to this lighthouse, they come from the journal.
+        """
         peer = self.roster.of(member)
         return peer.hello.workers if peer is not None else self._journaled_workers.get(member, ())
 
     def forget_quorums(self) -> None:
         """Drop every quorum, and with it all membership."""
-        self.current, self.round, self.wanted = None, None, None
+        self.current = None
+        self.round = None
+        self.wanted = None
         self.is_founding = False
         # The quorum of another lighthouse may have the same id.
-        self._known_of, self._known, self._known_as = (None,), {}, {}
+        self._known_of = (None,)
+        self._known = {}
+        self._known_as = {}
         self.proposals.clear()
         self.suspects.clear()
         self.departed.clear()
         self.leaving.clear()
 
     def evict(self, member: MemberId) -> None:
-        self.evicted[member.replica_id] = max(
-            member.incarnation, self.evicted.get(member.replica_id, 0)
-        )
+        name = member.replica_id
+        self.evicted[name] = max(member.incarnation, self.evicted.get(name, 0))
 
     def is_evicted(self, member: MemberId) -> bool:
         return member.incarnation <= self.evicted.get(member.replica_id, 0)
