@@ -1,4 +1,7 @@
-"""Failure rounds and proposals: how one quorum replaces another (rules G1 to G5 and G7 of docs/protocol.md)."""
+"""Replaces one quorum by another, through a failure round or through a proposal.
+
+These are rules G1 to G5 and G7 of docs/protocol.md.
+"""
 
 from collections.abc import Iterable
 
@@ -39,38 +42,44 @@ from everstep.core.types import (
     Report,
 )
 
-PROPOSAL_PAUSE_MIN_S = 0.01  # a shorter one saves nothing
+# A pause between two proposals that is shorter than this saves nothing, and is skipped.
+PROPOSAL_PAUSE_MIN_S = 0.01
+# A suspect with one of these causes may be alive, so any later evidence replaces the cause.
+WEAK_EVIDENCE = (Cause.SILENT, Cause.NO_READY, Cause.STUCK)
 NOBODY_HOLDS = "every group that held the state is dead; the next one that comes begins anew"
 
 
 class Reconfigurer:
-    """Replaces quorums when lighthouse.py reports failures, joiners and leavers. Changes the shared JobState."""
+    """Replaces quorums when lighthouse.py reports failures, joiners and leavers.
+
+    It changes the shared JobState.
+    """
 
     def __init__(self, state: JobState) -> None:
         self._state = state
         self._roster = state.roster
         self._joiners = state.joiners
-        # not before: in a very large quorum each proposal costs a good part of a second
+        # The next proposal is not made before this time, because in a very large quorum each one
+        # costs a good part of a second.
         self._propose_at = 0.0
         self._is_put_off = False
-        # Until then the last holder of the state stays, though it is to leave: a successor may come.
+        # The last holder of the state stays until this time though it is to leave, because a
+        # successor may come.
         self.stays_until: float | None = None
 
     # ---- suspicion and rounds (G1, G2)
 
     def suspect(self, member: MemberId, cause: Cause, detail: str, now: float) -> list[Effect]:
-        """There is evidence that `member` failed. It may still be cleared until a Grant leaves it out."""
+        """Act on evidence that `member` has failed.
+
+        It may still be cleared until a Grant leaves it out.
+        """
         state = self._state
         self._joiners.pop(member, None)
         if cause in KNOWN_DEAD and member in state.known_members:
             state.note_gone(member.replica_id)
         if member in state.suspects:
-            if cause is Cause.PROCESS_EXITED or state.suspects[member] in (
-                Cause.SILENT,
-                Cause.NO_READY,
-                Cause.STUCK,
-            ):
-                # firmer evidence than silence, or that it stood still
+            if cause is Cause.PROCESS_EXITED or state.suspects[member] in WEAK_EVIDENCE:
                 state.suspects[member] = cause
             return []
         if member not in state.known_members:
@@ -93,7 +102,8 @@ class Reconfigurer:
     def _note_suspect(self, member: MemberId, cause: Cause, detail: str) -> list[Effect]:
         self._state.suspects[member] = cause
         if cause is Cause.LEFT:
-            return []  # that was told when it said so, and is no failure
+            # To leave is no failure, and it was published when the member said Goodbye.
+            return []
         return [
             of_member(
                 EventKind.MEMBER_FAILED,
@@ -105,9 +115,10 @@ class Reconfigurer:
         ]
 
     def clear(self, member: MemberId, why: str) -> list[Effect]:
-        """The suspect has shown that it can answer."""
+        """End the suspicion against a member that has shown that it can answer."""
         if member in self._state.stuck:
-            return []  # its link answers; its training thread would not
+            # A stuck member's link answers, but its training thread would not.
+            return []
         if self._state.suspects.pop(member, None) in (None, Cause.LEFT):
             return []
         return [
@@ -117,6 +128,7 @@ class Reconfigurer:
     def open_round(
         self, victims: tuple[MemberId, ...], cause: Cause, detail: str, now: float
     ) -> list[Effect]:
+        """Open a failure round, and send every known member the Notice that freezes it."""
         state = self._state
         assert state.current is not None
         state.failures += 1
@@ -154,7 +166,10 @@ class Reconfigurer:
         return self._notice([member], Cause.OUT_OF_STEP, "a round is open")
 
     def ready(self, report: Report, now: float) -> list[Effect]:
-        """A member answers the open round. The caller has checked that it is this round."""
+        """Note a member's answer to the open round.
+
+        The caller has checked that it is for this round.
+        """
         state = self._state
         assert state.round is not None
         out: list[Effect] = []
@@ -176,11 +191,12 @@ class Reconfigurer:
         return out + self.try_grant(now)
 
     def give_up_waiting(self, now: float) -> list[Effect]:
-        """The round's deadline has passed: members that have not answered become suspects."""
+        """Suspect the members that have not answered, now that the round's deadline has passed."""
         state = self._state
         assert state.round is not None
         state.round.deadline = now + state.config.heartbeat_timeout_s
         out: list[Effect] = []
+        # After a restart of the lighthouse, members keep the time that they have to connect again.
         waiting_on = {
             m: None for m in state.round.missing if now < state.may_return_until.get(m, now)
         }
@@ -188,15 +204,14 @@ class Reconfigurer:
             if member in state.suspects:
                 state.suspects[member] = Cause.NO_READY
                 continue
-            why = (
-                f"no answer to round {state.round.id} within {state.config.heartbeat_timeout_s:g} s"
-            )
+            timeout_s = state.config.heartbeat_timeout_s
+            why = f"no answer to round {state.round.id} within {timeout_s:g} s"
             out += self._note_suspect(member, Cause.NO_READY, why)
         state.round.missing = waiting_on
         return out + self.try_grant(now)
 
     def restate_round(self, now: float) -> list[Effect]:
-        """The current quorum turned out to be a newer one during the round: freeze its members as well."""
+        """Extend the open round to a newer quorum, which has turned out to be the current one."""
         return [*self._restate_round(), *self.try_grant(now)]
 
     def _restate_round(self) -> list[Send]:
@@ -208,19 +223,27 @@ class Reconfigurer:
         return self._notice(waiting_for, Cause.OUT_OF_STEP, "a round is open")
 
     def _silent_with(self, member: MemberId) -> list[MemberId]:
-        """Members that may answer soon, too. All fell silent together, so the network failed, theirs or ours."""
+        """Return the other connected members if all fell silent together, and otherwise none.
+
+        Then the network has failed, theirs or ours. If `member` answers again, they may soon do so
+        too.
+        """
         state = self._state
-        if state.current is None or len(state.suspects) + len(state.departed) < len(
-            state.current.members
-        ):
-            return []  # most often, and with every answer: so it must not look at every member
+        if state.current is None:
+            return []
+        if len(state.suspects) + len(state.departed) < len(state.current.members):
+            # Every answer gets here, so this usual case must not look at every member.
+            return []
         here = [m for m in state.current.member_ids if m not in state.departed]
         if any(state.suspects.get(m) is not Cause.SILENT for m in here):
             return []
         return [m for m in here if m != member and self._roster.is_connected(m)]
 
     def may_return(self) -> list[MemberId]:
-        """Suspects in the current quorum that may still live: they neither left, nor were replaced or killed."""
+        """Return the suspects of the current quorum that may still live.
+
+        They have not left, and were neither replaced nor killed.
+        """
         state = self._state
         return [
             member
@@ -233,6 +256,7 @@ class Reconfigurer:
     # ---- the decision (G3)
 
     def try_grant(self, now: float) -> list[Effect]:
+        """Decide the open round if no answer is missing, or tell the members why it has to wait."""
         state = self._state
         if (
             state.round is None
@@ -259,29 +283,33 @@ class Reconfigurer:
                 return self._say_waiting(way_out.waiting(state, now) or NOBODY_HOLDS)
             case Won(survivors):
                 out = self._judge_paths(survivors, now)
-                return out + self._grant(
-                    tuple(m for m in survivors if m not in state.suspects), now
-                )
+                remaining = tuple(m for m in survivors if m not in state.suspects)
+                return out + self._grant(remaining, now)
         raise AssertionError("unreachable")
 
     def _judge_paths(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
-        """Make members suspects that must make way because another member cannot reach them."""
+        """Suspect the members that must be left out because another member cannot reach them."""
         state = self._state
         assert state.round is not None
         assert state.current is not None
         reports = state.round.reports
         answered = [m for m in state.current.member_ids if m in reports and m not in state.suspects]
-        first = {m: 2 * (not reports[m].has_state) + (m in state.leaving) for m in answered}
-        left_out = state.paths.judge(
-            answered, max(reports[m].step for m in survivors), now, first.__getitem__
-        )
-        return [
-            e
-            for member, why in left_out.items()
-            for e in self._note_suspect(member, Cause.BROKEN_PATH, why)
-        ]
+
+        def dispensability(member: MemberId) -> int:
+            """Rank members without state above those with it, and then leavers above the rest."""
+            score = 0 if reports[member].has_state else 2
+            if member in state.leaving:
+                score += 1
+            return score
+
+        step = max(reports[m].step for m in survivors)
+        out: list[Effect] = []
+        for member, why in state.paths.judge(answered, step, now, dispensability).items():
+            out += self._note_suspect(member, Cause.BROKEN_PATH, why)
+        return out
 
     def _say_waiting(self, why: str) -> list[Effect]:
+        """Tell the members and joiners, once, why the round cannot be decided."""
         assert self._state.round is not None
         if self._state.round.reported_why == why:
             return []
@@ -292,7 +320,7 @@ class Reconfigurer:
         return [*sends, Log("round waits", {"round": str(self._state.round.id), "why": why})]
 
     def _abandon_founding(self) -> list[Effect]:
-        """Everyone with the initial state died before step 1 was committed: start the history again."""
+        """Start the history again, since all with the initial state died before any commit."""
         state = self._state
         assert state.round is not None
         assert state.current is not None
@@ -308,10 +336,13 @@ class Reconfigurer:
         return [*out, state.persist()]
 
     def _grant(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
+        """Close the round: make the survivors the next quorum, and send them the decision."""
         state = self._state
         assert state.round is not None
         assert state.current is not None
-        old, round_, known = state.current, state.round, state.known_members
+        old = state.current
+        round_ = state.round
+        known = state.known_members
         reports = [round_.reports[m] for m in survivors]
         out: list[Effect] = []
         for report in contradicting(reports):
@@ -321,7 +352,9 @@ class Reconfigurer:
         kept = dict.fromkeys(survivors)
         left_out = [m for m in known if m not in kept]
         new = state.new_quorum({m.id: m for m in old.members if m.id in kept})
-        state.current, state.round, state.is_founding = new, None, False
+        state.current = new
+        state.round = None
+        state.is_founding = False
         state.proposals.clear()
         state.wanted = None
         suspects = dict(state.suspects)
@@ -337,22 +370,18 @@ class Reconfigurer:
             out.append(Send(grant, links))
         out += self._leave_out(left_out, old, round_, suspects)
         took_ms = (now - round_.opened_at) * 1000
-        # a Grant takes no committed step back
+        # No step is lost, because a Grant never takes a committed step back.
         state.went_on = f"others went on after {took_ms:.0f} ms, 0 steps lost"
-        how = resolution.action.name.lower()
-        changed = EventKind.QUORUM_CHANGED
-        went_on = state.went_on
-        out.append(
-            of_quorum(
-                changed,
-                new,
-                old,
-                round_id=round_.id,
-                step=resolution.step,
-                action=how,
-                evidence=went_on,
-            )
+        changed = of_quorum(
+            EventKind.QUORUM_CHANGED,
+            new,
+            old,
+            round_id=round_.id,
+            step=resolution.step,
+            action=resolution.action.name.lower(),
+            evidence=state.went_on,
         )
+        out.append(changed)
         return out + self.propose(now)
 
     def _leave_out(
@@ -362,7 +391,10 @@ class Reconfigurer:
         round_: OpenRound,
         suspects: dict[MemberId, Cause],
     ) -> list[Effect]:
-        """Evict members that the Grant leaves out for ever (G7), but not those that answered without state."""
+        """Evict the members that the Grant leaves out (rule G7).
+
+        Those that only answered without state become joiners instead.
+        """
         evicted = []
         for member in left_out:
             report = round_.reports.get(member)
@@ -371,7 +403,8 @@ class Reconfigurer:
                 self._joiners[member] = None
                 self._state.note_gone(member.replica_id)
             elif not old.is_member(member) and member in self._joiners and member not in suspects:
-                continue  # proposed, never switched: it waits for the next proposal
+                # This joiner was proposed but never switched in. It waits for the next proposal.
+                continue
             else:
                 self._joiners.pop(member, None)
                 evicted.append(member)
@@ -380,18 +413,18 @@ class Reconfigurer:
         )
         out: list[Effect] = []
         for member in evicted:
-            cause, why = suspects.get(member), "left out of the quorum that survived a failure"
-            pause = (
-                self._state.paths.pause_of(member.replica_id)
-                if cause is Cause.BROKEN_PATH
-                else None
-            )
-            if cause is Cause.WARMING_UP:
-                why = (
-                    "its first steps take long: the others go on, and it joins them when it is done"
-                )
-            out += self._refuse(member, pause.why if pause else why)
+            why = self._why_left_out(member, suspects.get(member))
+            out += self._refuse(member, why)
         return out
+
+    def _why_left_out(self, member: MemberId, cause: Cause | None) -> str:
+        if cause is Cause.WARMING_UP:
+            return "its first steps take long: the others go on, and it joins them when it is done"
+        if cause is Cause.BROKEN_PATH:
+            pause = self._state.paths.pause_of(member.replica_id)
+            if pause is not None:
+                return pause.why
+        return "left out of the quorum that survived a failure"
 
     def _refuse(self, member: MemberId, detail: str) -> list[Effect]:
         return [
@@ -400,7 +433,10 @@ class Reconfigurer:
         ]
 
     def tell_evicted(self, member: MemberId, detail: str) -> list[Effect]:
-        """Evict it for ever (G7). A stuck process ends; any other continues under a new incarnation."""
+        """Evict this incarnation for ever (rule G7), and tell its process if that is connected.
+
+        A stuck process ends. Any other one goes on under a new incarnation.
+        """
         self._state.evict(member)
         if not self._roster.is_connected(member):
             return []
@@ -414,7 +450,10 @@ class Reconfigurer:
     # ---- growing and leaving (G4, G5)
 
     def learn(self, quorum_id: QuorumId, out: list[Effect]) -> bool:
-        """A member is in `quorum_id`. If that is newer than our current quorum, it becomes the current one."""
+        """Note that a member is in `quorum_id`. A proposal with that id becomes the current quorum.
+
+        Returns whether the current quorum has changed. The effects are appended to `out`.
+        """
         state = self._state
         if (
             state.current is None
@@ -422,10 +461,13 @@ class Reconfigurer:
             or quorum_id not in state.proposals
         ):
             return False
-        old, new = state.current, state.proposals[quorum_id]
+        old = state.current
+        new = state.proposals[quorum_id]
         state.enter(new)
         state.is_founding = False
-        state.wanted = None  # proposed again under a new id: who has just come in was never sent it
+        # What is still wanted is proposed again under a new id, because the members that have just
+        # come in were never sent it.
+        state.wanted = None
         for other in [q for q in state.proposals if q <= quorum_id]:
             del state.proposals[other]
         for member in new.member_ids:
@@ -449,7 +491,10 @@ class Reconfigurer:
         return True
 
     def switch_joiners(self) -> list[Effect]:
-        """Send the current quorum's member list to members that lack it. Those without state enter the quorum now."""
+        """Send the current quorum's member list to the members that lack it.
+
+        Those without state enter the quorum now.
+        """
         state = self._state
         assert state.current is not None
         unaware = self._roster.unaware_of(state.current)
@@ -457,14 +502,15 @@ class Reconfigurer:
         return [Send(Switch(state.current.id, change), links) for change, links in groups]
 
     def next_deadline(self) -> float | None:
-        """When to call `propose` for a proposal that was delayed."""
+        """Return when to call `propose` for a proposal that was put off."""
         return self._propose_at if self._is_put_off else self.stays_until
 
     def propose(self, now: float) -> list[Effect]:
-        """Propose a quorum with the joiners and without the leavers, unless it is proposed or current already (G5).
+        """Propose a quorum with the joiners and without the leavers (rule G5).
 
-        If all members want to leave while others wait to join, they stay until the joiners have their state. If nobody
-        waits, the next quorum is empty: all leave at the same step, and the job ends.
+        Nothing happens if that quorum is proposed or current already. If all members want to leave
+        while others wait to join, they stay until the joiners have their state. If nobody waits,
+        the next quorum is empty: all leave at the same step, and the job ends.
         """
         state = self._state
         current = state.current
@@ -484,7 +530,9 @@ class Reconfigurer:
             members = {m.id: m for m in current.members}
         members |= joiners
         if len({m.replica_id for m in members}) < len(members):
-            return []  # an older incarnation of a joiner is still in: its death is on the way
+            # An older incarnation of a joiner is still a member. The news of its death is on the
+            # way.
+            return []
         wanted = state.wanted or current
         if set(members) == set(wanted.member_ids):
             return []
@@ -493,7 +541,8 @@ class Reconfigurer:
         pause_s = state.config.proposal_pause_s * len(current.members)
         self._propose_at = now + pause_s if pause_s >= PROPOSAL_PAUSE_MIN_S else 0.0
         new = state.new_quorum(members, store=store)
-        state.proposals[new.id] = state.wanted = new
+        state.proposals[new.id] = new
+        state.wanted = new
         out: list[Effect] = [state.persist()]
         for change, links in self._roster.split_by_known(new, current, current.member_ids):
             out.append(Send(Proposal(new.id, change), links))
@@ -507,6 +556,7 @@ class Reconfigurer:
         return [Send(Proposal(wanted.id, change), links) for change, links in groups]
 
     def _expects_successor(self) -> bool:
+        """Return whether a group waits, or may still come, to take over from the last members."""
         waiting = filter(None, map(self._roster.of, self._joiners))
         return self.stays_until is not None or any(not peer.kept_out_for for peer in waiting)
 
@@ -514,6 +564,7 @@ class Reconfigurer:
         return joiner.hello.releases == of_members
 
     def _members_to_add(self, current: Quorum) -> dict[MemberId, Member]:
+        """Return the joiners that can be proposed now."""
         added = {}
         of_members = releases.of_job(self._state)
         for member in self._joiners:
@@ -526,6 +577,7 @@ class Reconfigurer:
                 continue
             if not self._runs_release(peer, of_members):
                 continue
-            if not is_of_the_script(peer.heartbeat):  # else it was left out, and has yet to notice
+            # A joiner whose script still computes was left out, and has not noticed that yet.
+            if not is_of_the_script(peer.heartbeat):
                 added[member] = peer.address
         return added
