@@ -1,4 +1,7 @@
-"""Answers Hello: decides whether a process may join, come back, or must start over (rule G6 of docs/protocol.md)."""
+"""Answers a Hello, and decides whether its process may join, come back, or must start over.
+
+This is rule G6 of docs/protocol.md.
+"""
 
 from everstep.core.lighthouse import releases
 from everstep.core.lighthouse.agents import WorkerBook
@@ -26,7 +29,8 @@ from everstep.core.types import (
     RefusalCode,
 )
 
-NAMELESS = "default"  # the id of a job that was given none
+# This is the id of a job that was given none.
+NAMELESS = "default"
 # A vote carries a quorum id as one signed number, with the epoch in its upper half.
 EPOCH_MAX = (1 << 31) - 2
 CONTENDERS_MAX = 1000
@@ -46,11 +50,14 @@ class Admission:
         self._detector = state.detector
         self._changes = changes
         self._workers = workers
-        # By nonce, of processes with another one's replica_id: a word of that one from then on proves that it lives.
+        # A contender is a process that claims the replica_id of another. This has a time for each
+        # contender's nonce. If the other process is heard after that time, it is proved to live.
         self._judged_at: dict[str, float] = Newest(CONTENDERS_MAX)
-        self._waits_as: dict[str, MemberId] = {}  # who was last a joiner under a replica_id
+        # For each replica_id, this is the incarnation that was last a joiner.
+        self._waits_as: dict[str, MemberId] = {}
 
     def hello(self, link: int, hello: Hello, now: float) -> list[Effect]:
+        """Refuse the process, or welcome it as a member or as a joiner."""
         ids = (hello.report.quorum_id, hello.report.newest, hello.round)
         if any(known is not None and known.epoch > EPOCH_MAX for known in ids):
             return [Close(link, f"beyond the bounds: no epoch is above {EPOCH_MAX}")]
@@ -69,50 +76,54 @@ class Admission:
         return out if refusal.code is RefusalCode.EVICTED else [*out, Close(link, refusal.detail)]
 
     def _place(self, link: int, hello: Hello, now: float) -> list[Effect]:
+        """Admit the process, unless another live process is connected under its replica_id."""
         other = self._roster.groups.get(hello.report.member.replica_id)
         if other is None or other.link is None or other.link == link:
             return self._admit(link, hello, now)
         is_same = other.hello.nonce == hello.nonce
-        # else it was given up, and not heard of since
+        # A process that the detector no longer watches was given up, and has not been heard since.
         if not is_same and self._detector.is_watched(other.member):
             return self._contend(link, hello, other, now)
-        stale, why = (
-            other.link,
-            "the member connected anew" if is_same else "silent; superseded by a newer process",
-        )
+        stale = other.link
+        why = "the member connected anew" if is_same else "silent; superseded by a newer process"
         self._roster.disconnect(stale)
         return [Close(stale, why), *self._admit(link, hello, now)]
 
     def _why_refuse(self, hello: Hello, now: float) -> Refused | None:
-        report, state = hello.report, self._state
+        """Return the refusal of a process whose settings are wrong, or that comes too late."""
+        report = hello.report
+        state = self._state
         name = report.member.replica_id
         if not name or len(name) > REPLICA_ID_CHARS_MAX:
             return Refused(
                 RefusalCode.BAD_CONFIG,
                 f"replica_id must have 1 to {REPLICA_ID_CHARS_MAX} characters",
             )
-        if 0 < hello.expected_replicas < max(hello.min_replicas, self._config.min_replicas):
-            wanted = max(hello.min_replicas, self._config.min_replicas)
-            detail = f"min_replicas is {wanted} but the job has only {hello.expected_replicas} replica groups"
-            return Refused(
-                RefusalCode.BAD_CONFIG,
-                f"{detail}: lower --min-replicas or raise NUM_REPLICA_GROUPS",
+        wanted = max(hello.min_replicas, self._config.min_replicas)
+        if 0 < hello.expected_replicas < wanted:
+            detail = (
+                f"min_replicas is {wanted} but the job has only {hello.expected_replicas} "
+                "replica groups: lower --min-replicas or raise NUM_REPLICA_GROUPS"
             )
-        has_new_job = bool(self._joiners)  # others have begun anew: it trains with them
+            return Refused(RefusalCode.BAD_CONFIG, detail)
+        # If other groups have begun anew, this one trains with them.
+        has_new_job = bool(self._joiners)
         is_after_the_end = state.ended and not report.has_state and not has_new_job
         if is_after_the_end and self._workers.is_too_late(name, hello.nonce, hello.workers, now):
             return JOB_FINISHED
         return None
 
     def _why_another_job(self, hello: Hello, now: float) -> Refused | None:
-        """Keeps two jobs without a name apart: the second would take over the weights of the first.
+        """Keep two nameless jobs apart, or the second would take over the first one's weights.
 
-        Only another script shows that it is another job. Any job may get more groups than it announced.
+        Only another script shows that it is another job. The number of groups does not, since any
+        job may get more groups than it announced.
         """
         if self._config.job_id != NAMELESS or hello.report.has_state:
             return None
-        groups, name = self._roster.groups, hello.report.member.replica_id
-        # one that may be dead already makes room
+        groups = self._roster.groups
+        name = hello.report.member.replica_id
+        # A peer that has been silent for two heartbeats may be dead, and keeps nobody out.
         since = now - 2 * self._config.heartbeat_interval_s
         others = (
             peer for group, peer in groups.items() if group != name and peer.heard_at >= since
@@ -124,15 +135,20 @@ class Admission:
         if first is None or not hello.script or first.hello.script in ("", hello.script):
             return None
         detail = (
-            f"the job here has no name, and {name} runs {hello.script}, {first.member.replica_id} "
-            f"{first.hello.script}. If that is another job, give it a name: EVERSTEP_JOB_ID, or "
+            f"the job here has no name, and {name} runs {hello.script}, "
+            f"{first.member.replica_id} {first.hello.script}. "
+            "If that is another job, give it a name: EVERSTEP_JOB_ID, or "
             "`everstep run --rdzv-id`. If it is to join this one, give all of them one name"
         )
         return Refused(RefusalCode.BAD_CONFIG, detail)
 
     def _warn_if_one_more(self, link: int, hello: Hello) -> list[Effect]:
-        """A job may grow. But if it has no name, the newcomer may as well belong to another job."""
-        groups, name = self._roster.groups, hello.report.member.replica_id
+        """Warn a group that makes a job without a name larger than it was announced.
+
+        A job may grow, but the newcomer may just as well belong to another job without a name.
+        """
+        groups = self._roster.groups
+        name = hello.report.member.replica_id
         is_one_more = name not in groups and 0 < hello.expected_replicas <= len(groups)
         if self._config.job_id != NAMELESS or hello.report.has_state or not is_one_more:
             return []
@@ -144,17 +160,20 @@ class Admission:
         return [Send(Waiting(why, is_warning=True), (link,))]
 
     def _contend(self, link: int, hello: Hello, other: Peer, now: float) -> list[Effect]:
-        """Another live process has this replica_id, or a dead one whose socket a forked child keeps open.
+        """Answer a process whose replica_id is connected on another link.
 
-        This one asks again until the other is heard of, or has been silent for long enough.
+        The other process may be alive, or it may be dead while a forked child keeps its socket
+        open. So the newcomer asks again until the other one is heard, or has been silent for long
+        enough.
         """
         name = other.member.replica_id
         if hello.nonce not in self._judged_at:
             self._judged_at[hello.nonce] = now + 2 * self._config.heartbeat_interval_s
         if other.heard_at >= self._judged_at[hello.nonce]:
             detail = (
-                f"replica_id {name} is in use by another live process of job {self._config.job_id!r}; give each group "
-                "its own REPLICA_GROUP_ID, and each job its own EVERSTEP_JOB_ID, or stop the other process"
+                f"replica_id {name} is in use by another live process of job "
+                f"{self._config.job_id!r}; give each group its own REPLICA_GROUP_ID, "
+                "and each job its own EVERSTEP_JOB_ID, or stop the other process"
             )
             return [
                 Send(Refused(RefusalCode.REPLICA_ID_TAKEN, detail), (link,)),
@@ -164,6 +183,7 @@ class Admission:
         return [Send(Waiting(why), (link,)), Close(link, why)]
 
     def _admit(self, link: int, hello: Hello, now: float) -> list[Effect]:
+        """Welcome the process, give it its place, and suspect older incarnations of its group."""
         if ended := self._workers.why_ended(hello.workers):
             return [Close(link, f"the process has ended: {ended}")]
         self._workers.came(hello.workers)
@@ -173,6 +193,7 @@ class Admission:
         if is_fresh:
             member = MemberId(member.replica_id, self._state.new_incarnation(out))
         peer = Peer(member, hello, link, heard_at=now, holds_state=hello.report.has_state)
+        # After an eviction, a process says Hello again on the same link, under a new incarnation.
         renamed = self._roster.on(link)
         if renamed is not None:
             self._roster.forget(renamed.member)
@@ -181,18 +202,20 @@ class Admission:
         self._roster.add(peer)
         self._detector.watch(member, now)
         self._state.may_return_until.pop(member, None)
-        interval_s, min_replicas = self._config.heartbeat_interval_s, self._config.min_replicas
         welcome = Welcome(
-            member, self._state.lighthouse, interval_s, min_replicas, self._state.gaps
+            member=member,
+            lighthouse=self._state.lighthouse,
+            heartbeat_interval_s=self._config.heartbeat_interval_s,
+            min_replicas=self._config.min_replicas,
+            gaps=self._state.gaps,
         )
         out.append(Send(welcome, (link,)))
         self._expect_less_of(hello.gone, now)
         quorum_id = hello.report.quorum_id
         if hello.report.has_state and quorum_id is not None:
             current = self._state.current
-            if quorum_id in self._state.proposals or (
-                current is not None and quorum_id == current.id
-            ):
+            is_current = current is not None and quorum_id == current.id
+            if is_current or quorum_id in self._state.proposals:
                 peer.known[quorum_id] = None
             out += self._hello_with_state(peer, now)
         else:
@@ -210,13 +233,17 @@ class Admission:
 
         The lighthouse died while it handled their failure, so they will hardly connect again.
         """
-        waited_for, until = self._state.may_return_until, now + self._config.gone_return_timeout_s
+        waited_for = self._state.may_return_until
+        until = now + self._config.gone_return_timeout_s
         for member in gone:
             if waited_for.get(member, 0.0) > until:
                 self._state.expect_back(member, until)
 
     def _hello_with_state(self, peer: Peer, now: float) -> list[Effect]:
-        state, report, member = self._state, peer.hello.report, peer.member
+        """Take back a member that has connected again, or evict it if it was left out."""
+        state = self._state
+        report = peer.hello.report
+        member = peer.member
         assert report.quorum_id is not None
         out: list[Effect] = []
         # The record may have only proposed the quorum in which this member has long been training.
@@ -230,9 +257,10 @@ class Admission:
             why = f"{member} knows round {peer.hello.round}"
             out += self._changes.open_round(state.dead(), Cause.OUT_OF_STEP, why, now)
         elif state.round is not None:
-            out += (
-                self._changes.restate_round(now) if learned else self._changes.notice_again(member)
-            )
+            if learned:
+                out += self._changes.restate_round(now)
+            else:
+                out += self._changes.notice_again(member)
         elif report.is_unsettled or report.quorum_id != state.current.id or state.dead():
             out += self._changes.open_round(
                 state.dead(), Cause.OUT_OF_STEP, f"{member} reconnected out of step", now
@@ -244,7 +272,12 @@ class Admission:
         return out
 
     def _hello_without_state(self, peer: Peer, now: float) -> list[Effect]:
-        state, member = self._state, peer.member
+        """Make the process a joiner.
+
+        If it is in the quorum already, tell it again what to do there.
+        """
+        state = self._state
+        member = peer.member
         if member in state.suspects or state.is_evicted(member):
             return self._evict_on_hello(peer)
         if state.is_current(member):
@@ -252,7 +285,8 @@ class Admission:
             if state.round is not None:
                 return list(self._changes.notice_again(member))
             if state.is_founding:
-                # Who was told to found it is not known for certain: the answers tell whether anybody did.
+                # It is not certain that the founder got its Switch. The answers to a round show
+                # whether anybody holds the initial state.
                 return self._changes.open_round(
                     (), Cause.OUT_OF_STEP, f"{member} holds no state yet", now
                 )
@@ -271,12 +305,15 @@ class Admission:
         if state.round is not None and state.round.reported_why:
             out += self._roster.send(Waiting(state.round.reported_why), [member])
         pause = state.paths.pause_of(member.replica_id)
-        return (
-            [*out, *self._roster.send(Waiting(pause.why), [member])] if pause is not None else out
-        )
+        if pause is not None:
+            out += self._roster.send(Waiting(pause.why), [member])
+        return out
 
     def _evict_on_hello(self, peer: Peer) -> list[Effect]:
-        detail = f"{peer.member} was left out of the quorum while it was away; it recovers and joins again"
+        detail = (
+            f"{peer.member} was left out of the quorum while it was away; "
+            "it recovers and joins again"
+        )
         evicted = of_member(
             EventKind.MEMBER_EVICTED, peer.member, quorum=self._state.current, evidence=detail
         )

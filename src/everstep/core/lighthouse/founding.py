@@ -1,4 +1,7 @@
-"""Starts a job's history: decides when fresh members form the first quorum (rule G8 of docs/protocol.md)."""
+"""Decides when groups without state form a job's first quorum, which begins a new history.
+
+This is rule G8 of docs/protocol.md.
+"""
 
 from collections.abc import Sequence
 
@@ -11,17 +14,19 @@ from everstep.core.types import MemberId, RefusalCode, genesis
 SAY_ALL_INTERVAL_S = 1.0
 JOB_FINISHED = Refused(
     RefusalCode.JOB_FINISHED,
-    "the other groups have finished this job: there is nothing left to do here. To train anew, start it again",
+    "the other groups have finished this job: there is nothing left to do here. "
+    "To train anew, start it again",
 )
 GIVEN_UP = (
     "the operator gave up the state that this group holds: start it again, from its checkpoint"
 )
-# A member that failed in one of these ways is gone for certain once a newer process of its replica_id said Hello.
+# A member that failed in one of these ways is gone for certain once a newer process of its
+# replica_id has said Hello.
 GONE_FOR_CERTAIN = (Cause.PROCESS_EXITED, Cause.LINK_CLOSED, Cause.SUPERSEDED, Cause.LEFT)
 
 
 class Founding:
-    """Starts a history when all expected groups are here, or at least `min_replicas` at the join deadline."""
+    """Starts a history when all expected groups are here, or `min_replicas` at the deadline."""
 
     known_dead: tuple[Cause, ...] = KNOWN_DEAD
 
@@ -32,6 +37,7 @@ class Founding:
         self._deadline: float | None = None
         self._expected = 0
         self._minimum = state.config.min_replicas
+        # The joiners were last told this reason for their wait.
         self._said = ""
         self._say_all_at = 0.0
 
@@ -40,10 +46,11 @@ class Founding:
 
     @property
     def waits(self) -> str:
-        """What a new history waits for; "" if none is about to start."""
+        """What a new history waits for, or "" if none is about to start."""
         return self._said if self._joiners and self._state.current is None else ""
 
     def try_found(self, now: float) -> list[Effect]:
+        """Found a history if it is time, or tell the joiners what they wait for."""
         state = self._state
         if state.current is not None or (state.history and not state.ended):
             self._deadline = None
@@ -54,11 +61,13 @@ class Founding:
             self._deadline = None
             return self._say(self.why_nothing_begins(now), now)
         if not self._joiners:
-            self._deadline, self._expected, self._minimum = None, 0, state.config.min_replicas
+            self._deadline = None
+            self._expected = 0
+            self._minimum = state.config.min_replicas
             return []
         if self._deadline is None:
             self._deadline = now + state.config.join_timeout_s
-        # earlier ones were read when they came
+        # Only the newest joiner's Hello is read, since the earlier ones were read when they came.
         newest = self._roster.of(next(reversed(self._joiners)))
         if newest is not None:
             self._expected = max(self._expected, newest.hello.expected_replicas)
@@ -105,9 +114,9 @@ class Founding:
         )
 
     def abandon_lost_history(self) -> list[Effect]:
-        """Give up a history when all members with its state are known to be dead and somebody waits (rule G8).
+        """Give up a history whose holders are all known to be dead, if somebody waits (rule G8).
 
-        Silence is not enough: an unreachable member may still be training.
+        Silence is not enough, because a member that cannot be reached may still be training.
         """
         state = self._state
         if (
@@ -117,7 +126,7 @@ class Founding:
             or not state.current.members
         ):
             return []
-        fresh: dict[str, None] = {}
+        restarted: dict[str, None] = {}
         stateless: list[MemberId] = []
         for member in state.known_members:
             report = state.round.reports.get(member)
@@ -129,8 +138,10 @@ class Founding:
                 continue
             if cause not in GONE_FOR_CERTAIN:
                 return []
-            fresh = fresh or {joiner.replica_id: None for joiner in self._joiners}
-            if member.replica_id not in fresh:
+            # The member is dead for certain only if a new process of its group waits to join.
+            if not restarted:
+                restarted = {joiner.replica_id: None for joiner in self._joiners}
+            if member.replica_id not in restarted:
                 return []
         if not self._joiners and not stateless and not state.strangers:
             return []
@@ -142,7 +153,10 @@ class Founding:
         return [Publish(lost), *self.forget_history(keep=stateless)]
 
     def start_new_history(self) -> list[Effect]:
-        """The operator gives up the state in memory. Members with state end; those without start a new history."""
+        """Give up the state in memory, as the operator has asked.
+
+        The members with state end, and those without state start a new history.
+        """
         state = self._state
         reports = state.round.reports if state.round is not None else {}
         known = state.known_members
@@ -161,14 +175,18 @@ class Founding:
         return out
 
     def forget_history(self, keep: Sequence[MemberId] = ()) -> list[Effect]:
-        """Drop the current quorum, so that a new history can be founded: by those to `keep` that are here."""
+        """Drop the current quorum, so that a new history can be founded.
+
+        The members in `keep` become joiners if they are connected. All other members are evicted.
+        """
         state = self._state
         self._joiners.update(dict.fromkeys(filter(self._roster.is_connected, keep)))
         for member in state.known_members:
             if member not in keep:
                 state.evict(member)
         state.forget_quorums()
-        state.history, state.ended = "", False
+        state.history = ""
+        state.ended = False
         return [state.persist()]
 
     def _found_if_fit(self, now: float) -> list[Effect]:
@@ -189,7 +207,8 @@ class Founding:
     def _found(self, peers: list[Peer]) -> list[Effect]:
         state = self._state
         members = {peer.member: peer.address for peer in peers}
-        # Of members that continue from checkpoints on disk, the one furthest on gives its state to the others.
+        # If members continue from checkpoints, the one with the most steps gives the others its
+        # state.
         steps = {peer.member: peer.hello.start_step for peer in peers}
         start_step = max(steps.values())
         first = state.new_quorum(members)
@@ -199,26 +218,30 @@ class Founding:
             peer.holds_state = peer.member == founder or not init_sync
         state.history = f"{state.config.history}-{first.id}"
         state.enter(first)
-        state.is_founding, state.ended, state.gives_up = True, False, False
+        state.is_founding = True
+        state.ended = False
+        state.gives_up = False
         state.start_step = start_step
         for member in members:
             del self._joiners[member]
-        self._deadline, self._said = None, ""
-        # the job may begin anew with fewer groups
-        self._expected, self._minimum = 0, state.config.min_replicas
+        self._deadline = None
+        self._said = ""
+        # These are forgotten, because the job may later begin anew with fewer groups.
+        self._expected = 0
+        self._minimum = state.config.min_replicas
         lineage = genesis(state.history, start_step)
         out: list[Effect] = [state.persist()]
+        source = founder if init_sync else None
         for change, links in self._roster.split_by_known(first, None, first.member_ids):
-            out.append(
-                Send(Switch(first.id, change, lineage, founder if init_sync else None), links)
-            )
-        why = (
-            f"history {state.history}, initial state from {founder if init_sync else 'each member'}"
-        )
+            out.append(Send(Switch(first.id, change, lineage, source), links))
+        why = f"history {state.history}, initial state from {source or 'each member'}"
         return [*out, of_quorum(EventKind.JOB_FOUNDED, first, None, step=start_step, evidence=why)]
 
     def _say(self, why: str, now: float) -> list[Effect]:
-        """Tell a newcomer at once, and everybody once a second: telling all about each arrival would be a flood."""
+        """Tell the newest joiner why it waits, and tell all joiners at most once a second.
+
+        To tell all of them about each arrival would be a flood.
+        """
         if why == self._said:
             return []
         self._said = why

@@ -1,13 +1,15 @@
-"""Decides what becomes of state that a process brings along (rules G10 to G12 of docs/protocol.md).
+"""Decides what becomes of the state that a process brings along in its Hello.
 
-A record never beats a living group that knows more. A process with state gives way only if a
-member that lives carries its history on, the job has finished with it, or the operator has given it
-up. Any other that is not in the quorum is a stranger: it keeps its state, trains on if it can, and
-asks again. Nothing is founded meanwhile.
+These are rules G10 to G12 of docs/protocol.md. A record never beats a living group that knows more.
+A process gives up its state only if a living member carries its history on, the job has finished
+with that state, or the operator has given it up. Any other process with state that is not in the
+quorum is a stranger: it keeps its state, trains on if it can, and asks again. No history is founded
+meanwhile.
 
 If the lighthouse serves nobody with state, it takes over the newest quorum of the strangers, once
-every member of that is here or gone for certain. A majority is not enough: a missing member may
-have gone on alone. If it does serve somebody, two states are rivals, and the operator chooses.
+every member of that quorum is here or gone for certain. A majority is not enough, because a missing
+member may have gone on alone. If the lighthouse does serve somebody with state, the two states are
+rivals, and the operator chooses between them.
 """
 
 import msgspec
@@ -22,6 +24,7 @@ from everstep.core.messages import Close, Effect, Hello, Log, Refused, Waiting
 from everstep.core.status.events import EventKind, of_member
 from everstep.core.types import Quorum, QuorumId, RefusalCode
 
+# A verdict is the refusal of a Hello, or None, and the effects that go with it.
 Verdict = tuple[Refused | None, list[Effect]]
 
 
@@ -35,8 +38,10 @@ class Strangers:
         # The operator gave up state of which the lighthouse knew only that somebody may hold it.
         self._is_unheard_state_given_up = False
         self._has_operator_spoken = False
+        # `tidy` last ran in this quorum.
         self._tidied_in: QuorumId | None = None
-        # What was said of the rivals, and who they were. Their steps go on; the text stays.
+        # These are the rivals' groups, and the text about them. The text is kept while the groups
+        # stay the same, though their steps go on.
         self._choice: tuple[object, str] = (None, "")
         self._is_choice_told = False
 
@@ -56,7 +61,9 @@ class Strangers:
         return verdict
 
     def _judge_state(self, hello: Hello, branch: Branch, now: float) -> Verdict:
-        state, name = self._state, hello.report.member.replica_id
+        """Judge the Hello of a process whose state stands on `branch`."""
+        state = self._state
+        name = hello.report.member.replica_id
         is_member = self._is_member(hello, branch)
         if not is_member and self._is_over(hello, branch):
             state.stop_missing(name)
@@ -68,7 +75,7 @@ class Strangers:
         out += self._note_stranger(hello, branch, now)
         newest, why = self._branch_to_take_over(now)
         if newest is not None:
-            # Now it is a member, was left out of that quorum, or is its rival.
+            # The process is judged again: it is now a member, left out, or a rival.
             out += self._take_over(newest, now)
             refusal, more = self._judge_state(hello, branch, now)
             return refusal, out + more
@@ -77,7 +84,8 @@ class Strangers:
 
     def _is_member(self, hello: Hello, branch: Branch) -> bool:
         """Return whether the process is in the current quorum, or has entered a proposed one."""
-        state, member = self._state, hello.report.member
+        state = self._state
+        member = hello.report.member
         served = state.served
         if served is None or not state.issued.continues(branch):
             return False
@@ -104,17 +112,20 @@ class Strangers:
 
     def _is_in_checkpoint(self, hello: Hello, branch: Branch) -> bool:
         """Return whether the next history starts from a checkpoint that has all of these steps."""
-        state, report = self._state, hello.report
+        state = self._state
+        report = hello.report
         if state.current is not None:
             start_step = state.start_step if branch.history != state.history else -1
         else:
             joiners = filter(None, map(self._roster.of, state.joiners))
             start_step = max((peer.hello.start_step for peer in joiners), default=-1)
-        # One that is settled may have made another step since it said this.
+        # A settled process may have made another step since it sent this report.
         return report.step < start_step or (report.step == start_step and report.is_unsettled)
 
     def _give_way(self, hello: Hello) -> Verdict:
-        state, member = self._state, hello.report.member
+        """Refuse a process whose state counts no more. It ends, or joins again without state."""
+        state = self._state
+        member = hello.report.member
         if state.gives_up:
             return Refused(RefusalCode.JOB_ENDED, GIVEN_UP), []
         if state.current is None and (state.ended or not state.joiners):
@@ -131,7 +142,8 @@ class Strangers:
 
         If the lighthouse has decided anything on that record, it is too late: then they are rivals.
         """
-        state, newest = self._state, hello.report.newest
+        state = self._state
+        newest = hello.report.newest
         served = state.served
         if served is None or hello.lighthouse != state.lighthouse:
             return []
@@ -156,14 +168,18 @@ class Strangers:
         return [state.persist(), Log("journal is out of date", {"why": why}), *closing]
 
     def _is_news(self, hello: Hello) -> bool:
-        """Return whether the process has heard of a quorum that neither record nor life knows."""
-        state, newest = self._state, hello.report.newest
+        """Return whether the process names a quorum that the record and earlier Hellos did not."""
+        state = self._state
+        newest = hello.report.newest
         if newest is None or state.has_issued(hello.lighthouse, newest):
             return False
         return hello.lighthouse != state.lighthouse or newest > state.counter
 
     def _hear_of_peers(self, hello: Hello, now: float) -> list[Effect]:
-        """Miss the peers of a process without state whose last quorum the record lacks."""
+        """Wait for the peers of a process without state, if the record lacks its last quorum.
+
+        Those peers may still hold the state of that quorum.
+        """
         state = self._state
         if not self._is_news(hello) or state.gives_up or state.has_holder():
             return []
@@ -172,7 +188,7 @@ class Strangers:
         return [state.persist()] if any(are_new) else []
 
     def _note_ids(self, hello: Hello) -> None:
-        """Make sure that the process takes this lighthouse's next quorum and round for new ones."""
+        """Begin a later epoch if needed, so that the next ids are new to this process."""
         state = self._state
         newest = hello.report.newest or QuorumId(0, 0)
         is_ours = hello.lighthouse == state.lighthouse
@@ -201,16 +217,20 @@ class Strangers:
     # ---- strangers
 
     def _note_stranger(self, hello: Hello, branch: Branch, now: float) -> list[Effect]:
-        state, report = self._state, hello.report
+        """Remember a stranger, and wait for its peers too, since they may hold the same state."""
+        state = self._state
+        report = hello.report
         name = report.member.replica_id
         out: list[Effect] = []
         before = state.strangers.get(name)
         if before is None:
             fields = {"group": name, "step": report.step, "quorum": str(report.quorum_id)}
             out.append(Log("stranger refused", {**fields, "its_lighthouse": hello.lighthouse}))
-        state.strangers[name] = Stranger(hello, branch, now, before.came_at if before else now)
+        came_at = before.came_at if before else now
+        state.strangers[name] = Stranger(hello, branch, heard_at=now, came_at=came_at)
         if state.ended:
-            state.ended, state.history = False, ""
+            state.ended = False
+            state.history = ""
         state.is_clueless = False
         peers = [m.replica_id for m in hello.quorum.member_ids] if hello.quorum else hello.peers
         are_new = [state.miss(group, now, branch) for group in (name, *peers)]
@@ -277,6 +297,10 @@ class Strangers:
         return all(deadline is not None and now >= deadline for deadline in deadlines)
 
     def _is_complete(self, quorum: Quorum, branch: Branch, now: float) -> bool:
+        """Return whether every member of the quorum is here as a stranger, or gone for certain.
+
+        The first member that is neither is noted as missed.
+        """
         state = self._state
         for member in quorum.member_ids:
             stranger = state.strangers.get(member.replica_id)
@@ -288,14 +312,15 @@ class Strangers:
 
     def _take_over(self, branch: Branch, now: float) -> list[Effect]:
         """Go on from the last quorum of this branch. Whoever was served before is judged anew."""
-        state, config = self._state, self._state.config
+        state = self._state
+        config = self._state.config
         quorum = self._quorum_of(branch)
         assert quorum is not None
         hellos = [s.hello for s in state.strangers.values() if branch.continues(s.branch)]
         members = [*quorum.member_ids, *(hello.report.member for hello in hellos)]
         state.raise_incarnations(max(member.incarnation for member in members))
         out: list[Effect] = []
-        # A joiner's incarnation may have been another's in what the record lacks.
+        # Joiners get new incarnations, since the lost part of the record may have used theirs.
         for joiner in state.joiners:
             out += self._changes.tell_evicted(joiner, "the lighthouse takes over a running job")
         out += self._close_links("the lighthouse takes over a running job: say Hello again")
@@ -304,9 +329,8 @@ class Strangers:
         state.take_over(quorum, branch)
         for member in quorum.member_ids:
             is_gone = member.replica_id in state.gone
-            state.expect_back(
-                member, now + (config.gone_return_timeout_s if is_gone else config.return_timeout_s)
-            )
+            timeout_s = config.gone_return_timeout_s if is_gone else config.return_timeout_s
+            state.expect_back(member, now + timeout_s)
         fields = {"quorum": str(quorum.id), "members": len(quorum.members), "epoch": state.epoch}
         return [state.persist(), *out, Log("job taken over", {**fields, "history": state.history})]
 
@@ -348,7 +372,7 @@ class Strangers:
         return self._choice[1]
 
     def _tell_the_choice(self, now: float) -> list[Effect]:
-        """The served members train and wait for nothing, so they are warned."""
+        """Warn the members of the rivals, once. They train on, and would not notice otherwise."""
         choice = self.choice(now)
         if not choice or self._is_choice_told:
             return []
@@ -364,7 +388,10 @@ class Strangers:
         return stranger is None or self._quorum_of(stranger.branch) is not None
 
     def keep(self, group: str, now: float) -> list[Effect]:
-        """The operator chooses the state of this group. Its rivals give way when they ask next."""
+        """Keep this group's state, as the operator has chosen.
+
+        Its rivals give theirs up when they next ask.
+        """
         state = self._state
         if not self.can_keep(group, now):
             return []
@@ -373,7 +400,7 @@ class Strangers:
         assert kept is not None
         for stranger in state.strangers.values():
             if not kept.continues(stranger.branch) and not stranger.branch.continues(kept):
-                # It may enter a quorum that was proposed to it before it asks again.
+                # The rival may enter a quorum that was proposed to it before it asks again.
                 newest = stranger.hello.report.newest or stranger.branch.newest
                 state.close(msgspec.structs.replace(stranger.branch, newest=newest))
         out: list[Effect] = [Log("state chosen", {"group": group, "history": kept.history})]
@@ -385,10 +412,11 @@ class Strangers:
         return out + self._take_over(kept, now)
 
     def give_all_up(self) -> None:
-        """The operator starts a new history: no state that exists now counts any more."""
+        """Let no state that exists now count any more, since the operator starts a new history."""
         state = self._state
         self._has_operator_spoken = True
-        self._is_unheard_state_given_up |= state.is_clueless or bool(state.missed)
+        if state.is_clueless or state.missed:
+            self._is_unheard_state_given_up = True
         branches = [state.issued, *(missed.branch for missed in state.missed.values())]
         branches += [stranger.branch for stranger in state.strangers.values()]
         for branch in dict.fromkeys(filter(None, branches)):
@@ -400,7 +428,8 @@ class Strangers:
 
 def _branch_of(hello: Hello) -> Branch | None:
     """Return where the state of this process stands; None if it has none."""
-    lineage, quorum_id = hello.report.lineage, hello.report.quorum_id
+    lineage = hello.report.lineage
+    quorum_id = hello.report.quorum_id
     if lineage is None or quorum_id is None:
         return None
     return Branch(hello.lighthouse, lineage.history, quorum_id, hello.gaps).up_to(quorum_id)
