@@ -1,16 +1,21 @@
-"""What nodes' agents report about members' processes, and what the lighthouse asks of the agents.
+"""Handles what agents report about members' processes, and what the lighthouse asks of agents.
 
-An agent starts the workers of its node. Its report that a worker has ended is certain, and opens a round at once.
+An agent starts the workers of its node. Its report that a worker has ended is certain, and opens a
+round at once.
 
-When a member is silent on an open link, the lighthouse asks its agent whether the process lives. A process that runs is
-not dead, however long it is silent: a C call may hold the GIL. Whether it is stuck is for the ProgressJudge to say. A
-stopped process is suspected at once. If the agent does not answer either, the member is judged as if it had no agent.
-When the others go on without a member for such a reason, its agent kills it.
+When a member is silent on an open link, the lighthouse asks its agent whether the process lives,
+and the agent vouches for it. A process that runs is not dead, however long it is silent, because a
+C call may hold the GIL. Whether it is stuck is for the ProgressJudge to say. A stopped process is
+suspected at once. If the agent does not answer either, the member is judged as if it had no agent.
+When the others go on without a member for such a reason, its agent kills it, which is called
+fencing.
 
-A worker's name identifies one start of one process. A member's Hello names the workers of all its ranks. Reports about
-workers that no member has named are ignored, except that they have ended: the Hello may still be on its way.
+A worker's name identifies one start of one process. A member's Hello names the workers of all its
+ranks. Reports about workers that no member has named are ignored. Only their end is remembered,
+because the Hello may still be on its way.
 
-After each failure every agent gets one line for its log: what happened to the failed group, and how the others went on.
+After each failure every agent gets one line for its log. It says what happened to the failed group,
+and how the others went on.
 """
 
 import collections
@@ -44,24 +49,30 @@ from everstep.core.rendezvous.node_messages import (
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import MemberId, Newest
 
-WORKERS_MAX = 1024  # of one agent
+# One agent runs at most so many workers.
+WORKERS_MAX = 1024
 NAME_CHARS_MAX = 200
-KEPT_MAX = 10_000  # workers that have ended, and that are to end
+# The lighthouse remembers so many workers that have ended, and as many that are to be killed.
+KEPT_MAX = 10_000
 DETAIL_CHARS_MAX = 200
-LATE_S = 600.0  # in which whatever starts a dead group again, without an agent, has done so
+# If a dead group has no agent, whatever starts it again is expected to do so within this time.
+LATE_S = 600.0
+# These are the states of a process, as /proc writes them.
 ALIVE = ("R", "S", "D")
-STOPPED = ("T",)  # by a signal; not t, by a debugger: that is no answer
+# T means stopped by a signal. The state t, stopped by a debugger, counts as no answer.
+STOPPED = ("T",)
 GONE = ("", "Z", "X", "x")
 TEXT_CHARS_MAX = 1000
 LAST_WORDS_CHARS_MAX = 4000
 NOBODY_LEFT = "no other group is left, so the job goes on from its newest checkpoint"
-UNTOLD_MAX = 100  # failures that wait for a decision
-# they go by themselves, or come back
+# At most so many reports of failures wait for the decision of a round.
+UNTOLD_MAX = 100
+# Members that are left out for these causes are not killed. They end by themselves, or come back.
 NOT_FENCED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)
 
 
 def worker_name(token: str, pid: int) -> str:
-    """A worker's name on the links.
+    """Return the name that a worker has on the links.
 
     A child that inherits the token has another pid, and so is not taken for the worker.
     """
@@ -69,37 +80,43 @@ def worker_name(token: str, pid: int) -> str:
 
 
 class WorkerBook:
-    """Which agent runs which worker of a job, which workers have ended, and which must be killed. Bounded.
+    """Records which agent runs which worker, which workers have ended, and which must be killed.
 
-    The Agents writes it. Admission reads it when a member says Hello.
+    Its size is bounded. `Agents` writes it, and `Admission` reads it when a member says Hello.
     """
 
     def __init__(self) -> None:
-        self.agent_of: dict[str, int] = {}  # the link of the agent that runs this worker
-        self.workers_of: dict[int, tuple[str, ...]] = {}  # by the link of their agent
+        # For each worker, this is the link of the agent that runs it.
+        self.agent_of: dict[str, int] = {}
+        # For each agent's link, these are the workers that it runs.
+        self.workers_of: dict[int, tuple[str, ...]] = {}
         self._ended: dict[str, str] = Newest(KEPT_MAX)
-        # With the history that went on without each.
+        # These workers must be killed. The value is the history that went on without the worker.
         self._condemned: dict[str, str] = Newest(KEPT_MAX)
+        # These groups finished the job, while the agents on these links were connected.
         self._finishers: frozenset[str] = frozenset()
         self._finished_under: frozenset[int] = frozenset()
-        self.left_out: dict[str, None] = Newest(KEPT_MAX)  # groups that the others went on without
-        # those of them that the job has ended without, and which process was told
+        # The others went on without these groups.
+        self.left_out: dict[str, None] = Newest(KEPT_MAX)
+        # The job finished without these groups. The value is the nonce of the process that was told
+        # so, or "" if none has asked yet.
         self._missing: dict[str, str] = {}
         self._missing_until = 0.0
 
     def runs(self, link: int, workers: tuple[str, ...]) -> None:
-        """The agent on this link runs exactly these workers."""
+        """Note that the agent on this link runs exactly these workers."""
         self.agent_gone(link)
         self.workers_of[link] = workers
         self.agent_of.update(dict.fromkeys(workers, link))
 
     def agent_gone(self, link: int) -> None:
         for worker in self.workers_of.pop(link, ()):
-            if self.agent_of.get(worker) == link:  # else it is back on another one
+            # The agent may be back on another link already, and then that entry stays.
+            if self.agent_of.get(worker) == link:
                 del self.agent_of[worker]
 
     def job_ended(self, finishers: Iterable[str], now: float) -> None:
-        """`finishers`: the groups whose scripts reached the end of the training."""
+        """Note the job's end. `finishers` are the groups whose scripts finished the training."""
         self._finishers = frozenset(finishers)
         missing = self.left_out if self._finishers else {}
         self._missing = {group: "" for group in missing if group not in self._finishers}
@@ -108,14 +125,16 @@ class WorkerBook:
         self._finished_under = frozenset(self.workers_of) if self._finishers else frozenset()
 
     def is_too_late(self, group: str, nonce: str, workers: Sequence[str], now: float) -> bool:
-        """The group died before the end, and the others finished the job. Now the same run starts it again.
+        """Return whether the same run starts this group again after the others finished the job.
 
-        Without an agent nobody knows whether a process belongs to that run. It is taken for that, once. A group that
-        finished may start again: its script trains twice, or failed when it saved the model.
+        Without an agent, nobody knows whether a process belongs to that run. The first process of a
+        group that was missing at the end is taken to belong to it. A group that has finished may
+        start again: its script trains twice, or it failed when it saved the model.
         """
         if not any(workers):
             if self._missing.get(group) == "":
-                # it may ask again, where its link broke before it had the answer
+                # The nonce is kept, since the process asks again if its link broke before the
+                # answer.
                 self._missing[group] = nonce
             return self._missing.get(group) == nonce and now < self._missing_until
         is_of_that_run = any(
@@ -124,7 +143,7 @@ class WorkerBook:
         return is_of_that_run and group not in self._finishers
 
     def ended(self, worker: str, detail: str) -> bool:
-        """The worker has ended. Returns False if that was known."""
+        """Note that the worker has ended. Returns False if that was known."""
         self._condemned.pop(worker, None)
         self.agent_of.pop(worker, None)
         if worker in self._ended or not worker:
@@ -133,25 +152,28 @@ class WorkerBook:
         return True
 
     def why_ended(self, workers: Sequence[str]) -> str:
-        """Why the first of these processes ended; "" while all of them live."""
+        """Return why the first of these processes ended, or "" while all of them live."""
         for rank, worker in enumerate(workers):
             if worker in self._ended:
-                return (
-                    self._ended[worker]
-                    if len(workers) == 1
-                    else f"rank {rank}: {self._ended[worker]}"
-                )
+                why = self._ended[worker]
+                return why if len(workers) == 1 else f"rank {rank}: {why}"
         return ""
 
     def condemn(self, workers: Iterable[str], history: str) -> list[str]:
-        """Have these workers killed. Returns those that still live. An absent agent is told when it is back."""
+        """Mark these workers to be killed, and return those that still live.
+
+        An agent that is absent is told when it is back.
+        """
         living = [worker for worker in workers if worker not in self._ended]
         for worker in living:
             self._condemned[worker] = history
         return living
 
     def came(self, workers: Iterable[str]) -> None:
-        """These workers said Hello. A member that was left out knows it by now and starts over by itself."""
+        """Spare these workers, because they have said Hello.
+
+        A member that was left out knows that by now, and starts over by itself.
+        """
         for worker in workers:
             self._condemned.pop(worker, None)
 
@@ -161,9 +183,9 @@ class WorkerBook:
 
 
 class Agents:
-    """Handles the reports of agents.
+    """Handles the reports of agents, and changes the shared JobState.
 
-    Changes the shared JobState. `judge` gets the heartbeat that a silent member would probably send.
+    When a silent member is found to live, `judge` gets the heartbeat that it would probably send.
     """
 
     def __init__(
@@ -180,13 +202,14 @@ class Agents:
         self._changes = changes
         self._book = book
         self._judge = judge
+        # These failures were reported, and have not been passed on to all agents yet.
         self._untold: collections.deque[WorkersFailed] = collections.deque(maxlen=UNTOLD_MAX)
         self._told = 0
-        # how, without this group; whose agent has this link
+        # For each failed group, this says how the others went on, and which link its agent has.
         self._went_on: dict[str, tuple[str, int | None]] = {}
 
     def link_closed(self, closed: int) -> None:
-        """An agent's link, or a member's."""
+        """Forget the agent on this link, if it was an agent's and not a member's."""
         self._book.agent_gone(closed)
         for group in [group for group, (_, link) in self._went_on.items() if link == closed]:
             self._say_gone(group)
@@ -208,22 +231,19 @@ class Agents:
             case Vouched(worker, process_state):
                 return self._vouched(worker, process_state, now)
 
-    # ---- it has ended
+    # ---- a worker has ended
 
     def _worker_ended(self, report: WorkerEnded, now: float) -> list[Effect]:
         if not self._book.ended(report.worker, report.detail[:DETAIL_CHARS_MAX]):
-            return []  # said before
+            # The end of this worker was reported before.
+            return []
         peer = self._roster.running_as(report.worker)
         fields: dict[str, object] = {
             "worker": report.worker,
             "cause": self._book.why_ended([report.worker]),
+            "member": str(peer.member) if peer is not None else "none",
         }
-        out: list[Effect] = [
-            Log(
-                "worker ended",
-                fields | {"member": str(peer.member) if peer is not None else "none"},
-            )
-        ]
+        out: list[Effect] = [Log("worker ended", fields)]
         for name, stranger in list(self._state.strangers.items()):
             if report.worker in stranger.hello.workers:
                 self._state.note_gone(name)
@@ -233,15 +253,17 @@ class Agents:
             return out
         if not report.is_clean or peer.link is None:
             return out + self.end(peer, self._book.why_ended(peer.hello.workers), now)
-        if len(peer.hello.workers) == 1:  # else the leader of the group says Goodbye
-            # Time for its Goodbye: its link ends when all that it said has come, unless a forked child keeps it open.
+        # In a group of several ranks, the leader still says Goodbye after one rank's clean end.
+        if len(peer.hello.workers) == 1:
+            # Its Goodbye may still be on the way. The link closes once all has arrived, but a
+            # forked child may keep it open, so the wait has a limit.
             self._detector.ends(
                 peer.member, "it ended without a Goodbye", now + self._state.config.leave_grace_s
             )
         return out
 
     def _unheard_member_ended(self, worker: str, now: float) -> list[Effect]:
-        """The record may name the worker, though its member never said Hello to this lighthouse."""
+        """Suspect the worker's member, if the journal names it and it has not said Hello yet."""
         state = self._state
         for member in state.may_return_until:
             if member in state.known_members and worker in state.workers_of(member):
@@ -252,17 +274,19 @@ class Agents:
         return []
 
     def end(self, peer: Peer, why: str, now: float) -> list[Effect]:
-        """A process of this member has ended, or its script has failed: the whole member has failed."""
+        """Treat the whole member as failed, since one of its processes or its script has."""
         member = peer.member
         out: list[Effect] = []
-        if peer.link is not None:  # a forked child may keep it open
+        # The link is closed from this side, because a forked child may keep it open.
+        if peer.link is not None:
             out.append(Close(peer.link, f"the process has ended: {why}"))
             self._roster.disconnect(peer.link)
         self._detector.forget(member)
         if member not in self._state.known_members:
             self._joiners.pop(member, None)
             self._roster.forget(member)
-        elif member in self._state.departed:  # it had left, and connected once more
+        elif member in self._state.departed:
+            # The member had said Goodbye, and then connected once more.
             self._detector.ends(member, why, now + self._state.config.leave_grace_s)
         else:
             out += self._changes.suspect(member, Cause.PROCESS_EXITED, why, now)
@@ -270,18 +294,19 @@ class Agents:
         return out
 
     def has_ended(self, member: MemberId) -> Peer | None:
-        """Returns the member's peer if one of its processes is known to have ended."""
+        """Return the member's peer if one of its processes is known to have ended."""
         peer = self._roster.of(member)
-        return (
-            peer
-            if peer is not None and not peer.leaving and self._book.why_ended(peer.hello.workers)
-            else None
-        )
+        if peer is None or peer.leaving:
+            return None
+        return peer if self._book.why_ended(peer.hello.workers) else None
 
-    # ---- it is silent
+    # ---- a member is silent
 
     def ask_about(self, member: MemberId) -> list[Effect]:
-        """Ask the agents of all its processes whether these live. If one agent is not connected, ask none."""
+        """Ask the agents of all the member's processes whether these live.
+
+        If one of those agents is not connected, none is asked.
+        """
         peer = self._roster.of(member)
         if peer is None or peer.link is None or not peer.hello.workers:
             return []
@@ -295,11 +320,13 @@ class Agents:
         ]
 
     def _vouched(self, worker: str, process_state: str, now: float) -> list[Effect]:
+        """Act on an agent's answer about the process of a silent member."""
         peer = self._roster.running_as(worker)
         if peer is None or peer.link is None or worker not in peer.unvouched:
             return []
         if not self._detector.is_doubted(peer.member):
-            return []  # it has been heard of meanwhile, or it is too late
+            # The member has been heard meanwhile, or the answer comes too late.
+            return []
         if process_state in ALIVE:
             del peer.unvouched[worker]
             return self._all_live(peer, now) if not peer.unvouched else []
@@ -312,30 +339,31 @@ class Agents:
         return []
 
     def _all_live(self, peer: Peer, now: float) -> list[Effect]:
-        """The member is silent but alive. Assume that it still does what its last heartbeat said."""
+        """Judge a silent member that lives, as if it still did what its last heartbeat said."""
         self._detector.heard(peer.member, now)
         beat = peer.heartbeat
         silent_s = now - peer.heard_at
-        is_known = beat.activity in OF_THE_SCRIPT
-        activity, before_s = (
-            (beat.activity, beat.activity_s) if is_known else (Activity.COMPUTING, 0.0)
-        )
-        goes_on = msgspec.structs.replace(beat, activity=activity, activity_s=before_s + silent_s)
-        return self._judge(peer, goes_on, now)
+        if beat.activity in OF_THE_SCRIPT:
+            assumed = msgspec.structs.replace(beat, activity_s=beat.activity_s + silent_s)
+        else:
+            assumed = msgspec.structs.replace(
+                beat, activity=Activity.COMPUTING, activity_s=silent_s
+            )
+        return self._judge(peer, assumed, now)
 
-    # ---- it was left out
+    # ---- a member was left out
 
     def fence_left_out(self) -> list[Effect]:
-        """Have agents kill the members that the last Grant left out, except those that have restarted already."""
+        """Have agents kill the members that the last Grant left out, unless they have restarted."""
         out: list[Effect] = []
         for member, cause in self._state.left_out.items():
             self._book.left_out[member.replica_id] = None
             peer = self._roster.of(member)
             if cause not in NOT_FENCED:
                 theirs = [
-                    w
-                    for w in self._state.workers_of(member)
-                    if w and self._roster.running_as(w) is peer
+                    worker
+                    for worker in self._state.workers_of(member)
+                    if worker and self._roster.running_as(worker) is peer
                 ]
                 if peer is None:
                     # It has not said what it holds, and that may be more than the record knows. It
@@ -348,7 +376,11 @@ class Agents:
         return out
 
     def _fence_late(self, workers: Iterable[str]) -> list[Effect]:
-        """An agent is back. If those that went on have died since, its workers' state counts."""
+        """Have an agent that is back kill the workers that the job has gone on without.
+
+        They are spared if the members that went on have died since, because their state then
+        counts.
+        """
         state = self._state
         condemned = self._book.to_fence(workers, state.history)
         return self._fence(condemned) if condemned and (state.ended or state.has_holder()) else []
@@ -364,17 +396,20 @@ class Agents:
                 ]
         return out
 
-    # ---- one line an incident
+    # ---- one line for each incident
 
     def _note_how_others_went_on(self, member: MemberId) -> None:
-        """Keep it until the group's agent reports the failure. If the whole node died, report that instead."""
-        workers, group = [*filter(None, self._state.workers_of(member))], member.replica_id
-        link = next(
-            (link for link in map(self._book.agent_of.get, workers) if link is not None), None
-        )
+        """Keep how the others went on until the group's agent reports the failure.
+
+        If the whole node has died, no agent will report it, so the report is made here.
+        """
+        group = member.replica_id
+        workers = [worker for worker in self._state.workers_of(member) if worker]
+        agent_of = self._book.agent_of
+        link = next((agent_of[worker] for worker in workers if worker in agent_of), None)
         if workers:
             self._went_on[group] = self._state.went_on, link
-        # else it may have ended, and started again, unheard
+        # A member that never said Hello to this lighthouse may have ended and restarted unheard.
         was_here = self._roster.of(member) is not None
         if workers and was_here and link is None and not self._book.why_ended(workers):
             self._say_gone(group)
@@ -386,41 +421,45 @@ class Agents:
         )
 
     def came(self, group: str) -> None:
-        """A new process of this group said Hello. If its agent disconnects now, the group is not lost."""
+        """Note that a new process of this group said Hello.
+
+        If its agent disconnects now, the group is not lost.
+        """
         if group in self._went_on:
-            self._went_on[group] = self._went_on[group][0], None
+            went_on, _ = self._went_on[group]
+            self._went_on[group] = (went_on, None)
 
     def _is_awaited(self, failed: WorkersFailed) -> bool:
-        """It failed while no lighthouse led. This one still waits for its return, and then opens the round."""
-        current, away = self._state.current, self._state.may_return_until
+        """Return whether the group failed while no lighthouse led, and this one still waits for it.
+
+        The round opens only when that wait is over.
+        """
+        current = self._state.current
+        away = self._state.may_return_until
         return current is not None and any(
             m.replica_id == failed.group and current.is_member(m) for m in away
         )
 
     def tell_failures(self) -> list[Effect]:
-        """Tell every agent, once it is decided how the others go on, or that they cannot."""
+        """Tell every agent of each failure, once it is known whether the others go on or wait."""
         round_ = self._state.round
         if not self._untold or (round_ is not None and not round_.reported_why):
             return []
         if round_ is None and any(map(self._is_awaited, self._untold)):
             return []
         out: list[Effect] = []
-        steps = (
-            (max(it.heartbeat.step, it.hello.report.step), it.hello.start_step)
-            for it in self._roster.peers()
-        )
-        has_begun = any(step > start_step for step, start_step in steps)
+        has_begun = any(map(_has_stepped, self._roster.peers()))
         here = {peer.member.replica_id for peer in self._roster.peers() if peer.link is not None}
         is_anybody_left = bool(here - {failed.group for failed in self._untold})
         for failed in self._untold:
-            went_on, _ = self._went_on.pop(failed.group, ("", None))
-            went_on = went_on if is_anybody_left else NOBODY_LEFT if has_begun else ""
-            do_wait = round_ is not None and not here <= {failed.group}
-            others = (
-                f"others wait: {round_.reported_why}" if round_ is not None and do_wait else went_on
-            )
+            others, _ = self._went_on.pop(failed.group, ("", None))
+            if round_ is not None and here - {failed.group}:
+                others = f"others wait: {round_.reported_why}"
+            elif not is_anybody_left:
+                others = NOBODY_LEFT if has_begun else ""
             text = "; ".join(filter(None, (failed.what, others, failed.then)))
             self._told += 1
+            # A failure that would repeat itself ends the whole job only before its first step.
             ends_with = 0 if has_begun else failed.ends_with
             incident = Incident(text, ends_with, self._told, has_begun and is_anybody_left)
             out.append(SendToNodes(incident, tuple(self._book.workers_of)))
@@ -429,8 +468,13 @@ class Agents:
         return out
 
 
+def _has_stepped(peer: Peer) -> bool:
+    """Return whether the process is past the step that it started from."""
+    return max(peer.heartbeat.step, peer.hello.report.step) > peer.hello.start_step
+
+
 def _event_of(failed: WorkersFailed) -> Publish:
-    """The report as an event. Long texts are cut, whatever the node has sent."""
+    """Return the agent's report as an event. Long texts are cut, whatever the node has sent."""
     event = JobEvent(
         kind=EventKind.GROUP_FAILED,
         replica_id=failed.group[:NAME_CHARS_MAX],
