@@ -65,7 +65,8 @@ class EditedSettings:
             more = f" and {len(unused) - NAMED_MAX} more" if len(unused) > NAMED_MAX else ""
             log.warning(
                 "these settings of the script are not used, because those of %s count: %s%s. To "
-                "change one, set it after manager.start_step() (`everstep help resume`)",
+                "change one, set it after manager.start_step(); if the script does so, all is well "
+                "(`everstep help resume`)",
                 "the checkpoint" if is_from_checkpoint else "the running job",
                 ", ".join(unused[:NAMED_MAX]),
                 more,

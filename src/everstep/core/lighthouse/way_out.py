@@ -66,14 +66,16 @@ def waiting(state: JobState, now: float) -> str:
         )
     return (
         f"groups {_listed(names)} may hold the job's state, and have been missed since {since}. "
-        f"Bring them back, or start them again. For each that is gone for good: "
+        "Bring their processes back if they may live: starting a group again gives up what it "
+        "holds. For each that is gone for good: "
         f"`{_command(config, 'drain', names[0])}`. {how_to_begin_anew(config)}"
     )
 
 
 def how_to_give_up(config: JobConfig, group: str) -> str:
     return (
-        f"Bring it back, or start it again. If it is gone for good, "
+        "Bring its process back if it may live: starting the group again gives up what it holds. "
+        "If it is gone for good, "
         f"`{_command(config, 'drain', group)}` gives it up. {how_to_begin_anew(config)}"
     )
 
@@ -81,7 +83,7 @@ def how_to_give_up(config: JobConfig, group: str) -> str:
 def how_to_begin_anew(config: JobConfig) -> str:
     return (
         f"`{_command(config, 'new-history')}` gives up all that the groups have in memory, and the "
-        "job goes on from its newest checkpoint"
+        "job goes on from its newest checkpoint, or from step 0 without one"
     )
 
 
