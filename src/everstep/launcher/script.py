@@ -1,11 +1,19 @@
-"""Inside a worker: takes its place under the agent, then becomes the user's script, module or program.
+"""The code that runs first in a worker process, and then turns into the user's script.
 
-From then on it behaves as `python script.py` does: its own `__main__`, argv, path, traceback, exit status.
+starter.py starts an interpreter that calls `main`. The interpreter waits until the agent tells it
+what to run: a script, a module or any program. From then on it behaves as `python script.py` does,
+with the same `__main__`, argv, path, tracebacks and exit status.
 
-On the channel to the agent, a SOCK_SEQPACKET: `READY` once the place is taken and what was asked for is imported; back
-comes `GO` with four descriptors, the file that says what to run, and the three standard streams (an end instead: leave,
-nobody knows of this process); then `GOING`, and why a program could not be run, or, when a script first imports torch,
-`IMPORTED` with the names of the variables that it has changed until then.
+The agent and this process talk over a SOCK_SEQPACKET socket, the channel:
+
+    READY     to the agent    This process has imported the modules that it was asked to preload.
+    GO        from the agent  It carries four descriptors: a file that says what to run, and the
+                              three standard streams. If the channel closes instead, this process
+                              exits, since nobody knows of it.
+    GOING     to the agent    The script is about to begin.
+    IMPORTED  to the agent    The script imports torch. The message names the environment
+                              variables that the script has changed until then.
+    PROBLEM   to the agent    The script or program could not be run. The message says why.
 """
 
 import builtins
@@ -29,28 +37,49 @@ from everstep.monitor.agent_notes import was_shown_before
 from everstep.monitor.error_file import write_error
 from everstep.monitor.page import show_stacks_on_request
 
-READY, GO, GOING, IMPORTED, PROBLEM = b"S", b"G", b"R", b"T", b"E"
+READY = b"S"
+GO = b"G"
+GOING = b"R"
+IMPORTED = b"T"
+PROBLEM = b"E"
+GO_DESCRIPTORS = 4
 MESSAGE_BYTES_MAX = 65536
 PROBLEM_BYTES_MAX = 4096
-MODULE, COMMAND = "module", "command"  # RunAs by value: importing it takes 0.1 s
-NOT_RUN = 126  # exit code of a worker that never came to its script; the agent has read why
+
+# These are values of `settings.RunAs`. Importing that module would cost each worker 0.1 s.
+MODULE = "module"
+COMMAND = "command"
+
+# A worker exits with this code if it never reached its script. The channel tells the agent why.
+NOT_RUN = 126
+
 PR_SET_PDEATHSIG = 1
+# These are the places of `arg_start` and `arg_end` among the fields that follow the name in
+# /proc/self/stat. proc(5) numbers them 48 and 49.
+ARG_START_FIELD = 45
+ARG_END_FIELD = 46
 
 _prctl = ctypes.CDLL(None, use_errno=True).prctl
-# Who a forked child compares its parent with, and whether the thread that forked is this process's main one.
-_me: tuple[int, int] = (0, 0)
+
+# The ids of this process and of its main thread. A forked child inherits them, and so learns who
+# its parent is, and whether the parent's main thread has forked it.
+_own_ids: tuple[int, int] = (0, 0)
 
 
 def main() -> None:
-    """`-c` CHANNEL AGENT_PID SEARCH_PATH MODULES PADDING: the first is a descriptor."""
+    """Wait for the agent's GO, and run what it names.
+
+    The arguments are CHANNEL_FD AGENT_PID SEARCH_PATH MODULES PADDING. The padding only makes room
+    for the title that `ps` shows.
+    """
     channel_fd, agent_pid, search_path, modules, _ = sys.argv[1:]
     os.set_inheritable(int(channel_fd), False)
     channel = socket.socket(fileno=int(channel_fd))
     try:
-        take_place(int(agent_pid))
-        _import(modules, search_path)
+        tie_to_agent(int(agent_pid))
+        _preload(modules, search_path)
         channel.send(READY)
-        word, fds, _, _ = socket.recv_fds(channel, len(GO), 4)
+        word, fds, _, _ = socket.recv_fds(channel, len(GO), GO_DESCRIPTORS)
         if not word:
             os._exit(NOT_RUN)
         run_as, target, args = _take_work(fds)
@@ -60,23 +89,45 @@ def main() -> None:
     run(channel, run_as, target, args)
 
 
-def take_place(agent_pid: int) -> None:
-    """Die with the agent, and so do this process's forks with it. Main thread. Raises OSError."""
+def tie_to_agent(agent_pid: int) -> None:
+    """Make this process die with the agent, and make its forked children die with this process.
+
+    Call it on the main thread. Raises OSError.
+    """
+    global _own_ids
     die_with_parent(agent_pid)
-    global _me
-    _me = os.getpid(), threading.get_ident()
-    os.register_at_fork(after_in_child=_renew)
+    _own_ids = (os.getpid(), threading.get_ident())
+    os.register_at_fork(after_in_child=_tie_child_to_parent)
+
+
+def _tie_child_to_parent() -> None:
+    """Make a child that was just forked die with its parent, if the main thread has forked it."""
+    global _own_ids
+    parent_pid, parent_main_thread = _own_ids
+    forking_thread = threading.get_ident()
+    _own_ids = (os.getpid(), forking_thread)
+    # The signal comes when the forking thread ends. Any thread but the main one may end while the
+    # parent lives on.
+    if forking_thread == parent_main_thread:
+        with contextlib.suppress(OSError):
+            die_with_parent(parent_pid)
 
 
 def die_with_parent(pid: int) -> None:
-    """Have SIGKILL sent to this process when the parent's *thread* ends that started it; `pid` is that parent."""
+    """Have the kernel kill this process when the thread that started it ends.
+
+    `pid` is the process that this thread belongs to.
+    """
     if _prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
-    if os.getppid() not in (pid, 0):  # 0: it is outside of this process's pid namespace
-        os.kill(os.getpid(), signal.SIGKILL)  # it ended before the line above
+    # The parent may have ended before that call. A parent outside of this process's pid namespace
+    # has the id 0.
+    if os.getppid() not in (pid, 0):
+        os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _import(modules: str, search_path: str) -> None:
+def _preload(modules: str, search_path: str) -> None:
+    """Import the modules of a standby, whose names are separated by commas. Raises ImportError."""
     if not modules:
         return
     set_first_path(search_path)
@@ -84,15 +135,20 @@ def _import(modules: str, search_path: str) -> None:
     try:
         for module in modules.split(","):
             importlib.import_module(module)
-    except BaseException as error:  # process boundary: the agent says so
+    except BaseException as error:
+        # A module may raise anything. The agent gets the text, and logs it.
         raise ImportError(f"importing {module} failed: {type(error).__name__}: {error}") from error
+    # `run` will put the script's own folder in its place.
     if search_path in sys.path:
-        sys.path.remove(search_path)  # the script's own folder takes its place
+        sys.path.remove(search_path)
     set_title(["everstep-standby"])
 
 
 def _take_work(fds: list[int]) -> tuple[str, str, list[str]]:
-    """Its environment, folder and streams are this process's from now on; back come what to run, how, and arguments."""
+    """Adopt the environment, the working folder and the streams that came with GO.
+
+    Returns how to run the target, the target, and its arguments.
+    """
     with open(fds[0], "rb") as file:
         file.seek(0)
         work = json.load(file)
@@ -106,28 +162,38 @@ def _take_work(fds: list[int]) -> tuple[str, str, list[str]]:
 
 
 def tell_problem(channel: socket.socket, text: str) -> None:
-    with contextlib.suppress(OSError):  # nobody listens any more: so be it
+    """Tell the agent why the script could not be run, if the agent still listens."""
+    with contextlib.suppress(OSError):
         channel.send(PROBLEM + text.encode(errors="replace")[:PROBLEM_BYTES_MAX])
 
 
 class _AwaitTorch:
-    """The first of sys.meta_path, until the script imports torch. It finds nothing."""
+    """An import hook that tells the agent when the script imports torch.
+
+    It stands first in `sys.meta_path` until then, and never finds a module itself.
+    """
 
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
         self._pid = os.getpid()
-        self._before = dict(os.environ)
+        self._variables_at_start = dict(os.environ)
 
     def find_spec(self, name: str, *_: object) -> importlib.machinery.ModuleSpec | None:
-        if name.startswith("torch."):  # from within torch: others only ask whether there is one
+        # Libraries look for "torch" just to see whether it is installed. A submodule is looked for
+        # only when torch is really imported.
+        if name.startswith("torch."):
             sys.meta_path.remove(self)
-            if os.getpid() == self._pid:  # not in a child: it may have other variables
-                before, now = self._before, os.environ
-                _say_imported(
-                    self._channel, [n for n in {*before, *now} if before.get(n) != now.get(n)]
-                )
+            # A forked child says nothing, since its variables may differ from the worker's.
+            if os.getpid() == self._pid:
+                _say_imported(self._channel, self._changed_variables())
             self._channel.close()
         return None
+
+    def _changed_variables(self) -> list[str]:
+        names = {*self._variables_at_start, *os.environ}
+        return [
+            name for name in names if self._variables_at_start.get(name) != os.environ.get(name)
+        ]
 
 
 def _say_imported(channel: socket.socket, changed: list[str]) -> None:
@@ -136,82 +202,104 @@ def _say_imported(channel: socket.socket, changed: list[str]) -> None:
 
 
 def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> None:
-    """Become it. To be called with as little as can be on the stack; what it raises is for the interpreter itself.
+    """Turn this process into the script, the module or the program.
 
-    The caller unwinds and lets the interpreter finish: threads are joined, atexit runs, SystemExit sets the code.
+    The caller should have as few frames as possible on the stack, and must catch nothing. The
+    interpreter then finishes as usual: it joins threads, runs atexit, and takes the exit code from
+    SystemExit.
     """
-    set_title([sys.executable, "-u", *(["-m"] if run_as == MODULE else []), target, *args])
-    if run_as != COMMAND:  # an exec would turn the signal into death
+    flags = ["-u", "-m"] if run_as == MODULE else ["-u"]
+    set_title([sys.executable, *flags, target, *args])
+    # A program gets no handlers, since they do not survive an exec. The signal that asks for the
+    # stacks would kill it.
+    if run_as != COMMAND:
         show_stacks_on_request()
-        faulthandler.enable(file=2)  # a crash in C shows the lines of Python that led there
+        # With this, a crash in C shows the lines of Python that led there.
+        faulthandler.enable(file=2)
     with contextlib.suppress(OSError):
         channel.send(GOING)
     if run_as == COMMAND:
         _exec(channel, [target, *args])
-    # others write there, too
-    if os.environ.get("LOCAL_WORLD_SIZE", "1") != "1" or "REPLICA_GROUP_ID" in os.environ:
-        # `-u` would write a line and its end one after the other
-        for stream in (sys.stdout, sys.stderr):
-            if isinstance(stream, io.TextIOWrapper):
-                stream.reconfigure(line_buffering=True, write_through=False)
-    if "torch" in sys.modules:  # an earlier start of this script has allowed for it
-        _say_imported(channel, [])
-        channel.close()
-    else:
-        sys.meta_path.insert(0, _AwaitTorch(channel))
-    old_main, sys.modules["__main__"] = sys.modules["__main__"], types.ModuleType("__main__")
+    _write_whole_lines_if_shared()
+    _report_import_of_torch(channel)
+
+    # The frames below this one run in the old `__main__`, so it must live until the script ends.
+    old_main = sys.modules["__main__"]
+    sys.modules["__main__"] = types.ModuleType("__main__")
     namespace = vars(sys.modules["__main__"])
     namespace["__builtins__"] = builtins
     if sys.version_info < (3, 14):
         namespace["__annotations__"] = {}
+
+    # The interpreter itself calls this function for `-m`. The public `run_module` would take the
+    # namespace away when the module ends. The type stubs do not have the private name.
+    run_module_as_main = getattr(runpy, "_run_module_as_main")  # noqa: B009
     code = None
-    # What the interpreter itself calls for `-m`; the public run_module takes the namespace away at its end.
-    run_module_as_main = getattr(runpy, "_run_module_as_main")  # noqa: B009  # not in the stubs
+    module = "__main__"
     try:
         if run_as == MODULE:
             sys.argv = ["-m", *args]
             set_first_path(os.getcwd())
-            as_module = target
+            module = target
         else:
             sys.argv = [target, *args]
-            as_module = "" if _set_path_of_script(target) else "__main__"
-            code = _load(target, namespace) if not as_module else None
+            if _is_folder_or_archive(target):
+                # `__main__` is found there, so the interpreter adds it even with -P.
+                sys.path.insert(0, os.path.abspath(target))
+            else:
+                set_first_path(os.path.dirname(os.path.realpath(target)))
+                code = _load(target, namespace)
     except BaseException as error:
         write_error(error, None)
-        _show_without(error, None)
+        _show_with_traceback(error, None)
         raise
-    # These two are called from here, so that their frames are the first below this one, which no traceback shows.
+
+    # Both calls must stay in this function. The script's frames then follow this one directly, and
+    # its traceback is the whole one without the first frame.
     try:
         if code is not None:
             exec(code, namespace)
         else:
-            run_module_as_main(as_module, as_module != "__main__")
+            run_module_as_main(module, module != "__main__")
     except BaseException as error:
-        of_script = error.__traceback__.tb_next if error.__traceback__ else None
-        write_error(error, of_script)
-        _show_without(error, of_script)
+        script_traceback = error.__traceback__.tb_next if error.__traceback__ else None
+        write_error(error, script_traceback)
+        _show_with_traceback(error, script_traceback)
         raise
     if code is not None:
         _forget_file(namespace)
-    del old_main  # kept so long: frames below this one run in it
+    del old_main
 
 
-def _renew() -> None:
-    """In each forked child of the worker: die with the worker, unless a thread forked that may end before."""
-    global _me
-    (parent, main_thread), _me = _me, (os.getpid(), threading.get_ident())
-    if _me[1] == main_thread:
-        # The signal comes when the forking *thread* ends; of a thread other than the main one that is no evidence.
-        with contextlib.suppress(OSError):
-            die_with_parent(parent)
+def _write_whole_lines_if_shared() -> None:
+    """Write output line by line if other workers may write to the same place.
+
+    With `-u` a line and its end are two writes, and another worker's output could come between.
+    """
+    has_siblings = os.environ.get("LOCAL_WORLD_SIZE", "1") != "1"
+    if has_siblings or "REPLICA_GROUP_ID" in os.environ:
+        for stream in (sys.stdout, sys.stderr):
+            if isinstance(stream, io.TextIOWrapper):
+                stream.reconfigure(line_buffering=True, write_through=False)
+
+
+def _report_import_of_torch(channel: socket.socket) -> None:
+    """Send IMPORTED at once if torch is imported already, and otherwise when the script does it."""
+    if "torch" in sys.modules:
+        # This is a standby. An earlier start of the script has shown that it may use one.
+        _say_imported(channel, [])
+        channel.close()
+    else:
+        sys.meta_path.insert(0, _AwaitTorch(channel))
 
 
 def _exec(channel: socket.socket, command: list[str]) -> None:
-    # Python ignores these two, and an exec hands that on.
+    """Replace this process with the program, or tell the agent why that failed, and exit."""
+    # Python ignores these two signals, and the program would inherit that.
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
     try:
-        # the channel closes with it: that is how the agent learns of success
+        # The exec closes the channel, which tells the agent that it has succeeded.
         os.execvp(command[0], command)
     except (OSError, ValueError) as error:
         hint = ""
@@ -221,14 +309,9 @@ def _exec(channel: socket.socket, command: list[str]) -> None:
         os._exit(NOT_RUN)
 
 
-def _set_path_of_script(target: str) -> bool:
-    """As the interpreter does. Whether it is a file of code; else a folder or archive with a `__main__` in it."""
-    if os.path.isdir(target) or (not target.endswith(".py") and _is_archive(target)):
-        # in spite of -P: it is where `__main__` is found
-        sys.path.insert(0, os.path.abspath(target))
-        return False
-    set_first_path(os.path.dirname(os.path.realpath(target)))
-    return True
+def _is_folder_or_archive(target: str) -> bool:
+    """Return whether the interpreter would look for a `__main__` inside the target."""
+    return os.path.isdir(target) or (not target.endswith(".py") and _is_archive(target))
 
 
 def _is_archive(target: str) -> bool:
@@ -238,11 +321,13 @@ def _is_archive(target: str) -> bool:
 
 
 def set_first_path(folder: str) -> None:
+    """Put the folder first in `sys.path`, unless the interpreter runs with a safe path (-P)."""
     if not getattr(sys.flags, "safe_path", False):
         sys.path.insert(0, folder)
 
 
 def _load(target: str, namespace: dict[str, object]) -> types.CodeType:
+    """Compile the script, and give its namespace the names that the interpreter would set."""
     path = os.path.abspath(target)
     with io.open_code(path) as file:
         source = file.read()
@@ -252,25 +337,29 @@ def _load(target: str, namespace: dict[str, object]) -> types.CodeType:
 
 
 def _forget_file(namespace: dict[str, object]) -> None:
-    """As the interpreter does, once a script is through: what runs at exit does not see these."""
+    """Remove the names that the interpreter removes after a script, before exit handlers run."""
     namespace.pop("__file__", None)
     namespace.pop("__cached__", None)
 
 
-def _show_without(error: BaseException, stripped: types.TracebackType | None) -> None:
-    """Have the interpreter show this exception, when it gets there, with `stripped` for a traceback."""
+def _show_with_traceback(error: BaseException, stripped: types.TracebackType | None) -> None:
+    """Make the interpreter print `stripped` as the traceback when this exception reaches it.
+
+    That keeps the launcher's frames out of what the user reads. Nothing is printed if another
+    worker has shown the same exception.
+    """
     if isinstance(error, SystemExit):
         return
-    shown_by = getattr(sys, "excepthook", sys.__excepthook__)
+    original_hook = getattr(sys, "excepthook", sys.__excepthook__)
 
     def hook(
         kind: type[BaseException], value: BaseException, _: types.TracebackType | None
     ) -> None:
-        sys.excepthook = shown_by
+        sys.excepthook = original_hook
         value.__traceback__ = sys.last_traceback = stripped
         try:
             if not was_shown_before(value):
-                shown_by(kind, value, stripped)
+                original_hook(kind, value, stripped)
         finally:
             _forget_file(vars(sys.modules["__main__"]))
 
@@ -278,12 +367,16 @@ def _show_without(error: BaseException, stripped: types.TracebackType | None) ->
 
 
 def set_title(command: list[str]) -> None:
-    """What `ps` shows, written over the arguments that the process was started with; cut to the room there is."""
+    """Set the command that `ps` shows for this process.
+
+    It overwrites the arguments that the process was started with, and is cut to their length.
+    """
     sys.orig_argv[:] = command
     with contextlib.suppress(OSError, ValueError, IndexError):
         with open("/proc/self/stat", encoding="utf-8", errors="replace") as file:
             fields = file.read().rpartition(")")[2].split()
-        start, end = int(fields[45]), int(fields[46])  # arg_start and arg_end, 48 and 49 in proc(5)
+        start = int(fields[ARG_START_FIELD])
+        end = int(fields[ARG_END_FIELD])
         if 0 < start < end:
             title = b"\0".join(os.fsencode(word) for word in command)[: end - start - 1]
             ctypes.memmove(start, title.ljust(end - start, b"\0"), end - start)

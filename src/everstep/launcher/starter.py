@@ -1,8 +1,12 @@
-"""Starts workers. Each is an interpreter of its own: a new one, or a standby, which has imported torch already.
+"""Starts worker processes, and keeps interpreters ready so that a restart need not import torch.
 
-The first start of a script is always a new interpreter, since the script may set variables before it imports torch.
-When it does import it, it says which ones it has changed. If all of them are read later only, an interpreter is started
-beside it that imports torch, and waits: the worker's next start takes it, and needs no seconds for that.
+Each worker is an interpreter of its own, which begins in script.py. It is either a new one or a
+*standby*: an interpreter that has imported torch already, and waits.
+
+The first start of a script always gets a new interpreter, since the script may set environment
+variables before it imports torch. When it does import torch, the worker reports which variables it
+has changed. If none of them is read during an import, a standby is prepared. The worker's next
+start takes that standby, and saves seconds.
 """
 
 import concurrent.futures
@@ -25,85 +29,88 @@ from everstep.launcher import script
 from everstep.launcher.death_watch import WatchedProcess
 from everstep.launcher.settings import RunAs
 
-# for an interpreter to begin; a shared file system may have thousands that load at once
+# A new interpreter has so long to begin. Thousands may load from a shared file system at once.
 READY_S = 120.0
+# A standby has so long to import its modules.
 IMPORT_S = 600.0
-EXEC_S = 30.0  # from the word to go on to the program's first instruction
-PADDING = "." * 4096  # room for the title of the worker, which is written over it
-# Without the folder of `-c`, the current one: a file in it may have the name of a standard module.
+# After GO, the script or program has so long to reach its first instruction.
+EXEC_S = 30.0
+# This argument makes room for the worker's title in `ps`, which overwrites the arguments.
+PADDING = "." * 4096
+# `-c` puts the current folder on the path. It is removed, since a file in that folder may have the
+# name of a standard module.
 CODE = """\
 import sys
 if not getattr(sys.flags, 'safe_path', False): del sys.path[0]
 from everstep.launcher.script import main
 main()"""
-# What tells workers apart, and what is read when a device or a process group is made, or later still. Any other
-# variable may be read once, while an interpreter starts or a module is imported.
+# A standby can become a worker whose environment differs in variables with these prefixes. They
+# tell workers apart, or are not read before a device or a process group is made. Any other
+# variable may be read just once, while the interpreter starts or a module is imported.
 READ_LATER = (
-    *(
-        "RANK",
-        "LOCAL_",
-        "GROUP_",
-        "ROLE_",
-        "WORLD_SIZE",
-        "MASTER_",
-        "REPLICA_GROUP_ID",
-        "TORCHELASTIC_",
-        "EVERSTEP_",
-    ),
-    *(
-        "CUDA_VISIBLE_DEVICES",
-        "NCCL_",
-        "GLOO_",
-        "TORCH_NCCL_",
-        "TORCH_GLOO_",
-        "TORCH_DIST_INIT_",
-        "TORCH_SHARE_RDZV_",
-    ),
-    *("TORCH_FR_", "TOKENIZERS_PARALLELISM", "WANDB_"),
+    "RANK",
+    "LOCAL_",
+    "GROUP_",
+    "ROLE_",
+    "WORLD_SIZE",
+    "MASTER_",
+    "REPLICA_GROUP_ID",
+    "TORCHELASTIC_",
+    "EVERSTEP_",
+    "CUDA_VISIBLE_DEVICES",
+    "NCCL_",
+    "GLOO_",
+    "TORCH_NCCL_",
+    "TORCH_GLOO_",
+    "TORCH_DIST_INIT_",
+    "TORCH_SHARE_RDZV_",
+    "TORCH_FR_",
+    "TOKENIZERS_PARALLELISM",
+    "WANDB_",
 )
 
 log = logging.getLogger("everstep.launcher")
 
 
 class WorkerNotStarted(EverstepError):
-    """No process came of a launch: the program is missing, or the system gave none; the message says which."""
+    """A worker could not be started, for example because its program is missing."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Launch:
-    """One worker to start. `environment` is all of it; nothing is added from the agent's own.
-
-    `stdout`, `stderr`: descriptors of the agent that the worker gets as its 1 and 2 (it gets duplicates; the caller may
-    close its own once `start` is back). None: the agent's own.
-    """
+    """Describes one worker to start."""
 
     run_as: RunAs
     target: str
     args: tuple[str, ...] = ()
+    # This is the whole environment. Nothing is added from the agent's own.
     environment: Mapping[str, str]
     cwd: str
+    # The worker gets duplicates of these descriptors, so the caller may close its own once `start`
+    # has returned. With None the worker writes to the agent's own stream.
     stdout: int | None = None
     stderr: int | None = None
-    cpus: frozenset[int] = frozenset()  # that it is bound to, if any
+    # The worker is bound to these CPUs, if there are any.
+    cpus: frozenset[int] = frozenset()
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Standbys:
-    """At most `count` interpreters that have imported `preload`, with `search_path` in front of sys.path.
+    """Says how many standbys there may be, and what they import."""
 
-    Each takes the memory of an interpreter with these modules. They load one after the other, `after_s` after a start:
-    the workers that have just begun need the processors more.
-    """
-
+    # Each standby takes the memory of an interpreter with the preloaded modules.
     count: int = 0
     preload: tuple[str, ...] = ("torch",)
+    # This folder stands first in `sys.path` while the modules are imported.
     search_path: str = ""
+    # Standbys load one after the other, and so long after a worker has imported torch. Until then
+    # the workers that have just begun need the processors more.
     after_s: float = 5.0
 
 
 @dataclasses.dataclass(frozen=True)
 class _Interpreter:
-    """One that waits for work. Who has it either lets it go on or discards it."""
+    """An interpreter that waits for GO. Its owner must make a worker of it, or discard it."""
 
     pid: int
     channel: socket.socket
@@ -111,37 +118,50 @@ class _Interpreter:
 
 
 class Starter:
-    """Any thread may use it. After `close`, workers that run go on; they are still watched."""
+    """Starts workers, from a standby where one fits. Any thread may use it.
+
+    `close` ends the standbys, and the thread that has started all workers. Workers that still run
+    die with that thread.
+    """
 
     def __init__(self, python: str = sys.executable, standbys: Standbys | None = None) -> None:
         self._python = python
         self._settings = standbys or Standbys()
-        # One thread is the parent of all: the signal that ends them with the agent comes when their parent's *thread*
-        # ends.
+        # One lasting thread starts all interpreters. The signal that makes them die with the agent
+        # comes as soon as the thread ends that has started them.
         self._parent = concurrent.futures.ThreadPoolExecutor(1, "everstep-starter")
         self._lock = threading.Lock()
         self._standbys: list[_Interpreter] = []
         self._loading = threading.Lock()
-        # threads: a script may fail faster than torch loads
+        # This limits the threads that wait to load a standby. A script may fail again and again,
+        # faster than torch loads.
         self._loaders = threading.Semaphore(self._settings.count)
         self._is_closed = threading.Event()
 
     def start(self, launch: Launch) -> WatchedProcess:
-        """Back when the script, or the program, begins. Raises WorkerNotStarted."""
+        """Start a worker, and return when its script or program begins. Raises WorkerNotStarted."""
         with _descriptors(launch) as fds:
             while (standby := self._take_standby(launch)) is not None:
+                # A standby may have died while it waited. Then the next one is tried.
                 with contextlib.suppress(WorkerNotStarted):
-                    return self._let_go(standby, launch, fds)
-            return self._let_go(
-                self._begin(launch.environment, fds[1:], Standbys(preload=()), READY_S), launch, fds
+                    return self._make_worker(standby, launch, fds)
+            streams = fds[1:]
+            interpreter = self._start_interpreter(
+                launch.environment, streams, Standbys(preload=()), READY_S
             )
+            return self._make_worker(interpreter, launch, fds)
 
     def prepare_standby(self, environment: Mapping[str, str]) -> None:
-        """Back when one more waits, or as many as there may be. Raises WorkerNotStarted."""
+        """Start one more standby, unless there are enough, and wait until it is ready.
+
+        Raises WorkerNotStarted.
+        """
         with self._loading, open(os.devnull, "r+b") as nowhere:
             if len(self._standbys) >= self._settings.count or self._is_closed.is_set():
                 return
-            standby = self._begin(environment, (nowhere.fileno(),) * 3, self._settings, IMPORT_S)
+            standby = self._start_interpreter(
+                environment, (nowhere.fileno(),) * 3, self._settings, IMPORT_S
+            )
             with self._lock:
                 self._standbys.append(standby)
         if self._is_closed.is_set():
@@ -159,20 +179,21 @@ class Starter:
 
     def _end_standbys(self) -> None:
         with self._lock:
-            standbys, self._standbys = self._standbys, []
+            standbys = self._standbys
+            self._standbys = []
         for standby in standbys:
             self._discard(standby)
 
     # ---- interpreters
 
-    def _begin(
+    def _start_interpreter(
         self,
         environment: Mapping[str, str],
         streams: tuple[int, ...],
         modules: Standbys,
         timeout_s: float,
     ) -> _Interpreter:
-        """One that has imported its modules, and waits."""
+        """Start an interpreter, and return it once it has imported its modules and waits for GO."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             args = [
@@ -184,9 +205,10 @@ class Starter:
             ]
             command = [self._python, "-u", "-c", CODE, *args]
             try:
-                pid = self._parent.submit(
+                spawned = self._parent.submit(
                     _spawn, command, environment, streams, theirs.fileno()
-                ).result()
+                )
+                pid = spawned.result()
             except (OSError, ValueError, RuntimeError) as error:
                 ours.close()
                 raise WorkerNotStarted(f"{self._python} could not be started: {error}") from error
@@ -198,24 +220,17 @@ class Starter:
             raise
         return interpreter
 
-    def _let_go(
+    def _make_worker(
         self, interpreter: _Interpreter, launch: Launch, fds: tuple[int, ...]
     ) -> WatchedProcess:
-        """It becomes the worker."""
-        # not when its process was made: a standby may have waited for hours
+        """Send GO to a waiting interpreter, which then becomes the worker."""
+        # The worker's life counts from now, since a standby may have waited for hours.
         started_at = time.monotonic()
         try:
-            try:
-                for thread in os.listdir(f"/proc/{interpreter.pid}/task") if launch.cpus else ():
-                    os.sched_setaffinity(int(thread), launch.cpus)
-                # something may have stopped it while it waited
-                os.kill(interpreter.pid, signal.SIGCONT)
-                socket.send_fds(interpreter.channel, [script.GO], list(fds))
-            except OSError as error:
-                raise WorkerNotStarted(f"a starting worker has ended: {error}") from error
+            _send_go(interpreter, launch.cpus, fds)
             _expect(interpreter, script.GOING, EXEC_S)
             if launch.run_as is RunAs.COMMAND:
-                # the end of the channel is the beginning of the program
+                # The exec closes the channel, so its end means that the program has begun.
                 _expect(interpreter, b"", EXEC_S)
         except WorkerNotStarted:
             self._discard(interpreter)
@@ -224,7 +239,7 @@ class Starter:
             interpreter.channel.close()
         else:
             threading.Thread(
-                target=self._replace,
+                target=self._prepare_next_start,
                 args=(interpreter.channel, launch),
                 name="everstep-standby",
                 daemon=True,
@@ -240,54 +255,77 @@ class Starter:
     # ---- standbys
 
     def _take_standby(self, launch: Launch) -> _Interpreter | None:
+        """Remove and return a standby whose environment fits the launch, if there is one."""
         if launch.run_as is RunAs.COMMAND:
             return None
         with self._lock:
             for standby in self._standbys:
-                names = {*standby.environment, *launch.environment}
-                differing = (
-                    n for n in names if standby.environment.get(n) != launch.environment.get(n)
-                )
-                if all(n.startswith(READ_LATER) for n in differing):
+                if _fits(standby.environment, launch.environment):
                     self._standbys.remove(standby)
                     return standby
         return None
 
-    def _replace(self, channel: socket.socket, launch: Launch) -> None:
-        """On a thread of this worker's: once its script has imported torch, have a standby for its next start."""
+    def _prepare_next_start(self, channel: socket.socket, launch: Launch) -> None:
+        """Wait until the worker imports torch, and then prepare a standby for its next start.
+
+        Each worker has a thread that runs this.
+        """
         with channel:
             try:
                 word = channel.recv(script.MESSAGE_BYTES_MAX)
             except OSError:
                 word = b""
         if not word.startswith(script.IMPORTED):
-            return  # it has ended, and never needed torch
+            # The worker has ended without ever importing torch.
+            return
         changed = sorted(name for name in json.loads(word[1:]) if not name.startswith(READ_LATER))
         if changed:
             log.debug(
                 "the script sets %s before it imports torch: each start is a new interpreter",
                 ", ".join(changed),
             )
-        elif not self._is_closed.wait(self._settings.after_s) and self._loaders.acquire(
-            blocking=False
-        ):
-            try:
-                self.prepare_standby(launch.environment)
-            except WorkerNotStarted as error:
-                if not self._is_closed.is_set():
-                    log.warning(
-                        "restarts will take seconds longer, since no interpreter can wait for them: %s",
-                        error,
-                    )
-            finally:
-                self._loaders.release()
+            return
+        if self._is_closed.wait(self._settings.after_s):
+            return
+        if not self._loaders.acquire(blocking=False):
+            return
+        try:
+            self.prepare_standby(launch.environment)
+        except WorkerNotStarted as error:
+            if not self._is_closed.is_set():
+                log.warning(
+                    "restarts will take seconds longer, since no interpreter can wait for them: %s",
+                    error,
+                )
+        finally:
+            self._loaders.release()
+
+
+def _fits(standby: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
+    """Return whether two environments differ only in variables that no import reads."""
+    differing = (name for name in {*standby, *wanted} if standby.get(name) != wanted.get(name))
+    return all(name.startswith(READ_LATER) for name in differing)
+
+
+def _send_go(interpreter: _Interpreter, cpus: frozenset[int], fds: tuple[int, ...]) -> None:
+    """Bind the interpreter to its CPUs, and send it GO. Raises WorkerNotStarted."""
+    try:
+        if cpus:
+            for thread in os.listdir(f"/proc/{interpreter.pid}/task"):
+                os.sched_setaffinity(int(thread), cpus)
+        # Something may have stopped the interpreter while it waited.
+        os.kill(interpreter.pid, signal.SIGCONT)
+        socket.send_fds(interpreter.channel, [script.GO], list(fds))
+    except OSError as error:
+        raise WorkerNotStarted(f"a starting worker has ended: {error}") from error
 
 
 def _expect(interpreter: _Interpreter, word: bytes, timeout_s: float) -> None:
-    # select() knows no descriptors above 1023, and a lighthouse in this process has many
-    heard_of = select.poll()
-    heard_of.register(interpreter.channel, select.POLLIN)
-    if not heard_of.poll(timeout_s * 1000):
+    """Wait for the interpreter's next message. Raises WorkerNotStarted unless that is `word`."""
+    # select() cannot watch descriptors above 1023, and a lighthouse in this process opens many.
+    poller = select.poll()
+    poller.register(interpreter.channel, select.POLLIN)
+    if not poller.poll(timeout_s * 1000):
         raise WorkerNotStarted(f"nothing was heard of a starting worker for {timeout_s:g} s")
     try:
         heard = interpreter.channel.recv(script.MESSAGE_BYTES_MAX)
@@ -304,7 +342,7 @@ def _expect(interpreter: _Interpreter, word: bytes, timeout_s: float) -> None:
 def _spawn(
     command: list[str], environment: Mapping[str, str], streams: tuple[int, ...], channel: int
 ) -> int:
-    """The pid of a child of the calling thread."""
+    """Start a process in a session of its own, as a child of the calling thread. Return its pid."""
     stdin, stdout, stderr = streams
     process = subprocess.Popen(
         command,
@@ -315,13 +353,14 @@ def _spawn(
         pass_fds=[channel],
         start_new_session=True,
     )
-    process.returncode = 0  # others wait for the process: this object must not reap it
+    # WatchedProcess will reap the process. This keeps the Popen object from doing it first.
+    process.returncode = 0
     return process.pid
 
 
 @contextlib.contextmanager
 def _descriptors(launch: Launch) -> Iterator[tuple[int, ...]]:
-    """What the word to go on brings: a file that says what to run, and the three standard streams."""
+    """Yield the descriptors for GO: a file that says what to run, and the three streams."""
     work = {
         "run_as": launch.run_as.value,
         "target": launch.target,
@@ -330,16 +369,18 @@ def _descriptors(launch: Launch) -> Iterator[tuple[int, ...]]:
         "cwd": launch.cwd,
     }
     with contextlib.ExitStack() as stack:
-        # an environment is larger than a message may be
+        # It takes a file, since an environment can be larger than a message may be.
         fd = os.memfd_create("everstep-work", os.MFD_CLOEXEC)
         file = stack.enter_context(os.fdopen(fd, "wb"))
         file.write(json.dumps(work).encode())
         file.flush()
-        streams = [None, launch.stdout, launch.stderr]
-        for number, stream in enumerate(streams):
-            if stream is None:
-                is_open = os.path.exists(f"/proc/self/fd/{number}")
-                streams[number] = (
-                    number if is_open else stack.enter_context(open(os.devnull, "r+b")).fileno()
-                )
-        yield (fd, *(stream for stream in streams if stream is not None))
+        streams = []
+        for number, given in enumerate((None, launch.stdout, launch.stderr)):
+            if given is not None:
+                streams.append(given)
+            elif os.path.exists(f"/proc/self/fd/{number}"):
+                streams.append(number)
+            else:
+                # The agent's own stream is closed.
+                streams.append(stack.enter_context(open(os.devnull, "r+b")).fileno())
+        yield (fd, *streams)
