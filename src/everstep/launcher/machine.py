@@ -1,4 +1,4 @@
-"""What this machine is, as far as settings depend on it: its devices, CPUs, names and addresses. No torch."""
+"""Finds out what this machine has: its devices, CPUs, names and addresses. It imports no torch."""
 
 import contextlib
 import importlib.metadata
@@ -14,30 +14,33 @@ from pathlib import Path
 
 from everstep.settings.config import is_loopback
 
+# The process that asks torch for the CPUs near each GPU has so long to answer.
 IMPORT_S = 600.0
+# An address needs some port to be probed. Nothing is sent to it.
+PROBE_PORT = 9
 
 log = logging.getLogger("everstep.launcher")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Machine:
-    """`devices`: as CUDA_VISIBLE_DEVICES would list those that a process here sees. `is_here`: is that host this one?
-
-    `accelerator`: what the installed torch was built for, "cuda", "hip" or "cpu".
-    """
+    """The facts about a machine on which the settings of `everstep run` depend."""
 
     environ: Mapping[str, str] = field(repr=False)
     hostname: str
     pid: int
     python: str
     cpus: int
+    # The installed torch was built for this: "cuda", "hip" or "cpu".
     accelerator: str
+    # A process here sees these devices. They are named as in CUDA_VISIBLE_DEVICES.
     devices: tuple[str, ...]
+    # It says whether a host name or an address is one of this machine's.
     is_here: Callable[[str], bool]
 
 
 def this_machine(environ: Mapping[str, str]) -> Machine:
-    """Looks at /proc, /dev and the installed torch's version; asks no name server yet."""
+    """Look at /proc, /dev and the version of the installed torch. No name server is asked yet."""
     accelerator = torch_accelerator()
     return Machine(
         environ=environ,
@@ -52,34 +55,46 @@ def this_machine(environ: Mapping[str, str]) -> Machine:
 
 
 def cuda_devices(environ: Mapping[str, str], root: Path = Path("/")) -> tuple[str, ...]:
-    """Those that a process here sees, as CUDA_VISIBLE_DEVICES would list them.
-
-    A container has all devices in /proc but only its own in /dev; a machine whose driver sleeps has them only in /proc.
-    """
-    present = [*(root / "dev").glob("nvidia[0-9]*")] or [
-        *(root / "proc/driver/nvidia/gpus").glob("*:*")
-    ]
-    visible = environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(len(present)))))
-    return (
-        tuple(entry.strip() for entry in visible.split(",") if entry.strip() not in ("", "-1"))
-        if present
-        else ()
-    )
+    """Return the devices that a process here sees, named as in CUDA_VISIBLE_DEVICES."""
+    # A container has all of the machine's devices in /proc, but only its own in /dev.
+    present = list((root / "dev").glob("nvidia[0-9]*"))
+    if not present:
+        # A machine whose driver sleeps has its devices only in /proc.
+        present = list((root / "proc/driver/nvidia/gpus").glob("*:*"))
+    if not present:
+        return ()
+    all_devices = ",".join(str(index) for index in range(len(present)))
+    visible = environ.get("CUDA_VISIBLE_DEVICES", all_devices)
+    entries = [entry.strip() for entry in visible.split(",")]
+    return tuple(entry for entry in entries if entry not in ("", "-1"))
 
 
 def torch_accelerator() -> str:
-    """What the installed torch was built for, as its version says ("2.13.0+cpu"): importing it would take seconds."""
+    """Return what the installed torch was built for: "cuda", "hip" or "cpu".
+
+    This reads its version, such as "2.13.0+cpu", since importing torch would take seconds.
+    """
     try:
         built_for = importlib.metadata.version("torch").partition("+")[2]
-    except importlib.metadata.PackageNotFoundError:  # workers may have another interpreter
+    except importlib.metadata.PackageNotFoundError:
+        # The workers may run in another interpreter, which does have torch.
         return "cuda"
-    return "cpu" if built_for == "cpu" else "hip" if built_for.startswith("rocm") else "cuda"
+    if built_for == "cpu":
+        return "cpu"
+    return "hip" if built_for.startswith("rocm") else "cuda"
 
 
 def cpus_near_gpus(mode: str, environ: Mapping[str, str]) -> tuple[frozenset[int], ...]:
-    """For each GPU those that torchrun binds its worker to. Where torch cannot say, none: it is logged."""
-    code = f"from everstep.collectives.torch_private import cpus_near_gpus as near; print(near({mode!r}))"
-    command, why = [sys.executable, "-c", code], "torch sees no GPU here"
+    """Return, for each GPU, the CPUs that torchrun would bind its worker to.
+
+    Another process asks torch. If torch cannot say, this logs a warning and returns nothing.
+    """
+    code = (
+        "from everstep.collectives.torch_private import cpus_near_gpus as near; "
+        f"print(near({mode!r}))"
+    )
+    command = [sys.executable, "-c", code]
+    why = "torch sees no GPU here"
     try:
         done = subprocess.run(
             command, env=dict(environ), capture_output=True, text=True, timeout=IMPORT_S, check=True
@@ -93,18 +108,20 @@ def cpus_near_gpus(mode: str, environ: Mapping[str, str]) -> tuple[frozenset[int
 
 
 def is_this_host(host: str) -> bool:
-    """Whether `host` (a name or an address) is one of this machine's. Asks the resolver; nothing is sent to the host.
+    """Return whether a host name or an address is one of this machine's.
 
-    A packet to an address of one's own has it as its sender, too.
+    This asks the name server, but sends nothing to the host.
     """
     if is_loopback(host) or host in (socket.gethostname(), socket.getfqdn()):
         return True
     try:
-        found = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)
+        found = socket.getaddrinfo(host, PROBE_PORT, type=socket.SOCK_DGRAM)
     except (OSError, UnicodeError):
         return False
     for family, kind, _, _, address in found:
         with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
+            # Connecting a UDP socket only chooses the sender's address. For a packet to an address
+            # of its own, a machine chooses that same address.
             probe.connect(address)
             if probe.getsockname()[0] == address[0]:
                 return True

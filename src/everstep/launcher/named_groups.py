@@ -1,0 +1,137 @@
+"""Works out which replica groups this node runs, and which devices and node rank it has in them.
+
+This serves `--replica-groups N` and `--replica-group-id`. automatic_groups.py serves
+`--replica-groups auto`. Options that contradict each other raise a ConfigError.
+"""
+
+import dataclasses
+
+from everstep.core.rendezvous.ranks import RankPolicy
+from everstep.core.types import REPLICA_ID_CHARS_MAX
+from everstep.errors import ConfigError
+from everstep.launcher.meeting import Meeting
+from everstep.launcher.option_kinds import AUTO
+from everstep.launcher.options import Values
+from everstep.settings.config import check_name
+from everstep.settings.rendezvous_conf import NodeNumber
+
+
+def group_ids(
+    values: Values, node_rank: int | None, meeting: Meeting, hostname: str
+) -> tuple[str, ...]:
+    """Return the names of this node's replica groups, or nothing for a plain world.
+
+    A name that was given comes first. Without one the groups are numbered if this node is alone or
+    has a rank, and are otherwise named after the host.
+    """
+    count = _groups_on_node(values)
+    if count == 0:
+        return ()
+    nodes_min, nodes_max = values.nnodes
+    name = values.replica_group_id
+    first = 0
+    if not name and not meeting.is_alone:
+        if node_rank is not None and nodes_min == nodes_max:
+            # With N nodes to a group, nodes 0 to N - 1 make up the first groups, and so on.
+            first = node_rank // nodes_max * count
+            # The nodes that are left over begin at 0 again, and are spares of those groups.
+            if values.num_replica_groups:
+                first %= values.num_replica_groups
+        elif nodes_max == 1:
+            name = hostname
+        else:
+            raise ConfigError(
+                f"the nodes of a replica group ({values.named('nnodes')}: {nodes_min} to "
+                f"{nodes_max}) must call it by one name: give --replica-group-id (or "
+                "REPLICA_GROUP_ID), the same on each of them"
+            )
+    if not name:
+        return tuple(str(first + index) for index in range(count))
+    chars_max = REPLICA_ID_CHARS_MAX - len(f"-{count}")
+    check_name("--replica-group-id (REPLICA_GROUP_ID)", name, chars_max)
+    if count == 1:
+        return (name,)
+    return tuple(f"{name}-{index}" for index in range(count))
+
+
+def _groups_on_node(values: Values) -> int:
+    """Return how many groups the options ask for on this node. Automatic ones are not counted."""
+    name = values.replica_group_id
+    count = values.replica_groups
+    if count == AUTO and name:
+        raise ConfigError(
+            "--replica-groups=auto numbers the groups by itself, and "
+            f"{values.named('replica_group_id')} calls this one {name}: leave one of them out"
+        )
+    if count is None or count == AUTO:
+        return 1 if name else 0
+    if count == 0 and name:
+        raise ConfigError(
+            f"--replica-group-id={name} and --replica-groups=0 contradict each other; give one"
+        )
+    return count
+
+
+def groups_in_total(values: Values, meeting: Meeting, groups: int) -> int:
+    """Return how many groups the first step waits for, or 0 if that is not known.
+
+    `groups` is how many of them this node has.
+    """
+    given = values.num_replica_groups
+    if given is None:
+        return groups if meeting.is_alone else 0
+    if 0 < given < groups:
+        raise ConfigError(
+            f"{values.named('num_replica_groups')}={given} is less than the {groups} replica "
+            "groups of this node alone"
+        )
+    return given
+
+
+def may_change_group(values: Values, number: NodeNumber, groups: tuple[str, ...]) -> bool:
+    """Return whether this node may move to another replica group that lacks a node.
+
+    It may if its group follows only from its number. A node with several groups moves only if each
+    of them needs no other node.
+    """
+    if not groups or number.number is None or values.is_given("replica_group_id"):
+        return False
+    return len(groups) == 1 or values.nnodes[1] == 1
+
+
+def number_in_group(
+    values: Values, number: NodeNumber, groups: tuple[str, ...], ranks: str
+) -> NodeNumber:
+    """Turn this node's number in the job into its number in its group.
+
+    `ranks` is the key of that name in `--rdzv-conf`.
+    """
+    nodes_max = values.nnodes[1]
+    if groups and number.number is not None:
+        # A node that may move keeps no number, since another node of its new group may have it.
+        if may_change_group(values, number, groups) and ranks != RankPolicy.INFRASTRUCTURE.value:
+            return dataclasses.replace(number, number=None, tasks=0)
+        return dataclasses.replace(number, number=number.number % nodes_max, tasks=0)
+    is_number_the_rank = values.is_given("node_rank") and ranks in ("", "infrastructure")
+    if is_number_the_rank and values.node_rank >= nodes_max:
+        raise ConfigError(
+            f"{values.named('node_rank')}={values.node_rank} is beyond the {nodes_max} nodes of "
+            f"{values.named('nnodes')}: nodes are numbered from 0"
+        )
+    return number
+
+
+def split_devices(
+    values: Values, groups: int, devices: tuple[str, ...]
+) -> tuple[tuple[str, ...], ...]:
+    """Return each group's equal share of the devices, or nothing if they are not to be split."""
+    if groups < 2 or not devices or values.share_devices:
+        return ()
+    if len(devices) % groups:
+        raise ConfigError(
+            f"{len(devices)} devices cannot be split between {groups} replica groups: set "
+            "CUDA_VISIBLE_DEVICES to a multiple of that (or to nothing, to train on the CPU), or "
+            "let all see all of them with --share-devices"
+        )
+    share = len(devices) // groups
+    return tuple(devices[index * share : (index + 1) * share] for index in range(groups))
