@@ -1,8 +1,9 @@
-"""A started worker as its agent sees it: how its end is noticed, first and for certain, and what is cleared away then.
+"""Notices the death of a worker as early as possible, and clears away what it leaves behind.
 
-A thread a worker looks every 10 ms whether the process is ending: waiting for it tells only when the kernel has taken
-back its memory, which takes 0.05 to 0.25 s a GB. Then it reaps the worker, and whatever else was in its process group,
-all of which is killed.
+Waiting for a process returns only when the kernel has taken back its memory, which takes 0.05 to
+0.25 s for each GB. So each worker has a thread that looks into /proc every 10 ms to see whether the
+process is ending. That thread then kills the rest of the worker's process group, and reaps the
+worker.
 """
 
 import contextlib
@@ -21,17 +22,30 @@ from everstep.monitor.processes import has_signal, in_group, process, stat
 
 _log = logging.getLogger("everstep.launcher")
 
-GROUP_END_S = 15.0  # for the rest of a process group; longer only in an uninterruptible wait
-CLEAN_S = 5.0  # of them for those that clean up, before they are killed, too
+# The rest of a dead worker's process group has so long to end. Only a process in an
+# uninterruptible wait needs longer.
+GROUP_END_S = 15.0
+# These helpers remove what a dead worker has left in shared memory, and then end by themselves.
+# They are spared for the first CLEAN_S of that time.
 CLEANERS = (b"multiprocessing.resource_tracker", b"torch_shm_manager")
+CLEAN_S = 5.0
 GROUP_POLL_S = 0.005
-LOOK_S = 0.01  # between looks at whether a process is ending; a look takes 20 us
+# The watching thread looks so often whether its worker is ending. One look takes 20 us.
+LOOK_S = 0.01
+
+# These are places among the fields that follow the name in /proc/PID/stat.
+_STATE_FIELD = 0
+_FLAGS_FIELD = 6
+# The kernel sets this flag on a thread that is exiting.
 _PF_EXITING = 0x4
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class ExitStatus:
-    """How a process ended: `code` where it exited, `signal` where one ended it, neither where nobody could read it."""
+    """Says how a process ended: with an exit `code`, or by a `signal`.
+
+    Both are None if nobody could read the status.
+    """
 
     code: int | None = None
     signal: int | None = None
@@ -42,35 +56,38 @@ class ExitStatus:
         return self.code == 0
 
     def describe(self) -> str:
-        """For a log line: "exit code 3", "signal 9 (SIGKILL, out of memory)"."""
+        """Return a text such as "exit code 3" or "signal 9 (SIGKILL, out of memory)"."""
         if self.signal is not None:
             return f"signal {self.signal} {self.signal_name}"
         return "unknown exit status" if self.code is None else f"exit code {self.code}"
 
     @property
     def signal_name(self) -> str:
-        """ "(SIGKILL, out of memory)"; "" where none ended it."""
+        """A text such as "(SIGKILL, out of memory)". It is empty if no signal ended the process."""
         if self.signal is None:
             return ""
         name = next(
             (known.name for known in signal.Signals if known == self.signal), "real-time signal"
         )
-        return f"({name}{', out of memory' * self.is_oom_killed})"
+        return f"({name}, out of memory)" if self.is_oom_killed else f"({name})"
 
 
 class WatchedProcess:
-    """A started worker: a child of this process that nothing else reaps, and leader of a session and a process group.
+    """A worker that has been started. Any thread may use this object.
 
-    Any thread. `started_at`: the instant (`time.monotonic`) at which it was let go on to its script. `why_ended`: for
-    people; set by whoever ends it for a fault of its own, before the signal.
+    The worker is a child of this process, and nothing else may reap it. It leads a session and a
+    process group of its own.
     """
 
     def __init__(self, pid: int, started_at: float) -> None:
         self.pid = pid
+        # The worker was sent on to its script at this time, on the monotonic clock.
         self.started_at = started_at
+        # Whoever ends the worker for a fault of its own sets this text first. People read it.
         self.why_ended = ""
-        self._oom_kills = oom_kills()
-        # Nobody may signal the group once the leader is reaped: its number may be somebody else's then.
+        self._oom_kills_at_start = oom_kills()
+        # The lock keeps signals and reaping apart. Once the worker is reaped, its id and that of
+        # its group may belong to another process.
         self._lock = threading.Lock()
         self.is_reaped = False
         self._is_killed_by_us = False
@@ -78,29 +95,36 @@ class WatchedProcess:
     def watch(
         self, on_death: Callable[[float], None], on_exit: Callable[[ExitStatus], None]
     ) -> None:
-        """Call `on_death` with the instant as early as its end is known, then `on_exit` once it is reaped.
+        """Start the thread that watches the worker, which may have ended already.
 
-        Each once, on another thread, at once where it has ended already. They must be quick, and not raise.
+        That thread calls `on_death` with the time as soon as the worker is ending, and `on_exit`
+        once it is reaped. It calls each of them once. They must be quick, and must not raise.
         """
-        name, callbacks = f"everstep-exit-{self.pid}", (on_death, on_exit)
-        threading.Thread(target=self._wait_for_exit, args=callbacks, name=name, daemon=True).start()
+        threading.Thread(
+            target=self._wait_for_exit,
+            args=(on_death, on_exit),
+            name=f"everstep-exit-{self.pid}",
+            daemon=True,
+        ).start()
 
     def signal(self, number: int) -> None:
-        """To the worker alone, not to its DataLoader's processes, say."""
+        """Send a signal to the worker alone, and not to children such as its DataLoader's."""
         with self._lock:
             if not self.is_reaped:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(self.pid, number)
 
     def signal_group(self, number: int) -> None:
-        """To its whole process group; nothing where all of that is gone."""
+        """Send a signal to the worker's whole process group, unless the worker has been reaped."""
         with self._lock:
             if not self.is_reaped:
-                self._is_killed_by_us |= number == signal.SIGKILL
+                if number == signal.SIGKILL:
+                    self._is_killed_by_us = True
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(self.pid, number)
 
     def state(self) -> str:
+        """Return the state of the process, as a letter of /proc, or "" if it is gone."""
         with self._lock:
             return "" if self.is_reaped else process(self.pid).state
 
@@ -110,11 +134,11 @@ class WatchedProcess:
         while not (_is_ending(f"/proc/{self.pid}/stat") and is_dying(self.pid)):
             time.sleep(LOOK_S)
         on_death(time.monotonic())
-        # Not before: it is for milliseconds that the callback exists.
+        # The killing comes second, since every millisecond counts for `on_death`.
         self._kill_rest()
         with contextlib.suppress(ChildProcessError):
             os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
-        # again: until it was dead, it may have started something after the first time
+        # Until the worker was really dead, it may have started more processes.
         self._kill_rest()
         status = self._reap()
         on_exit(status)
@@ -129,7 +153,8 @@ class WatchedProcess:
         with self._lock:
             try:
                 result = os.waitid(os.P_PID, self.pid, os.WEXITED)
-            except ChildProcessError:  # somebody else in this process waits for any child
+            except ChildProcessError:
+                # Other code in this process waits for any child, and has taken the status.
                 result = None
             self.is_reaped = True
         if result is None:
@@ -140,14 +165,17 @@ class WatchedProcess:
             return ExitStatus()
         if result.si_code == os.CLD_EXITED:
             return ExitStatus(code=result.si_status)
-        is_killed = result.si_status == signal.SIGKILL and not self._is_killed_by_us
-        return ExitStatus(
-            signal=result.si_status, is_oom_killed=is_killed and oom_kills() > self._oom_kills
-        )
+        # A SIGKILL that we did not send is put down to memory if the kernel's count has risen.
+        is_killed_by_others = result.si_status == signal.SIGKILL and not self._is_killed_by_us
+        is_oom_killed = is_killed_by_others and oom_kills() > self._oom_kills_at_start
+        return ExitStatus(signal=result.si_status, is_oom_killed=is_oom_killed)
 
 
 def is_dying(pid: int) -> bool:
-    """Whether no thread of it will run its own code again: each is ending, or has a SIGKILL waiting."""
+    """Return whether no thread of the process will run its own code again.
+
+    That is so if each thread is exiting, or has a SIGKILL pending.
+    """
     try:
         threads = os.listdir(f"/proc/{pid}/task")
     except OSError:
@@ -160,22 +188,24 @@ def is_dying(pid: int) -> bool:
 
 
 def _kill_members(leader: int) -> int:
-    """Kill what a dead leader leaves, DataLoader workers, subprocesses; how many are still there.
+    """Kill the processes that a dead worker leaves in its group, except for the CLEANERS.
 
-    But not who removes what the dead left in shared memory, and ends by itself then.
+    Those are DataLoader workers and other subprocesses. Returns how many processes were found.
     """
     members = [pid for pid in in_group(leader) if pid != leader]
     for pid in members:
-        with contextlib.suppress(OSError):  # it has ended
+        # The process may end by itself at any moment.
+        with contextlib.suppress(OSError):
             command = Path(f"/proc/{pid}/cmdline").read_bytes()
-            # None: a zombie, or in the middle of an exec, perhaps of one of those; the next look tells.
+            # A process without a command is a zombie, or is in the middle of an exec. It may be
+            # about to become one of the CLEANERS, so the next look decides.
             if command and not any(word in command for word in CLEANERS):
                 os.kill(pid, signal.SIGKILL)
     return len(members)
 
 
 def _end_group(leader: int) -> None:
-    """See to it that nobody of a reaped leader's group is left, and reap those that became this process's children."""
+    """End all that is left of a reaped worker's group, and reap those that became our children."""
     begun = time.monotonic()
     while time.monotonic() < begun + GROUP_END_S:
         with contextlib.suppress(ChildProcessError):
@@ -195,12 +225,18 @@ def _end_group(leader: int) -> None:
 
 
 def _is_ending(path: str) -> bool:
+    """Return whether the process or thread with this stat file is gone, a zombie, or exiting."""
     fields = stat(path)
-    return not fields or fields[0] in "ZX" or bool(int(fields[6]) & _PF_EXITING)
+    if not fields or fields[_STATE_FIELD] in "ZX":
+        return True
+    return bool(int(fields[_FLAGS_FIELD]) & _PF_EXITING)
+
+
+# ---- the kernel's count of processes that it has killed for want of memory
 
 
 @functools.cache
-def _counter() -> str | None:
+def _own_counter() -> str | None:
     try:
         return find_counter(Path("/proc/self/cgroup").read_text(encoding="utf-8"))
     except OSError:
@@ -208,25 +244,32 @@ def _counter() -> str | None:
 
 
 def oom_kills(path: str | None = None) -> int:
-    """How many processes of this one's memory cgroup the kernel has killed for want of memory; 0 where it is silent."""
+    """Return how many processes the kernel has killed for want of memory, or 0 if it does not say.
+
+    `path` is the file that counts them. By default it is that of this process's memory cgroup.
+    """
     try:
-        found = re.search(
-            r"^oom_kill (\d+)",
-            Path(path or _counter() or "").read_text(encoding="utf-8"),
-            re.MULTILINE,
-        )
-        return int(found[1]) if found else 0
+        text = Path(path or _own_counter() or "").read_text(encoding="utf-8")
     except OSError:
         return 0
+    found = re.search(r"^oom_kill (\d+)", text, re.MULTILINE)
+    return int(found[1]) if found else 0
 
 
 def find_counter(groups: str, mounted_at: str = "/sys/fs/cgroup") -> str | None:
-    """The file that counts, from the text of /proc/self/cgroup."""
-    found = re.search(r"^\d+:(?:[^:]*,)?memory(?:,[^:]*)?:(.*)$", groups, re.MULTILINE)
-    kind, name = ("/memory", "memory.oom_control") if found else ("", "memory.events")
-    found = found or re.search(r"^0::(.*)$", groups, re.MULTILINE)
+    """Return the file that counts the kills, if any. `groups` is the text of /proc/self/cgroup."""
+    if version_1 := re.search(r"^\d+:(?:[^:]*,)?memory(?:,[^:]*)?:(.*)$", groups, re.MULTILINE):
+        root = f"{mounted_at}/memory"
+        group = version_1[1].rstrip("/")
+        name = "memory.oom_control"
+    elif version_2 := re.search(r"^0::(.*)$", groups, re.MULTILINE):
+        root = mounted_at
+        group = version_2[1].rstrip("/")
+        name = "memory.events"
+    else:
+        return None
     # In a container the mount often begins at the container's own group, whatever the path says.
-    places = [
-        f"{mounted_at}{kind}{path}/{name}" for path in ((found[1].rstrip("/"), "") if found else ())
-    ]
-    return next((place for place in places if os.access(place, os.R_OK)), None)
+    for place in (f"{root}{group}/{name}", f"{root}/{name}"):
+        if os.access(place, os.R_OK):
+            return place
+    return None

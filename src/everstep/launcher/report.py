@@ -1,7 +1,8 @@
-"""What went wrong, for people: the cause of a worker's end in one line, and torchrun's table of failed workers.
+"""Tells people why workers failed: each cause in one line, and torchrun's table of failures.
 
-The root cause is the failure that came first: the exception that was written first (error_file.py, torch's `@record`),
-or the death that was seen first.
+The root cause is the failure that came first. An exception counts from when the worker wrote its
+error file (monitor/error_file.py, or torch's `@record`). Any other death counts from when the agent
+saw it.
 """
 
 import contextlib
@@ -27,15 +28,20 @@ NOT_AVAILABLE = "<N/A>"
 WIDTH = 60
 FRAME = re.compile(r'^[ |]*File "(.+)", line (\d+).*\n', re.MULTILINE)
 TRACEBACK = re.compile(r"Traceback \(most recent call last\):.*")
-RELAYED = re.compile(r"\W*Caught \w+ in ")  # torch's words for an exception of a worker
-MODULE = re.compile(r"^(\w+\.)+(?=[A-Z]\w*(:|$))")  # before the name of an exception
-# of a command line that the script does not understand, and of an interpreter without its script
+# torch begins with these words when it raises the exception of a DataLoader's worker again.
+RELAYED = re.compile(r"\W*Caught \w+ in ")
+# This matches the module before the name of an exception, as in "json.decoder.JSONDecodeError".
+MODULE = re.compile(r"^(\w+\.)+(?=[A-Z]\w*(:|$))")
+# A script exits with this code if it does not understand its command line. So does an interpreter
+# that cannot find its script.
 CODE_USAGE = 2
 WOULD_FAIL_AGAIN = re.compile(
-    r"(SyntaxError|IndentationError|TabError|ImportError|ModuleNotFoundError|NameError|ConfigError)\b"
+    r"(SyntaxError|IndentationError|TabError|ImportError|ModuleNotFoundError"
+    r"|NameError|ConfigError)\b"
     r"|.*\bNo module named\b"
 )
-OF_OTHERS = re.compile(  # exceptions for what a peer, the lighthouse or the network did
+# This matches the exceptions that a peer, the lighthouse or the network has caused.
+OF_OTHERS = re.compile(
     r"connect|network|timed? ?out|unreachable|resol|http|gaierror|peer|lighthouse|rendezvous"
     r"|Dist\w*Error|GroupFailed|RecoveryFailed|StepInterrupted|OperationsDiffer|Node\w+:",
     re.IGNORECASE,
@@ -44,43 +50,47 @@ OF_OTHERS = re.compile(  # exceptions for what a peer, the lighthouse or the net
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Raised:
-    """An exception that ended a script: "ValueError: bad record, train.py:48", its traceback, and when (epoch)."""
+    """An exception that has ended a script."""
 
+    # This is one line, such as "ValueError: bad record, train.py:48".
     cause: str
     stack: str
-    at: float
+    at: float  # seconds since the epoch
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Failure:
-    """A worker that did not end cleanly, or is about to. `at`: seconds since the epoch."""
+    """Describes a worker that has ended badly, or is about to."""
 
     group: str
     rank: int
     local_rank: int
-    pid: int = 0  # it never began
+    # It is 0 for a worker that could not be started.
+    pid: int = 0
     status: ExitStatus = dataclasses.field(default_factory=ExitStatus)
-    at: float
+    at: float  # seconds since the epoch
     raised: Raised | None = None
     files: WorkerFiles = dataclasses.field(default_factory=WorkerFiles)
-    detail: str = ""  # why it never came to be, or was ended, where we know
-    was_told: bool = False  # to end, before it failed
+    # This says why the worker could not be started, or why the agent ended it, if either is so.
+    detail: str = ""
+    # The agent had asked the worker to end before it failed.
+    was_told: bool = False
 
     @property
     def since(self) -> float:
-        """When it failed: the exception is older than the process's end."""
+        """The time of the failure. An exception comes earlier than the end of its process."""
         return min(self.at, self.raised.at) if self.raised is not None else self.at
 
     @property
     def cause(self) -> str:
-        """In one line."""
-        return (
-            self.raised.cause if self.raised is not None else self.detail or self.status.describe()
-        )
+        """The cause of the failure, in one line."""
+        if self.raised is not None:
+            return self.raised.cause
+        return self.detail or self.status.describe()
 
     @property
     def would_fail_again(self) -> bool:
-        """On any start, as far as can be told: the mistake is in the script, or in how it was called."""
+        """Whether the mistake seems to be in the script or its call, so that no restart helps."""
         return (
             not self.pid
             or self.status.code == CODE_USAGE
@@ -89,41 +99,43 @@ class Failure:
 
     @property
     def is_of_the_script(self) -> bool:
-        """An exception that is not about others, as far as can be told."""
+        """Whether the worker raised an exception that no peer or network seems to have caused."""
         return self.raised is not None and OF_OTHERS.search(self.cause) is None
 
 
 def first_failure(failures: Sequence[Failure]) -> Failure:
-    """The root cause, as far as can be told: what was asked to end comes after what failed by itself."""
-    return min(failures, key=lambda f: (f.was_told, f.since))
+    """Return the likely root cause. A worker that was asked to end comes after all the others."""
+    return min(failures, key=lambda failure: (failure.was_told, failure.since))
 
 
 def last_words(failure: Failure) -> str:
-    """The traceback, else the end of what the worker wrote: at most LAST_WORDS_CHARS_MAX characters."""
+    """Return the end of the worker's traceback or, if it has none, the end of its output."""
     if failure.raised is not None:
         return failure.raised.stack.strip()[-LAST_WORDS_CHARS_MAX:]
     return failure.files.last_words()
 
 
 def log_end(path: str) -> str:
-    """The last LAST_WORDS_CHARS_MAX characters of this file; "" where it is none, such as a terminal."""
+    """Return the end of a file, or "" if it is unreadable or is no regular file."""
     with contextlib.suppress(OSError):
         if not os.path.isfile(path):
             return ""
         with open(path, "rb") as file:
-            file.seek(-min(LAST_WORDS_CHARS_MAX, os.fstat(file.fileno()).st_size), os.SEEK_END)
+            size = os.fstat(file.fileno()).st_size
+            file.seek(-min(LAST_WORDS_CHARS_MAX, size), os.SEEK_END)
             return file.read().decode(errors="replace").strip()
     return ""
 
 
 def read_error(path: str) -> Raised | None:
-    """What a worker has written of its end; None without it, or where it is no such thing."""
+    """Return the exception in a worker's error file, or None if that is missing or malformed."""
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             at = os.fstat(file.fileno()).st_mtime
             content: Any = json.loads(file.read(ERROR_BYTES_MAX))
         message = content["message"]
         text = ""
+        # In torch's format the message is either a text, or a table with "Type: text" and a stack.
         if isinstance(message, dict):
             text = str(message.get("message")).partition(": ")[2]
             extra = message.get("extraInfo")
@@ -142,35 +154,42 @@ def _without_quoted_frames(stack: str, text: str) -> str:
     exception says before them (which file it could not read, say) would be lost. Only a
     DataLoader's exception says nothing of its own.
     """
-    stack, text = stack.rstrip(), text.rstrip()
+    stack = stack.rstrip()
+    text = text.rstrip()
     frames = [*FRAME.finditer(text)]
     if not frames or not stack.endswith(text) or RELAYED.match(text):
         return stack
     before = TRACEBACK.sub("", text[: frames[0].start()])
-    lines = itertools.dropwhile(lambda line: line[:1] == " ", text[frames[-1].end() :].splitlines())
+    after = text[frames[-1].end() :].splitlines()
+    # The indented lines behind the last frame are its source.
+    lines = itertools.dropwhile(lambda line: line.startswith(" "), after)
     return stack.removesuffix(text) + " ".join([before, *lines])
 
 
 def _cause_in(stack: str) -> str:
-    """The exception that a traceback ends with, and the innermost line of the script's own.
+    """Return the exception that a traceback ends with, and the script's own innermost line.
 
-    A DataLoader's worker sends its traceback in the message of another exception: that one is the last here, too.
+    A DataLoader quotes its worker's traceback in the message of another exception. The quoted
+    exception then comes last, and is the one that is returned.
     """
     frames = [*FRAME.finditer(stack)]
     lines = stack[frames[-1].end() :].splitlines() if frames else stack.splitlines()
-    while lines and (not lines[0].strip() or lines[0][0] == " "):  # source, and marks under it
+    # The last frame is followed by its source line, and by the marks under that.
+    while lines and (not lines[0].strip() or lines[0].startswith(" ")):
         del lines[0]
     said = " ".join(" ".join(lines).split())
     said = MODULE.sub("", said).removeprefix("SystemExit: ")
-    said = f"exit code {said}" if said.isdigit() else said
-    if len(said) > CAUSE_CHARS_MAX:  # what is wrong comes first in a message, and what to do last
+    if said.isdigit():
+        said = f"exit code {said}"
+    # A long message loses its middle. It says first what is wrong, and last what to do.
+    if len(said) > CAUSE_CHARS_MAX:
         said = f"{said[: CAUSE_CHARS_MAX // 2]} … {said[-CAUSE_CHARS_MAX // 2 :]}"
     where = own_line([(frame[1], frame[2]) for frame in reversed(frames)])
     return f"{said}, {where}" if where else said
 
 
 def failure_table(name: str, failures: Sequence[Failure]) -> str:
-    """In the form of torchrun's; `name` is what was run."""
+    """Return a table of the failures, in torchrun's form. `name` is the script that was run."""
     first = first_failure(failures)
     others = [
         _described(number, failure, first)
@@ -193,31 +212,33 @@ def failure_table(name: str, failures: Sequence[Failure]) -> str:
 
 
 def hand_on_error_file(failure: Failure, target: str) -> None:
-    """Where somebody above wants it (TORCHELASTIC_ERROR_FILE of the agent itself): the root cause's error file."""
+    """Copy the failure's error file to `target`, if there is one.
+
+    Whoever has started the agent may ask for that, by setting the agent's TORCHELASTIC_ERROR_FILE.
+    """
     with contextlib.suppress(OSError):
         if failure.files.error_file and target and Path(failure.files.error_file).exists():
             shutil.copyfile(failure.files.error_file, target)
 
 
 def _described(number: int, failure: Failure, root: Failure | None) -> str:
-    """`root`: None for the root cause itself. Only that one's traceback is told, where the console lacks it."""
+    """Return one entry of the table. `root` is the root cause, or None if this failure is that."""
     status = failure.status
     code = -status.signal if status.signal is not None else status.code
-    stack = (
-        failure.raised.stack.strip()
-        if failure.raised is not None and not failure.files.is_shown
-        else ""
-    )
-    lines = {
+    shown_code = NOT_AVAILABLE if code is None else code
+    # Only the root cause has its traceback here, and only if the console has not shown it.
+    stack = ""
+    if root is None and failure.raised is not None and not failure.files.is_shown:
+        stack = failure.raised.stack.strip()
+    fields = {
         "cause": "the same" if root is not None and failure.cause == root.cause else failure.cause,
         "time": datetime.datetime.fromtimestamp(int(failure.since)).isoformat(sep="_"),
         "host": socket.gethostname(),
         "group": failure.group,
         "rank": f"{failure.rank} (local_rank: {failure.local_rank})",
-        "exitcode": f"{NOT_AVAILABLE if code is None else code} (pid: {failure.pid}) {status.signal_name}".rstrip(),
+        "exitcode": f"{shown_code} (pid: {failure.pid}) {status.signal_name}".rstrip(),
         "log": failure.files.log,
-        "traceback": stack.replace("\n", "\n  ") if root is None else "",
+        "traceback": stack.replace("\n", "\n  "),
     }
-    return "\n".join(
-        [f"[{number}]:", *(f"  {name:10}: {said}" for name, said in lines.items() if said)]
-    )
+    lines = [f"  {name:10}: {text}" for name, text in fields.items() if text]
+    return "\n".join([f"[{number}]:", *lines])

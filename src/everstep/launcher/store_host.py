@@ -1,6 +1,8 @@
-"""The stores of the workers (MASTER_ADDR, MASTER_PORT): in a process of their own, since the agent has no torch.
+"""Hosts the TCPStores that workers find at MASTER_ADDR and MASTER_PORT.
 
-It is started with the first store and serves a new one for each round, so that a restart need not load torch again.
+The stores live in a process of their own, since the agent does not import torch. That process
+starts with the first store, and serves a new store for each rendezvous round. So a restart need not
+wait for torch to load again.
 """
 
 import contextlib
@@ -19,31 +21,39 @@ from everstep.errors import ConfigError
 from everstep.settings.config import is_ipv6, is_loopback
 
 BACKLOG = 1024
-FREED_S = 60.0  # for the port of the store before, whose host may still be loading torch
+# A group's previous store has so long to free its port. Its process may still be loading torch.
+FREED_S = 60.0
 LOOK_S = 0.01
 MESSAGE_BYTES_MAX = 65536
 
 
 class StoreHost:
-    """Any thread may use it. `on_end`, from a thread of its own: the process has ended, uncalled for."""
+    """The agent's side of the process that hosts the stores. Any thread may use it.
+
+    If that process ends unexpectedly, a thread calls `on_end` with the reason.
+    """
 
     def __init__(self, environment: Mapping[str, str], on_end: Callable[[str], None]) -> None:
         self._environment = environment
         self._on_end = on_end
+        # The lock guards the process, the socket that takes orders to it, and the reserved ports.
         self._lock = threading.Lock()
-        self._process: subprocess.Popen[bytes] | None = None  # these two under the lock
+        self._process: subprocess.Popen[bytes] | None = None
         self._orders: socket.socket | None = None
+        # These groups have had a store before.
         self._opened: set[str] = set()
+        # Each of these sockets keeps a port for the rank 0 of a group.
         self._reserved: dict[str, socket.socket] = {}
 
     @property
     def pid(self) -> int:
+        """The id of the process that hosts the stores, or 0 if none runs."""
         return self._process.pid if self._process is not None else 0
 
     def open(self, group: str, host: str, port: int = 0) -> str:
-        """HOST:PORT of a new store for this group; workers may connect at once. `host` is what this node binds.
+        """Open a new store for the group, and return its HOST:PORT. Workers may connect at once.
 
-        Port 0 takes any free one. Raises ConfigError where it cannot listen there.
+        Port 0 takes any free port. Raises ConfigError if this node cannot listen there.
         """
         with self.listen(group, host, port) as listener:
             port = listener.getsockname()[1]
@@ -52,7 +62,10 @@ class StoreHost:
         return _joined(host, port)
 
     def reserve(self, group: str, host: str, port: int = 0) -> str:
-        """HOST:PORT for a store that the workers' rank 0 opens itself. Nobody else gets a free port that this took."""
+        """Return HOST:PORT for a store that the workers' rank 0 will open itself.
+
+        For port 0 this takes a free port and keeps it bound, so that nobody else is given it.
+        """
         if port:
             return _joined(host, port)
         with self._lock:
@@ -64,14 +77,15 @@ class StoreHost:
         return _joined(host, bound.getsockname()[1])
 
     def close(self, group: str) -> None:
-        """This group's, if there is one."""
+        """Close the group's store, if it has one."""
         if self._orders is not None:
             self._order(group, "", None)
 
     def end(self) -> None:
-        """All of them."""
+        """End the process with all its stores, and free the reserved ports."""
         with self._lock:
-            process, self._process = self._process, None
+            process = self._process
+            self._process = None
             if self._orders is not None:
                 self._orders.close()
             for bound in self._reserved.values():
@@ -81,16 +95,16 @@ class StoreHost:
             process.wait()
 
     def _order(self, group: str, host: str, listener: socket.socket | None) -> None:
+        """Tell the process to serve the group's store on `listener`, or with None to close it."""
         message = json.dumps([group, host]).encode()
         with self._lock:
             if listener is not None and self._process is None:
                 self._start()
             assert self._orders is not None
-            # it has ended: `on_end` says so
+            fds = [listener.fileno()] if listener is not None else []
+            # If the process has ended, `on_end` reports that.
             with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-                socket.send_fds(
-                    self._orders, [message], [listener.fileno()] if listener is not None else []
-                )
+                socket.send_fds(self._orders, [message], fds)
 
     def _start(self) -> None:
         if self._orders is not None:
@@ -101,7 +115,8 @@ class StoreHost:
                 [sys.executable, "-m", "everstep.launcher.store_host"],
                 stdin=theirs.fileno(),
                 env=dict(self._environment),
-                start_new_session=True,  # Ctrl-C is not for it
+                # Ctrl-C must not reach this process.
+                start_new_session=True,
             )
         threading.Thread(
             target=self._watch, args=(self._process,), name="everstep-store", daemon=True
@@ -116,20 +131,24 @@ class StoreHost:
         self._on_end(f"the workers' store ended: exit code {code}")
 
     def listen(self, group: str, host: str, port: int) -> socket.socket:
-        # This host may know its own name as one of loopback, and not have the address by which others reach it.
-        is_own_address = ":" in host or host.replace(".", "").isdigit()
-        bind = host if is_loopback(host) or (is_own_address and not port) else ""
-        deadline = time.monotonic() + (FREED_S if port and group in self._opened else 0.0)
+        """Return a socket that listens for the group's store. Raises ConfigError."""
+        # This mostly binds all interfaces. A machine may resolve its own name to a loopback
+        # address, and may not have the address by which the others reach it.
+        is_address = ":" in host or host.replace(".", "").isdigit()
+        bind = host if is_loopback(host) or (is_address and not port) else ""
+        deadline = time.monotonic()
+        if port and group in self._opened:
+            deadline += FREED_S
         while True:
             try:
                 return socket.create_server((bind, port), family=_family(host), backlog=BACKLOG)
-            except OSError as error:  # each time is 10 ms apart
+            except OSError as error:
                 if error.errno != errno.EADDRINUSE or time.monotonic() >= deadline:
-                    # the address is in it once more
+                    # Python appends the address to the error, and our message has it already.
                     why = str(error.strerror).partition(" (while")[0]
                     raise ConfigError(
-                        f"the workers' store cannot listen on {host} port {port}: {why}; give another --master-port, "
-                        "--master-addr or --local-addr"
+                        f"the workers' store cannot listen on {host} port {port}: {why}; give "
+                        "another --master-port, --master-addr or --local-addr"
                     ) from error
             time.sleep(LOOK_S)
 
@@ -143,19 +162,21 @@ def _joined(host: str, port: int) -> str:
 
 
 def serve() -> None:
-    """In that process: until its stdin ends, a socket. Each message names a group and the host that its store binds.
+    """Run the process that hosts the stores, until the agent closes the socket that is its stdin.
 
-    With it comes the socket to listen on, which the agent has bound: the address is known, and connections wait, from
-    the start. Without one the store is closed.
+    Each message names a group and a host. It brings the socket for the group's new store, or no
+    socket to close the store. The agent has bound that socket, so the address is known from the
+    start, and connections wait until torch has loaded.
     """
-    from torch.distributed import TCPStore  # type: ignore[attr-defined]  # torch's stubs do not export it
+    # torch's type stubs do not export this name.
+    from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
     orders = socket.socket(fileno=os.dup(0))
     stores: dict[str, TCPStore] = {}
     while True:
         message, fds, _, _ = socket.recv_fds(orders, MESSAGE_BYTES_MAX, 1)
         if not message:
-            # the interpreter's finish would wait for the stores' threads
+            # A normal exit would wait for the stores' threads.
             os.kill(os.getpid(), signal.SIGKILL)
         group, host = json.loads(message)
         stores.pop(group, None)

@@ -1,18 +1,18 @@
-"""What workers write: to the console, to files, to both with a prefix; with torchrun's options and file names.
+"""Sends the workers' output to the console, to files, or to both, as torchrun's options say.
 
     LOG_DIR/JOB_xxxx/[group_ID/]attempt_N/LOCAL_RANK/{stdout.log,stderr.log,error.json}
     LOG_DIR/JOB_xxxx/[group_ID/]attempt_N/filtered_{stdout,stderr}.log
 
-N counts restarts after failures, as torchrun's. An attempt that begins without one (nodes came or went) goes on in the
-same files; torchrun begins them anew.
+As under torchrun, N counts the restarts after failures. Workers that start again without a failure,
+because nodes came or went, append to the same files. torchrun would begin them anew.
 
-Streams that are redirected go through a pipe to this process and from here into the file. A worker whose file were its
-own stdout would end with an OSError when the disk is full; so it only loses its log, which is said once. A worker that
-writes faster than the disk takes it waits, once the pipe is full.
+A redirected stream goes through a pipe to the agent, which writes the file. A worker that wrote the
+file itself would end with an OSError when the disk is full. This way it only loses its log, and the
+agent warns once. A worker that writes faster than the disk waits once the pipe is full.
 
-Where the console is a terminal, each worker gets one, too, whose output is passed on: as it is, or, of several replica
-groups, line by line after the group's name. So the end of what a worker wrote is known there, too: the lighthouse's
-page and the report of a failure show it.
+If the console is a terminal, each worker gets a pseudo-terminal whose output the agent passes on.
+With several replica groups, each line begins with the group's name. So the agent knows what a
+worker wrote last in this case, too. The lighthouse's page and the report of a failure show it.
 """
 
 import contextlib
@@ -34,19 +34,27 @@ from everstep.launcher.settings import JobSettings
 LAST_WORDS_CHARS_MAX = 4000
 CHUNK_BYTES = 1 << 16
 PIPE_BYTES = 1 << 20
-LINE_BYTES_MAX = 1 << 16  # of a line that is shown; the rest is shown as another one
-# a bar's older state; colours
+# A line that grows longer than this is shown in several pieces.
+LINE_BYTES_MAX = 1 << 16
+# This matches what is no text on a terminal: the older states of a progress bar, and colours.
 NOT_SEEN = re.compile(r"^.*\r(?=[^\r\n])|\x1b\[[\d;?]*[A-Za-z]", re.MULTILINE)
-LAST_WORDS_S = 0.1  # as long as a restart may wait for them
-DRAIN_S = 2.0  # for what ended workers have written to come through
+# A restart waits so long for a stream to deliver a dead worker's last words.
+LAST_WORDS_S = 0.1
+# The output of workers that have ended has so long to come through.
+DRAIN_S = 2.0
+# These are the descriptors of the streams, and also their bits in `--tee` and `--redirects`.
+STREAM_NUMBERS = {"stdout": 1, "stderr": 2}
+# This is the size of the C struct that holds a terminal's rows and columns.
+WINDOW_SIZE_BYTES = 8
 
 log = logging.getLogger("everstep.launcher")
 
 
 def make_log_folder(settings: JobSettings, scratch: Path) -> Path | None:
-    """Of one run of an agent; None where nothing is written (`--log-dir /dev/null`).
+    """Make the folder for this run's logs. Return None if that fails, or for `--log-dir /dev/null`.
 
-    What nobody has asked for, error files, whose content is printed, is in `scratch`, and goes with that.
+    If nobody has asked for logs, the folder holds only error files, whose content is printed
+    anyway. Then it is made in `scratch`, and is removed with that.
     """
     if settings.log_dir is not None and str(settings.log_dir) == os.devnull:
         return None
@@ -67,35 +75,41 @@ def make_log_folder(settings: JobSettings, scratch: Path) -> Path | None:
         return None
     if is_asked_for:
         log.info("log directory set to: %s", folder)
-    return Path(folder).absolute()  # scripts may go to another folder
+    # The path is absolute, since a script may change its working folder.
+    return Path(folder).absolute()
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class WorkerFiles:
-    """What one worker gets: descriptors (None: the agent's own stream), and where it says what it raised ("": nowhere).
+    """Says where one worker's output goes."""
 
-    `log` is the file that its stderr goes to, if any. `is_shown`: the console shows its stderr. `streams`: what passes
-    through this agent, stderr last.
-    """
-
+    # The worker gets these descriptors. With None it writes to the agent's own stream.
     stdout: int | None = None
     stderr: int | None = None
+    # The worker writes the exception that ends it into this file, if there is one.
     error_file: str = ""
+    # The worker's stderr goes to this file, if there is one.
     log: str = ""
+    # The console shows the worker's stderr.
     is_shown: bool = True
+    # These of the worker's streams pass through the agent. stderr comes last.
     streams: "tuple[_Stream, ...]" = ()
 
     def last_words(self) -> str:
-        """The end of what it wrote: to stderr, if it wrote there. It has ended, and its streams are about to."""
+        """Return the end of a dead worker's stderr or, if that is empty, the end of its stdout."""
         for stream in self.streams:
             stream.join(LAST_WORDS_S)
-        return next(filter(None, (stream.end() for stream in reversed(self.streams))), "")
+        for stream in reversed(self.streams):
+            if end := stream.end():
+                return end
+        return ""
 
 
 class AttemptLogs:
-    """Of one start of a group's workers: `files` for each, `started` once they run, `finish` when they are gone.
+    """The output of one start of a group's workers.
 
-    `parent`: what `make_log_folder` made; `base_rank`: of local rank 0.
+    Call `files` for each worker, `started` once they all run, and `finish` when they are gone.
+    `parent` is the folder from `make_log_folder`. `base_rank` is the rank of local rank 0.
     """
 
     def __init__(
@@ -107,21 +121,24 @@ class AttemptLogs:
         self._folder = parent / f"attempt_{restarts}" if parent is not None else None
         self._group = group
         self._base_rank = base_rank
-        self._ours: list[int] = []  # write ends, until the workers have theirs
+        # The agent keeps the workers' descriptors open until the workers have their duplicates.
+        self._write_ends: list[int] = []
         self._streams: list[_Stream] = []
-        self._filters: dict[str, _Filter] = {}  # by stream
-        # the workers' ends, by local rank and the console's device
+        # The keys are "stdout" and "stderr".
+        self._filters: dict[str, _Filter] = {}
+        # These are the workers' ends of the pseudo-terminals, by local rank and console device.
         self._terminals: dict[tuple[int, int], int] = {}
 
     def files(self, local_rank: int) -> WorkerFiles:
+        """Open the streams of one worker, and remove the error file of its previous start."""
         folder = self._make_folder(local_rank)
         if folder is not None:
             (folder / "error.json").unlink(missing_ok=True)
-        others = len(self._streams)
+        earlier_streams = len(self._streams)
         stdout, _, _ = self._open(local_rank, folder, "stdout")
         stderr, path, is_shown = self._open(local_rank, folder, "stderr")
         error_file = f"{folder}/error.json" if folder is not None else ""
-        streams = tuple(self._streams[others:])
+        streams = tuple(self._streams[earlier_streams:])
         return WorkerFiles(
             stdout=stdout,
             stderr=stderr,
@@ -134,68 +151,71 @@ class AttemptLogs:
     def _open(
         self, local_rank: int, folder: Path | None, name: str
     ) -> tuple[int | None, str, bool]:
-        """What the worker gets, the file that this stream goes to, and whether the console shows it."""
-        settings = self._settings
-        console = 1 if name == "stdout" else 2  # and so torchrun counts the streams
-        is_tee, is_redirected = (
-            bool(of[local_rank] & console) for of in (settings.said.tee, settings.said.redirects)
-        )
+        """Open a worker's "stdout" or "stderr".
+
+        Returns the worker's descriptor, the path of the log file if there is one, and whether the
+        console shows the stream.
+        """
+        said = self._settings.said
+        console = STREAM_NUMBERS[name]
+        is_tee = bool(said.tee[local_rank] & console)
+        is_redirected = bool(said.redirects[local_rank] & console)
         path = f"{folder}/{name}.log" if folder is not None and (is_tee or is_redirected) else ""
-        is_wanted = (
-            settings.said.local_ranks_filter is None
-            or local_rank in settings.said.local_ranks_filter
-        )
+        is_wanted = said.local_ranks_filter is None or local_rank in said.local_ranks_filter
         is_shown = is_wanted and (is_tee or not path)
         if not path and not is_shown:
-            self._ours.append(os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC))
-            return self._ours[-1], "", False
+            nowhere = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
+            self._write_ends.append(nowhere)
+            return nowhere, "", False
         if not path:
-            return (
-                self._open_terminal(local_rank, console) if os.isatty(console) else None,
-                "",
-                True,
-            )
+            terminal = self._open_terminal(local_rank, console) if os.isatty(console) else None
+            return terminal, "", True
         ours, theirs = os.pipe2(os.O_CLOEXEC)
-        with contextlib.suppress(OSError):  # beyond what this user may have: the usual size does
+        # If this user may not have so large a pipe, the usual size will do.
+        with contextlib.suppress(OSError):
             fcntl.fcntl(ours, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
-        self._ours.append(theirs)
-        found = self._filter(name) if is_tee else None
+        self._write_ends.append(theirs)
+        line_filter = self._filter(name) if is_tee else None
         shown = console if is_shown else None
-        stream = _Stream(ours, _File(path), shown, self._prefix(local_rank, is_tee), found)
+        stream = _Stream(ours, _File(path), shown, self._prefix(local_rank, is_tee), line_filter)
         stream.start()
         self._streams.append(stream)
         return theirs, path, is_shown
 
     def _open_terminal(self, local_rank: int, console: int) -> int | None:
-        """What a worker takes for the agent's terminal: one for both streams, which keeps their order."""
+        """Return a pseudo-terminal for the worker, or None if the system has none left.
+
+        If stdout and stderr go to the same console they share one, which keeps their order.
+        """
         where = local_rank, os.fstat(console).st_rdev
         if where not in self._terminals:
             try:
                 ours, theirs = os.openpty()
-            except OSError:  # the system has none left: the agent's own does
+            except OSError:
                 return None
             tty.setraw(theirs)
-            fcntl.ioctl(
-                theirs, termios.TIOCSWINSZ, fcntl.ioctl(console, termios.TIOCGWINSZ, bytes(8))
-            )
-            self._ours.append(theirs)
+            window_size = fcntl.ioctl(console, termios.TIOCGWINSZ, bytes(WINDOW_SIZE_BYTES))
+            fcntl.ioctl(theirs, termios.TIOCSWINSZ, window_size)
+            self._write_ends.append(theirs)
             self._terminals[where] = theirs
-            prefix = (
-                self._prefix(local_rank, False) if len(self._settings.replica_groups) > 1 else b""
-            )
+            has_several_groups = len(self._settings.replica_groups) > 1
+            prefix = self._prefix(local_rank, is_tee=False) if has_several_groups else b""
             stream = _Stream(ours, _File(os.devnull), console, prefix, None)
             stream.start()
             self._streams.append(stream)
         return self._terminals[where]
 
     def started(self) -> None:
-        """The workers have their ends of the pipes: let go of ours."""
-        for fd in self._ours:
+        """Close the agent's copies of the descriptors, now that the workers have theirs."""
+        for fd in self._write_ends:
             os.close(fd)
-        self._ours.clear()
+        self._write_ends.clear()
 
     def finish(self) -> None:
-        """Let through what ended workers have written; a process that one of them left behind is not waited for."""
+        """Wait for the output of the workers, which have ended.
+
+        A process that a worker has left behind may keep a stream open, so the wait has a limit.
+        """
         self.started()
         deadline = time.monotonic() + DRAIN_S
         for stream in self._streams:
@@ -215,6 +235,7 @@ class AttemptLogs:
         return folder
 
     def _prefix(self, local_rank: int, is_tee: bool) -> bytes:
+        """Return what stands before each of the worker's lines on the console."""
         settings = self._settings
         if settings.log_line_prefix:
             fields = {
@@ -224,13 +245,14 @@ class AttemptLogs:
             }
             return string.Template(settings.log_line_prefix).safe_substitute(fields).encode()
         worker = f"{settings.node.role}{local_rank}"
-        if self._group:
-            worker = f"group {self._group}" + f", {worker}" * (
-                is_tee or settings.node.local_world_size > 1
-            )
-        return f"[{worker}]:".encode()
+        if not self._group:
+            return f"[{worker}]:".encode()
+        if is_tee or settings.node.local_world_size > 1:
+            return f"[group {self._group}, {worker}]:".encode()
+        return f"[group {self._group}]:".encode()
 
     def _filter(self, name: str) -> "_Filter | None":
+        """Return the filter that all workers share for this stream, if the options ask for one."""
         settings = self._settings
         words = (
             settings.said.duplicate_stdout_filters
@@ -244,7 +266,7 @@ class AttemptLogs:
 
 
 class _File:
-    """A log file that may fail: then it is said once, and what would follow is let go."""
+    """A log file whose errors do not end the job. It warns once, and then drops all output."""
 
     def __init__(self, path: str) -> None:
         self.path = path
@@ -271,14 +293,15 @@ class _File:
         self.close()
 
 
-_Filter = tuple[_File, tuple[bytes, ...]]  # lines with one of the words go to this file, too
+# A filter is a file and some words. Each line that has one of the words is copied to the file.
+_Filter = tuple[_File, tuple[bytes, ...]]
 
 
 class _Stream(threading.Thread):
-    """One of a worker's streams, from its pipe to the file, and to the console if there is one."""
+    """A thread that copies one of a worker's streams to its file, and perhaps to the console."""
 
     def __init__(
-        self, fd: int, file: _File, console: int | None, prefix: bytes, found: _Filter | None
+        self, fd: int, file: _File, console: int | None, prefix: bytes, line_filter: _Filter | None
     ) -> None:
         super().__init__(name="everstep-logs", daemon=True)
         self._fd = fd
@@ -286,23 +309,26 @@ class _Stream(threading.Thread):
         self.goes_to = "the console" if file.path == os.devnull else file.path
         self._console = console
         self._prefix = prefix
-        self._filter = found
-        self._rest = b""
+        self._filter = line_filter
+        self._unfinished_line = b""
         self._is_terminal = console is not None and os.isatty(console)
         self._end = b""
 
     def end(self) -> str:
-        """The last LAST_WORDS_CHARS_MAX characters, as a terminal shows them, without colours. Any thread."""
+        """Return the end of the output as a terminal shows it, but without colours.
+
+        Any thread may call this.
+        """
         return NOT_SEEN.sub("", self._end.decode(errors="replace")).strip()
 
     def run(self) -> None:
-        """Until nobody has the other end."""
+        """Copy the output until every process has closed the other end."""
         while chunk := self._read():
             self._end = (self._end + chunk)[-LAST_WORDS_CHARS_MAX:]
             self._file.write(chunk)
             if self._console is not None or self._filter is not None:
                 self._show(chunk)
-        if self._rest:
+        if self._unfinished_line:
             self._show(b"\n")
         self._file.close()
         os.close(self._fd)
@@ -310,39 +336,43 @@ class _Stream(threading.Thread):
     def _read(self) -> bytes:
         try:
             return os.read(self._fd, CHUNK_BYTES)
-        except OSError:  # of a terminal nobody has the other end
+        except OSError:
+            # A pseudo-terminal raises once its other end is closed.
             return b""
 
     def _show(self, chunk: bytes) -> None:
+        """Pass a chunk on to the console and the filter, with the prefix before each line."""
         if not self._prefix and self._filter is None and self._console is not None:
-            # colours, progress bars and debuggers work as without us
+            # The bytes pass unchanged, so colours, progress bars and debuggers work as usual.
             _write_console(self._console, chunk)
             return
-        lines = (self._rest + chunk).splitlines(keepends=True)
+        lines = (self._unfinished_line + chunk).splitlines(keepends=True)
         # A carriage return at the end may be half of a line's end.
         is_whole = not lines or lines[-1].endswith(b"\n") or len(lines[-1]) > LINE_BYTES_MAX
-        self._rest = b"" if is_whole else lines.pop()
+        self._unfinished_line = b"" if is_whole else lines.pop()
         shown = [self._prefix + line.rstrip(b"\r\n") + self._end_of(line) for line in lines]
         if self._console is not None and shown:
             _write_console(self._console, b"".join(shown))
         if self._filter is not None:
             file, words = self._filter
-            found = [
-                told
-                for line, told in zip(lines, shown, strict=True)
+            matching = [
+                prefixed
+                for line, prefixed in zip(lines, shown, strict=True)
                 if any(word in line for word in words)
             ]
-            file.write(b"".join(found))
+            file.write(b"".join(matching))
 
     def _end_of(self, line: bytes) -> bytes:
-        """A progress bar stays one line of a terminal."""
+        """Return the line's ending. A terminal keeps a carriage return, for progress bars."""
         return b"\r" if self._is_terminal and line.endswith(b"\r") else b"\n"
 
 
-_console = threading.Lock()  # a large write is not one piece
+# A large write is not atomic, so the streams take turns at the console.
+_console_lock = threading.Lock()
 
 
 def _write_console(fd: int, data: bytes) -> None:
-    with _console, contextlib.suppress(OSError):  # whoever read it has gone: training goes on
+    # Training goes on even if the console's reader has gone.
+    with _console_lock, contextlib.suppress(OSError):
         while data:
             data = data[os.write(fd, data) :]
