@@ -31,7 +31,8 @@ def described(world: JobSettings) -> str:
     """Return what the groups are, for the log."""
     workers = world.node.local_world_size
     if has_several_nodes(world):
-        return f"each node is a replica group of {workers} rank{'s' * (workers > 1)}"
+        ranks = "ranks" if workers > 1 else "rank"
+        return f"each node is a replica group of {workers} {ranks}"
     return f"each of the {workers} workers is a replica group"
 
 
@@ -87,7 +88,7 @@ def seat_client(world: JobSettings, target: LinkTarget) -> SeatClient:
 
 @contextlib.contextmanager
 def leaving_on_signals(world: JobSettings) -> Iterator[None]:
-    """While the block runs, a signal that would drain this node ends it: it has no workers."""
+    """Exit at a signal that would drain this node. Within the block the node has no workers."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return

@@ -30,7 +30,7 @@ WHERE_TO_READ_ON = f"{HELP_ALL} explains every option, and `everstep help run` p
 
 
 def parse(arguments: Sequence[str], prog: str) -> dict[str, str | tuple[str, ...]]:
-    """Return the text of each option that is there, by name. A malformed line exits with 2."""
+    """Return the text of each given option, by its name. A malformed command line exits with 2."""
     found = vars(make_parser(prog, shows_all=HELP_ALL in arguments).parse_args(arguments))
     script_arguments = tuple(found.pop(SCRIPT_ARGS, ()))
     if SCRIPT in found:
@@ -90,7 +90,8 @@ class _Parser(argparse.ArgumentParser):
             if name in BY_NAME and BY_NAME[name].of == "torchrun"
         ]
         candidates = of_torchrun or list(matches.values())
-        # An ambiguous one counts as unknown: argparse would refuse it even among the script's own.
+        # An ambiguous abbreviation counts as unknown. Otherwise argparse would refuse it even where
+        # it stands among the script's own arguments.
         return candidates if len(candidates) == 1 else []
 
     def error(self, message: str) -> NoReturn:
@@ -125,11 +126,13 @@ def explanation(key: str) -> str:
 
 
 def _section(title: str, of: str, in_full: bool) -> str:
+    """Return the help for the options of one origin: "everstep", "torchrun" or "ft_launcher"."""
     shown = [option for option in OPTIONS if option.of == of and option.has_effect]
     return "\n".join([f"{title}:", *(_entry(option, in_full) for option in shown)])
 
 
 def _entry(option: Option, in_full: bool) -> str:
+    """Return the help for one option, with its flags on the left and its text on the right."""
     text = option.explained if in_full else option.help
     default = "off" if option.is_switch else option.otherwise or option.default
     if default and "Default:" not in text:

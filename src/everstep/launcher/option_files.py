@@ -1,4 +1,4 @@
-"""The files of `--config` and `--ft-cfg-path`: what they say about each option, still as text."""
+"""Reads the files of `--config` and `--ft-cfg-path`. Each option's value stays text here."""
 
 import logging
 import re
@@ -80,6 +80,7 @@ def _find_section(table: object) -> object:
 def _written_in(
     table: Mapping[str, object], where: str, prefix: str, known: Collection[str]
 ) -> dict[str, Written]:
+    """Return the table's values by option name, which is the key with `prefix` before it."""
     found: dict[str, Written] = {}
     for key, value in table.items():
         check_key(f"{where}: ", spelling.key(key), known)
@@ -122,6 +123,7 @@ def _written(name: str, value: object, where: str) -> Written | None:
 
 
 def _table(table: Mapping[str, str], has_limits: bool, where: str) -> dict[str, str]:
+    """Return a value that is a table. Null drops a key, unless the values are limits."""
     found = {}
     for key, value in table.items():
         # To YAML, {step: 1,5} is a table with the second key 5.

@@ -13,9 +13,9 @@ from everstep.settings.spelling import NO_BREAK_SPACE, OFF, Kind, Misspelled
 
 AUTO: Final = "auto"
 NODES_MAX = 100_000
-STREAMS_MAX = 3  # both
+STREAMS_MAX = 3  # stdout and stderr
 
-# In a shell's words: what is quoted, a line that is continued, an escaped character, a comment.
+# This matches a quoted text, a continued line, an escaped character or a comment, as in a shell.
 # YAML may have folded the line break behind a backslash into a blank.
 SHELL_PARTS = re.compile(
     r"""'[^']*'|"(?:\\.|[^"\\])*"|"""

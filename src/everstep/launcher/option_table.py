@@ -50,17 +50,17 @@ class Option:
     """One option. Its name is also its key in a file, and its attribute of `options.Values`."""
 
     name: str = ""
-    # Whose option it is: torchrun, everstep or ft_launcher.
+    # The option comes from "torchrun", "everstep" or "ft_launcher".
     of: str = ""
     kind: Kind[object]
     help: str
     # The default, as one would write it. None: the value is None unless it is given.
     default: str | None = None
-    # What the help shows for the value, such as HOST:PORT.
+    # The help shows this in place of the value, for example HOST:PORT.
     value: str = ""
-    # What holds where it is not given, in words, if `default` does not say it.
+    # This says in words what holds without the option, if `default` does not say it.
     otherwise: str = ""
-    # Details that `--help` leaves to `--help-all` and the documents.
+    # Only `--help-all` and the documents show these details.
     more: str = ""
     # An option without effect is accepted, and one warning names all that were given.
     has_effect: bool = True

@@ -32,11 +32,11 @@ from everstep.settings.spelling import Written
 
 COMMAND_LINE = "command line"
 # What these loggers say is of no interest to people who train.
-PROTOCOL = ("everstep.lighthouse", "everstep.link", "everstep.rendezvous")
+PROTOCOL_LOGGERS = ("everstep.lighthouse", "everstep.link", "everstep.rendezvous")
 
 
 class Said(NamedTuple):
-    """A value as it was written, and where: COMMAND_LINE, or the name of a variable or a file."""
+    """A value as it was written. Its origin is COMMAND_LINE, or names a variable or a file."""
 
     value: Written
     origin: str
@@ -60,7 +60,7 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
 
     @property
     def has_groups(self) -> bool:
-        """Whether the options name the groups. Those of automatic groups describe a world."""
+        """Whether the options ask for groups by number or name. `auto` does not count."""
         if self.replica_groups == AUTO:
             return False
         return self.is_given("replica_groups") or self.is_given("replica_group_id")
@@ -69,6 +69,7 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
         return name in self._said
 
     def said(self, name: str) -> Said:
+        """Return the option's value as it was written, or else its default."""
         return self._said.get(name) or Said(BY_NAME[name].default or "", "default")
 
     def origin(self, name: str) -> str:
@@ -121,7 +122,10 @@ def _in_environment(environ: Mapping[str, str]) -> dict[str, Said]:
 
 
 def _check_that_nodes_can_meet(values: Values, environ: Mapping[str, str]) -> None:
-    """An older PyTorchJob sets only RANK and WORLD_SIZE, and each of its pods would train alone."""
+    """Refuse a job of several nodes whose options do not say where they meet.
+
+    An older PyTorchJob sets only RANK and WORLD_SIZE, and each of its pods would train alone.
+    """
     rank = spelling.bare(environ.get("RANK", ""))
     size = spelling.bare(environ.get("WORLD_SIZE", "1"))
     says_how = any(map(values.is_given, ("nnodes", "standalone", "rdzv_endpoint", "lighthouse")))
@@ -195,7 +199,7 @@ def log_as_said(values: Values) -> None:
     level = getattr(logging, values.log_level.upper())
     logging.getLogger("everstep").setLevel(level)
     if level > logging.DEBUG:
-        for name in PROTOCOL:
+        for name in PROTOCOL_LOGGERS:
             logging.getLogger(name).setLevel(max(level, logging.WARNING))
     in_vain = [
         f"{values.named(option.name)} ({option.help.removesuffix('.')})"
