@@ -1,6 +1,7 @@
-"""The lighthouse that an agent has in it, where the job is given no other one: on a thread, it dies with the agent.
+"""Runs a lighthouse on a thread of the agent, for a job that is given no other one.
 
-Its clients say all that it knows again to the next one. How the job went is kept for `everstep report`.
+That lighthouse dies with the agent. Its clients then tell the next one all that it has known. When
+the job ends, its web page is kept for `everstep report`.
 """
 
 import contextlib
@@ -13,7 +14,7 @@ from urllib.parse import quote, urlsplit
 from everstep.core.types import joined
 from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.launcher.settings import JobSettings
-from everstep.lighthouse.app import Lighthouse
+from everstep.lighthouse.app import CannotListen, Lighthouse
 from everstep.link import local_lighthouses
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
@@ -21,7 +22,8 @@ from everstep.link.local_lighthouses import LocalLighthouse
 from everstep.link.operate import job_report
 from everstep.settings.config import LighthouseSettings, is_loopback
 
-OTHERS_S = 5.0  # at the end, for the other nodes to hear of it and to go
+# When this agent is done, the other nodes have so long to hear of the end and to disconnect.
+OTHERS_S = 5.0
 # A finished node keeps its lighthouse this long for nodes that still work, as torchrun waits.
 LAST_NODES_S = 300.0
 LOOK_S = 0.02
@@ -30,9 +32,10 @@ log = logging.getLogger("everstep.launcher")
 
 
 def with_token(settings: JobSettings) -> JobSettings:
-    """With this user's own token where there is none, and the lighthouse is one of this user's agents here.
+    """Add this user's own token, if there is none and the lighthouse is in a local agent of theirs.
 
-    So a group that is started by hand joins a job of this user's on this machine. Raises ConfigError.
+    With that token, a group that is started by hand can join the user's job on this machine. Raises
+    ConfigError.
     """
     meeting = settings.meeting
     if meeting.hosts_lighthouse or meeting.lighthouse_port:
@@ -46,9 +49,9 @@ def with_token(settings: JobSettings) -> JobSettings:
 
 @contextlib.contextmanager
 def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | None]]:
-    """The URL of the lighthouse to connect to, and the lighthouse itself if it is in this agent.
+    """Yield the URL to connect to, and the lighthouse itself if it runs in this agent.
 
-    Raises ConfigError where one is to run here, and cannot.
+    Raises ConfigError if a lighthouse is to run here, and cannot.
     """
     meeting = settings.meeting
     if not meeting.hosts_lighthouse:
@@ -67,11 +70,10 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
         )
         try:
             lighthouse = stack.enter_context(Lighthouse.in_thread(hosted))
-        except ConfigError as error:
+        except CannotListen as error:
             if not meeting.hosts_only_if_free or meeting.lighthouse is None:
-                why = str(error).partition(":")[0]
                 raise ConfigError(
-                    f"{why}: give another --master-port or --rdzv-endpoint"
+                    f"{error.problem}: give another --master-port or --rdzv-endpoint"
                 ) from error
             log.info("another process has the lighthouse: %s", meeting.lighthouse)
             yield meeting.lighthouse, None
@@ -89,18 +91,20 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
         # People get the address at which other machines reach it, too.
         shown = dataclasses.replace(target, url=meeting.lighthouse or lighthouse.url)
         log.info("to see this job's status, run: %s", shown.command("status"))
-        if settings.token is None:  # else `everstep page` gives the address, with a key
+        # With a token the page needs a key, which `everstep page` prints.
+        if settings.token is None:
             log.info("web page of this job: %s/jobs/%s", lighthouse.url, quote(job, safe=""))
         else:
             log.info("to get the address of this job's web page, run: %s", shown.command("page"))
         yield meeting.lighthouse or lighthouse.url, lighthouse
         _is_left_within(lighthouse, OTHERS_S)
-        # scripts without a Manager are no job to it
+        # The lighthouse knows no job, and has no report, if no script has made a Manager.
         with contextlib.suppress(ConfigError, LighthouseUnreachable):
             report = job_report(target)
             try:
                 local_lighthouses.keep_report(job, report)
-            except ConfigError as error:  # the job has ended, and may have ended well
+            except ConfigError as error:
+                # This must not change the exit code, since the job may have ended well.
                 log.warning("how this job went is not kept for `everstep report`: %s", error)
 
 

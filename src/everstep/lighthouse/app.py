@@ -373,13 +373,21 @@ def _bound(settings: LighthouseSettings) -> socket.socket:
     return sock
 
 
-def _cannot_listen(error: OSError, settings: LighthouseSettings) -> ConfigError:
+class CannotListen(ConfigError):
+    """The lighthouse cannot have its address. `problem` says why, without advice on options."""
+
+    def __init__(self, problem: str, remedy: str = "") -> None:
+        super().__init__(f"{problem}: {remedy}" if remedy else problem)
+        self.problem = problem
+
+
+def _cannot_listen(error: OSError, settings: LighthouseSettings) -> CannotListen:
     if error.errno == errno.EADDRINUSE:
-        return ConfigError(
-            f"port {settings.port} of {settings.bind} is in use: choose another with --port (0 takes any free "
-            "one), or stop what listens there"
+        return CannotListen(
+            f"port {settings.port} of {settings.bind} is in use",
+            "choose another with --port (0 takes any free one), or stop what listens there",
         )
-    return ConfigError(f"cannot listen on {settings.bind} port {settings.port}: {error.strerror}")
+    return CannotListen(f"cannot listen on {settings.bind} port {settings.port}: {error.strerror}")
 
 
 def _tls(settings: LighthouseSettings) -> ssl.SSLContext | None:
@@ -390,7 +398,8 @@ def _tls(settings: LighthouseSettings) -> ssl.SSLContext | None:
         pem_files.present(context, settings.tls_cert, settings.tls_key)
     except OSError as error:  # ssl.SSLError is one
         raise ConfigError(
-            f"--tls-cert {settings.tls_cert} and --tls-key {settings.tls_key} are no usable pair of PEM files: {error}"
+            f"--tls-cert {settings.tls_cert} and --tls-key {settings.tls_key} are no usable pair "
+            f"of PEM files: {error}"
         ) from error
     return context
 
