@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from everstep.core.rendezvous.rendezvous_nodes import REASON_CHARS_MAX
-from everstep.launcher.node_health import Finding, NodeHealth
+from everstep.launcher.health_verdict import NodeHealth
+from everstep.launcher.node_health import Finding, Subject
 from tests.launcher.agents import script, start_agent, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
@@ -50,9 +51,10 @@ def test_too_many_failures_within_an_hour_are_a_reason_too() -> None:
 def test_quick_checks_leave_a_node_out_for_what_is_new_and_stays() -> None:
     """Not for errors of GPUs from before the agent, nor for a clock, nor for what passes by itself."""
     errors, more = (
-        Finding("GPU 3", f"{count} memory errors", "", is_fatal=True) for count in (1, 2)
+        Finding("GPU 3", f"{count} memory errors", "", is_fatal=True, subject=Subject.ONE_GPU)
+        for count in (1, 2)
     )
-    clock = Finding("clock", "90 s from the lighthouse's", "", is_fatal=True)
+    clock = Finding("clock", "90 s from the lighthouse's", "", is_fatal=True, subject=Subject.CLOCK)
     small, full = (
         Finding("shared memory", f"{free} MiB free", "more", is_fatal=not free) for free in (64, 0)
     )

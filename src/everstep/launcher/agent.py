@@ -1,9 +1,12 @@
-"""The agent: one process per node that places, starts, watches and starts again the workers of this node.
+"""The agent: the process of `everstep run`, which starts, watches and restarts a node's workers.
 
-The machine of restart_policy.py decides; this file is its shell. One loop on the calling thread performs its
-actions, in order, and hands it events, which come from the threads that watch workers, from those that wait for
-rounds, and from signals. Nothing is polled. Each group of this node has a link to the lighthouse of its own. Without
-the lighthouse everything goes on; the links connect again by themselves.
+The state machine in core/restarts/restart_policy.py decides, and this file carries out its actions,
+in order. One loop on the calling thread feeds the machine with events from a queue. They come from
+the threads that watch workers, from the threads that wait for rendezvous rounds, and from signals.
+
+Each replica group of this node has its own link to the lighthouse. A plain world, as under
+torchrun, is handled as one group with an empty name. The workers go on while the lighthouse is
+away, and the links connect again by themselves.
 """
 
 import collections
@@ -62,8 +65,9 @@ from everstep.launcher.embedded import (
     with_token,
 )
 from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
+from everstep.launcher.health_verdict import NodeHealth
 from everstep.launcher.machine import cpus_near_gpus, cuda_devices, torch_accelerator
-from everstep.launcher.node_health import NodeHealth, quick
+from everstep.launcher.node_health import quick
 from everstep.launcher.option_table import OPTIONS
 from everstep.launcher.report import (
     CODE_USAGE,
@@ -77,7 +81,8 @@ from everstep.launcher.settings import JobSettings, RunAs
 from everstep.launcher.starter import Standbys, Starter
 from everstep.launcher.store_host import StoreHost
 from everstep.launcher.worker_logs import make_log_folder
-from everstep.launcher.workers import AttemptWorkers, common_environment, shares_store
+from everstep.launcher.worker_variables import common_environment, shares_store
+from everstep.launcher.workers import AttemptWorkers
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
@@ -86,10 +91,16 @@ from everstep.monitor import agent_notes
 from everstep.monitor.events import WorkloadAction
 from everstep.monitor.reader import Monitor
 
-WAIT_S = 1.0  # for an event; then again: a signal that comes just before the wait does not end it
+# The loop waits at most so long for an event. A signal that comes just before a wait does not end
+# that wait.
+WAIT_S = 1.0
 STANDBYS_MAX = 8
-INCIDENTS_MAX = 1024  # remembered, to tell each once
-MANAGER_S = 60.0  # after the first workers began, somebody should have made an es.Manager
+# So many incidents are remembered, so that each is logged only once.
+INCIDENTS_MAX = 1024
+# So long after the first workers have started, one of them should have made an es.Manager.
+MANAGER_S = 60.0
+# This is the name of the only group of a plain world.
+WORLD = ""
 
 log = logging.getLogger("everstep.launcher")
 
@@ -97,9 +108,10 @@ _Event = Event | Failure | Incident
 
 
 def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
-    """Run this node's share of the job, to its end; the exit code. On the main thread signals drain it.
+    """Run this node's share of the job to its end, and return the exit code.
 
-    `budget`: how restarts are paced, beside `settings.node.max_restarts`. Raises ConfigError.
+    If this is the main thread, signals drain the node. `budget` says how restarts are paced, while
+    the settings say how many there may be. Raises ConfigError.
     """
     if settings.run_as is RunAs.SCRIPT:
         _check_script(settings.said.script)
@@ -148,7 +160,7 @@ def _run_agent(
     lighthouse: str,
     seats: SeatClient | None = None,
 ) -> int | None:
-    """Return the exit code, or None where this world goes on as replica groups."""
+    """Run an Agent. Return its exit code, or None if its world is to go on as replica groups."""
     settings = dataclasses.replace(settings, environment=common_environment(settings))
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(
@@ -183,23 +195,29 @@ def _check_script(path: str) -> None:
 
 
 def _starter(settings: JobSettings) -> Starter:
+    """Return the starter of this node's workers, with up to one standby for each of them."""
     workers = settings.node.local_world_size * max(1, len(settings.replica_groups))
-    # Workers that are replica groups would take seconds to import these: each optimizer needs all of torch._dynamo.
-    more = ("everstep.train.manager", "torch._dynamo") if settings.replica_groups else ()
+    preload = ["torch"]
+    if settings.replica_groups:
+        # Their workers would take seconds to import these. Any optimizer needs torch._dynamo.
+        preload += ["everstep.train.manager", "torch._dynamo"]
+    if settings.run_as is RunAs.SCRIPT:
+        search_path = str(Path(settings.said.script).resolve().parent)
+    else:
+        search_path = os.getcwd()
     standbys = Standbys(
         count=min(STANDBYS_MAX, workers) if settings.use_standbys else 0,
-        preload=("torch", *more, *settings.said.preload),
-        search_path=str(Path(settings.said.script).resolve().parent)
-        if settings.run_as is RunAs.SCRIPT
-        else os.getcwd(),
+        preload=(*preload, *settings.said.preload),
+        search_path=search_path,
     )
     return Starter(settings.python, standbys)
 
 
 class Agent:
-    """Fields belong to the loop's thread, but for the queue. `on_gone` and `on_request` are for any thread.
+    """Runs the groups of this node until all of them have ended.
 
-    The public fields are for the workers of all attempts. `scratch`: a folder for temporary files.
+    The fields belong to the loop's thread. Other threads put events into the queue, and may call
+    `on_gone` and `on_request`. AttemptWorkers and GroupRendezvous use the public fields.
     """
 
     def __init__(
@@ -212,7 +230,10 @@ class Agent:
         scratch: Path,
         seats: SeatClient | None = None,
     ) -> None:
-        """`seats`: where this node is an automatic group, it holds that group's number there."""
+        """Prepare the agent. `scratch` is a folder for temporary files.
+
+        If this node is an automatic replica group, `seats` is the link that holds its number.
+        """
         self._seats = seats
         self.settings = settings
         self.lighthouse = lighthouse
@@ -221,7 +242,7 @@ class Agent:
         self.scratch = scratch
         self.log_folder = make_log_folder(settings, scratch)
         numa = settings.said.numa_binding
-        # near each GPU of this node
+        # For each GPU of this node, these are the CPUs that its worker is bound to.
         self.cpus = cpus_near_gpus(numa, settings.environment) if numa else ()
         self._budget = dataclasses.replace(
             budget or BudgetPolicy(),
@@ -242,28 +263,38 @@ class Agent:
         )
         self._workers: dict[str, AttemptWorkers] = {}
         self.stores = StoreHost(settings.environment, self._on_store_end)
-        self._failures: dict[str, list[Failure]] = {}  # of each group's last attempt
-        self._whys: dict[str, list[str]] = {}  # why groups ended
-        # Replica groups leave at a step boundary: they may be told ahead of time (`sbatch --signal=USR1@120`).
+        # Each group has the failures since its latest start here.
+        self._failures: dict[str, list[Failure]] = {}
+        # For each reason, these are the groups that have ended for it.
+        self._ended_for: dict[str, list[str]] = {}
+        # A notice is a signal that announces the end ahead of time (`sbatch --signal=USR1@120`).
+        # Only replica groups can use it, since they leave at a step boundary.
         self._notices = (signal.SIGUSR1,) if settings.replica_groups else ()
-        self._signals: list[int] = []  # but for notices
+        # These signals have come so far. Notices are left out, but do set `_was_signalled`.
+        self._signals: list[int] = []
         self._was_signalled = False
-        self._told: collections.deque[Incident] = collections.deque(maxlen=INCIDENTS_MAX)
-        self._said_alone = ""  # of the latest failure, while there was no lighthouse
+        self._logged_incidents: collections.deque[Incident] = collections.deque(
+            maxlen=INCIDENTS_MAX
+        )
+        # This agent has logged this failure itself, since there was no lighthouse to tell.
+        self._logged_failure = ""
+        # At this time the agent looks whether any worker has made an es.Manager.
         self._manager_due = math.inf
-        # groups of which a script has left its es.Manager by itself
+        # In these groups a script has left its es.Manager by itself, and has exited cleanly.
         self._done: dict[str, None] = {}
-        self._finished: list[str] = []  # groups whose training is complete
+        # These groups have ended with their training complete.
+        self._finished: list[str] = []
         self._code: int | None = None
         self._is_regrouped = False
+        # The other nodes have finished the job while this one was starting.
         self._is_too_late = False
-        # The exceptions that were told of workers that had not made a step.
+        # These exceptions have been reported for workers that had not made a step yet.
         self._told_causes: set[str] = set()
 
     # ---- the loop
 
     def run(self) -> int | None:
-        """Return the exit code, or None where this world goes on as replica groups."""
+        """Return the exit code, or None if this world is to go on as replica groups."""
         self._start()
         try:
             while self._code is None:
@@ -281,40 +312,41 @@ class Agent:
                     self._move(event.group, event.needed_in)
                 elif isinstance(event, Incident):
                     self._on_incident(event)
+                elif event is None:
+                    self._perform(self._machine.tick(now))
                 else:
-                    self._perform(
-                        self._machine.receive(event, now)
-                        if event is not None
-                        else self._machine.tick(now)
-                    )
+                    self._perform(self._machine.receive(event, now))
         finally:
             self._end()
         if self._is_regrouped:
             return CODE_DRAINED if self._was_signalled else None
-        if self._code not in (0, CODE_DRAINED):
+        return self._conclude(self._code)
+
+    def _conclude(self, code: int) -> int:
+        """Print how the job went, and turn the machine's exit code into that of this process."""
+        has_run_groups = bool(self.settings.replica_groups and self._workers)
+        if code not in (CODE_OK, CODE_DRAINED):
             self._report()
-        elif (
-            self._code == 0
-            and self.settings.replica_groups
-            and self._workers
-            and not self._is_too_late
-        ):
+        elif code == CODE_OK and has_run_groups and not self._is_too_late:
             self._look_for_manager()
         if last_line := agent_notes.last_line(self.scratch):
             sys.stderr.write(f"everstep: {last_line}\n")
         if len(self._signals) > 1:
-            # as a shell says it of a program that a signal has ended
+            # A shell gives this code to a program that a signal has ended.
             return 128 + self._signals[-1]
-        # Who allows restarts allows for failures: the training is complete all the same.
-        return 0 if self._finished and self._code == CODE_DO_NOT_RESTART else self._code
+        # One group may have failed for good while another has completed the training. A user who
+        # allows restarts expects failures, so that is a success.
+        if self._finished and code == CODE_DO_NOT_RESTART:
+            return CODE_OK
+        return code
 
     def _start(self) -> None:
         settings = self.settings
-        groups = settings.replica_groups or ("",)
-        # else another agent here may have it
+        groups = settings.replica_groups or (WORLD,)
+        # Try the store's port now, so that a taken one is reported at once. With
+        # `hosts_only_if_free`, another agent on this machine may rightly have it.
         if settings.meeting.store and not settings.meeting.hosts_only_if_free:
-            # a port that is taken is said at once
-            self.stores.listen("", *settings.meeting.store).close()
+            self.stores.listen(WORLD, *settings.meeting.store).close()
         config = RestartConfig(
             groups=groups,
             workers=settings.node.local_world_size,
@@ -331,8 +363,8 @@ class Agent:
 
     def _look_at_groups(self) -> None:
         """Act on what comes without an event: a script's wish for groups, and news of the seats."""
-        if "" in self._rendezvous and agent_notes.wants_groups(self.scratch):
-            self._rendezvous[""].regroup()
+        if WORLD in self._rendezvous and agent_notes.wants_groups(self.scratch):
+            self._rendezvous[WORLD].regroup()
         if self._seats is None:
             return
         group = self.settings.replica_groups[0]
@@ -350,22 +382,25 @@ class Agent:
             self._move(group, str(seat.number))
 
     def _is_world_regrouped(self) -> bool:
-        return "" in self._rendezvous and self._rendezvous[""].is_regrouped
+        return WORLD in self._rendezvous and self._rendezvous[WORLD].is_regrouped
 
     def _on_ill(self, why: str) -> None:
-        """From the thread of the quick checks."""
+        """Exclude this node for a fault that the quick checks have found, on their thread."""
         if self.settings.meeting.is_alone:
-            log.warning("this machine is in trouble: %s", why)  # and there is no other
+            # No other machine could take this one's place.
+            log.warning("this machine is in trouble: %s", why)
         else:
             self.on_request(WorkloadAction.ExcludeThisNode, why)
 
     def _move(self, old: str, new: str) -> None:
-        """To another replica group. No worker of the old one runs here."""
+        """Leave the replica group `old`, of which no worker runs here, and join the group `new`."""
         if new in self._rendezvous:
-            new = old  # another group of this node is there by now: wait again
+            # Another group of this node has taken that place by now, so this one waits again.
+            new = old
         actions = self._machine.move(old, new)
         if not actions:
-            return  # this node leaves
+            # This node is leaving the job.
+            return
         if new != old:
             log.info("this node waits in vain in group %s: it goes to group %s", old, new)
         self._rendezvous[old].leave("")
@@ -379,19 +414,21 @@ class Agent:
         self._perform(actions)
 
     def _finds_manager(self) -> bool:
-        """Has a worker made one?"""
+        """Return whether any worker has made an es.Manager, which writes into its steps file."""
         return any(file.stat().st_size for file in self.scratch.glob("steps-*"))
 
     def _look_for_manager(self) -> None:
-        """Says so when there is none: a script for torch's DDP would train one model in each group."""
+        """Warn if there is no es.Manager. With torch's DDP, each group would train its own model."""
         self._manager_due = math.inf
         if not self._finds_manager():
             log.warning(
-                "no replica group has made an es.Manager: if they train, each has a model of its own; leave "
-                "--replica-groups out, or change the script as `everstep help training-loop` says"
+                "no replica group has made an es.Manager: if they train, each has a model of its "
+                "own; leave --replica-groups out, or change the script as `everstep help "
+                "training-loop` says"
             )
 
     def _next_event(self) -> _Event | None:
+        """Wait for an event. Return None at the machine's next deadline, or after WAIT_S."""
         deadline = self._machine.next_deadline()
         timeout_s = WAIT_S if deadline is None else max(0.0, deadline - time.monotonic())
         with contextlib.suppress(queue.Empty):
@@ -399,7 +436,7 @@ class Agent:
         return None
 
     def _end(self) -> None:
-        """Nothing that this agent started goes on."""
+        """End all that this agent has started: its workers, its links and its stores."""
         for workers in self._workers.values():
             workers.stop(Stop.KILL)
             workers.logs.finish()
@@ -410,7 +447,7 @@ class Agent:
         self.stores.end()
 
     def on_gone(self, gone: WorkerGone, failure: Failure | None) -> None:
-        """From the threads that watch workers."""
+        """Take note that a worker has ended. The threads that watch workers call this."""
         if failure is not None:
             self._queue.put(failure)
         if gone.is_clean and gone.is_done:
@@ -418,7 +455,7 @@ class Agent:
         self._queue.put(gone)
 
     def on_request(self, action: WorkloadAction, why: str) -> None:
-        """From the monitor's thread: a worker's script wants this."""
+        """Carry out what a worker's script asks for. The monitor's thread calls this."""
         match action:
             case WorkloadAction.ExcludeThisNode:
                 for rendezvous in self._rendezvous.values():
@@ -431,11 +468,11 @@ class Agent:
 
     @contextlib.contextmanager
     def signals(self) -> Iterator[None]:
-        """While the block runs they drain this node. Elsewhere than on the main thread: nothing."""
+        """Let signals drain this node while the block runs, if this is the main thread."""
         if threading.current_thread() is not threading.main_thread():
             yield
             return
-        # `nohup` has it ignored, for training to outlive the terminal.
+        # `nohup` ignores SIGHUP so that training outlives the terminal. It must stay ignored.
         ignored = {signal.SIGHUP} if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else set()
         handled = {*self.settings.said.signals_to_handle, *self._notices} - ignored
         before = {number: signal.signal(number, self._on_signal) for number in handled}
@@ -446,13 +483,16 @@ class Agent:
                 signal.signal(number, handler)
 
     def _on_signal(self, number: int, _: FrameType | None) -> None:
-        is_first, self._was_signalled = not self._was_signalled, True
+        """Drain this node at the first signal, and kill its workers at the second."""
+        is_first = not self._was_signalled
+        self._was_signalled = True
         if number == signal.SIGHUP and not is_first:
-            # when a terminal closes, the kernel sends one and its shell another: workers still save
+            # When a terminal closes, the kernel sends one SIGHUP and the shell another. The second
+            # must not kill workers that are still saving.
             return
         if number not in self._notices:
             self._signals.append(number)
-        # the SIGTERM that follows a notice asks for nothing new
+        # The SIGTERM that follows a notice asks for nothing new.
         if is_first or len(self._signals) > 1:
             self._queue.put(DrainAsked(signal.Signals(number).name))
 
@@ -467,11 +507,7 @@ class Agent:
                 case StartWorkers():
                     self._start_workers(action)
                 case StopWorkers(group, _, how):
-                    # An es.Manager leaves at a step boundary on SIGTERM. Others get what came, as under torchrun.
-                    is_plain = self._signals and not group and not self._finds_manager()
-                    number = self._signals[0] if is_plain else signal.SIGTERM
-                    # Workers that are regrouped have trained nothing, and wait for their end.
-                    self._workers[group].stop(Stop.KILL if self._is_regrouped else how, number)
+                    self._stop_workers(group, how)
                 case TellHealth(group, health):
                     self._rendezvous[group].stand(health)
                 case CloseGroup(group, reason):
@@ -482,19 +518,21 @@ class Agent:
                     self._code = code
                 case TellFailure():
                     self._tell_failure(action)
-                case Report(event, fields):
-                    said = ", ".join(
-                        f"{name} {value}"
-                        for name, value in fields.items()
-                        if value not in ("", False)
-                    )
-                    is_told = said.endswith(ASKS_FOR_NEXT)  # by that node: it has said why
-                    log.log(
-                        logging.DEBUG if is_told else logging.INFO,
-                        ": ".join(filter(None, (event, said))),
-                    )
+                case Report():
+                    _log_report(action)
+
+    def _stop_workers(self, group: str, how: Stop) -> None:
+        # An es.Manager leaves at a step boundary on SIGTERM. Any other worker gets the signal that
+        # the agent has got, as under torchrun.
+        passes_signal_on = bool(self._signals) and group == WORLD and not self._finds_manager()
+        number = self._signals[0] if passes_signal_on else signal.SIGTERM
+        # Workers that are regrouped have trained nothing, and only wait for their end.
+        if self._is_regrouped:
+            how = Stop.KILL
+        self._workers[group].stop(how, number)
 
     def _tell_failure(self, failure: TellFailure) -> None:
+        """Report a failure to the lighthouse, which has every node of the job log it."""
         self.health.worker_failed(failure.why)
         who = f"group {failure.group}" if failure.group else "a worker"
         known = self._failures.get(failure.group)
@@ -514,8 +552,9 @@ class Agent:
             last_words=last_words(first) if first is not None else "",
         )
         if not self._rendezvous[failure.group].report(report):
-            self._said_alone = f"{what}; {failure.then}"
-            log.info("%s", self._said_alone)  # the next lighthouse hears of it
+            self._logged_failure = f"{what}; {failure.then}"
+            # The report is kept for the next lighthouse. Until then only this log has it.
+            log.info("%s", self._logged_failure)
 
     def _cause_to_tell(self, failure: TellFailure, first: Failure | None) -> str:
         """Return why workers died. An exception before the first step is spelled out only once."""
@@ -528,11 +567,11 @@ class Agent:
         return failure.why if is_new else "of the same exception"
 
     def _on_incident(self, incident: Incident) -> None:
-        """Each group's link brings it: the first one counts."""
-        if incident in self._told:
+        """Log an incident of the job and act on it, once. Each group's link brings a copy."""
+        if incident in self._logged_incidents:
             return
-        self._told.append(incident)
-        if incident.text != self._said_alone:
+        self._logged_incidents.append(incident)
+        if incident.text != self._logged_failure:
             log.info("%s", incident.text)
         if incident.others_train:
             self._queue.put(JobGoesOn())
@@ -541,7 +580,8 @@ class Agent:
                 self._queue.put(Closed(group, closing_reason(incident.ends_with, incident.text)))
 
     def _start_workers(self, start: StartWorkers) -> None:
-        group, rendezvous = start.group, self._rendezvous[start.group]
+        group = start.group
+        rendezvous = self._rendezvous[group]
         if not self._workers and self.settings.replica_groups:
             self._manager_due = time.monotonic() + MANAGER_S
         if group in self._workers:
@@ -556,13 +596,13 @@ class Agent:
         if group in self._workers:
             self._workers[group].logs.finish()
         if why:
-            self._whys.setdefault(why, []).append(group)
+            self._ended_for.setdefault(why, []).append(group)
         elif code == 0 and group in self._done:
             self._finished.append(group)
             self._queue.put(JobFinished())
             if self._seats is not None:
                 self._seats.close("the training is complete")
-        # Else the final report says it, or who sent the signal knows.
+        # The final report tells of failures, and whoever has sent a signal knows of the drain.
         is_news = code == CODE_DRAINED and not self._was_signalled
         log.log(
             logging.INFO if is_news else logging.DEBUG,
@@ -575,6 +615,7 @@ class Agent:
         self.stores.close(group)
 
     def _report(self) -> None:
+        """Print why the job has failed: the table of failed workers, and why each group ended."""
         failures = [failure for group in self._failures.values() for failure in group]
         if failures:
             sys.stderr.write("\n" + failure_table(self.settings.said.script, failures) + "\n")
@@ -583,20 +624,20 @@ class Agent:
                 self.settings.environment.get("TORCHELASTIC_ERROR_FILE", ""),
             )
         causes = {
-            why: groups for why, groups in self._whys.items() if not why.startswith(CLOSED_BY)
+            why: groups for why, groups in self._ended_for.items() if not why.startswith(CLOSED_BY)
         }
-        for why, groups in (causes or self._whys).items():
-            sys.stderr.write(f"everstep: {f'{_named(groups)}: ' if groups[0] else ''}{why}\n")
+        for why, groups in (causes or self._ended_for).items():
+            who = "" if groups[0] == WORLD else f"{_named(groups)}: "
+            sys.stderr.write(f"everstep: {who}{why}\n")
         if self._finished:
             sys.stderr.write(
                 f"everstep: {_named(self._finished)} finished: the training is complete\n"
             )
         if any(failure.status.code == CODE_USAGE for failure in failures):
-            flags = [
-                word
-                for word in self.settings.said.script_args
-                if word.partition("=")[0] in {o.flag for o in OPTIONS}
-            ]
+            # The script may have refused options that were meant for `everstep run`.
+            ours = {option.flag for option in OPTIONS}
+            arguments = self.settings.said.script_args
+            flags = [word for word in arguments if word.partition("=")[0] in ours]
             if flags:
                 sys.stderr.write(
                     f"everstep: options of `everstep run` go before the script: {' '.join(flags)}\n"
@@ -606,6 +647,7 @@ class Agent:
     # ---- rendezvous
 
     def _make_rendezvous(self, group: str) -> GroupRendezvous:
+        """Return a group's link, not yet started, which answers for the group's current workers."""
         made = GroupRendezvous(self, group, self._target, self._queue.put)
         made.on_fence = lambda worker: (
             self._workers[group].fence(worker) if group in self._workers else None
@@ -622,5 +664,15 @@ class Agent:
             self._queue.put(RoundOver(group, why))
 
 
+def _log_report(report: Report) -> None:
+    """Log the machine's report as "event: name value, name value", without the empty values."""
+    fields = [
+        f"{name} {value}" for name, value in report.fields.items() if value not in ("", False)
+    ]
+    line = f"{report.event}: {', '.join(fields)}" if fields else report.event
+    log.log(logging.DEBUG if line.endswith(ASKS_FOR_NEXT) else logging.INFO, line)
+
+
 def _named(groups: list[str]) -> str:
-    return f"group{'s' * (len(groups) > 1)} {', '.join(groups)}"
+    word = "groups" if len(groups) > 1 else "group"
+    return f"{word} {', '.join(groups)}"

@@ -1,4 +1,8 @@
-"""A group's rendezvous as its agent uses it: calls that never block, and events from a thread that waits for rounds."""
+"""Takes part in one group's rendezvous for the agent, whose loop must never block.
+
+The agent's calls return at once. A thread waits for each rendezvous round, watches it, and turns
+what happens into events for the agent.
+"""
 
 import dataclasses
 import logging
@@ -24,7 +28,7 @@ from everstep.core.restarts.restart_policy import (
     RoundOver,
 )
 from everstep.errors import EverstepError, NodeNeededElsewhere, RendezvousEnded
-from everstep.launcher.workers import shares_store
+from everstep.launcher.worker_variables import shares_store
 from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
 from everstep.settings.config import is_loopback
@@ -33,8 +37,11 @@ if TYPE_CHECKING:
     from everstep.launcher.agent import Agent
 
 REASON_CHARS_MAX = 1000
-WATCH_S = 3600.0  # of waiting for news; then again
+# One wait for news of the round lasts at most so long. Then the next one begins.
+WATCH_S = 3600.0
+# At its end, the agent waits so long for this node to leave the rendezvous.
 LEAVE_S = 10.0
+# An unhealthy node waits so long for the lighthouse, to tell it that it stays out.
 EXCLUDE_S = 10.0
 
 log = logging.getLogger("everstep.launcher")
@@ -42,7 +49,7 @@ log = logging.getLogger("everstep.launcher")
 
 @dataclasses.dataclass(frozen=True)
 class NeededIn:
-    """This node waits in vain in `group`, and the replica group `needed_in` lacks one."""
+    """This node waits in vain in `group`, while the replica group `needed_in` lacks a node."""
 
     group: str
     needed_in: str
@@ -52,8 +59,9 @@ Event = RestartEvent | NeededIn
 
 
 class GroupRendezvous(NodeClient):
-    """`tell` is called on the thread of this. `round`: the last one, from its Joined event on."""
+    """This node's link to the rendezvous of one group. Its thread calls `tell` with each event."""
 
+    # This is the latest round. It is set before the round's Joined event is told.
     round: RoundInfo
 
     def __init__(
@@ -64,9 +72,11 @@ class GroupRendezvous(NodeClient):
         self.group = group
         self._agent = agent
         self._tell = tell
-        # How many restarts are known, for each round that is wanted; None: end.
+        # The agent puts its count of restarts here for each round that it wants, and None to end
+        # the thread.
         self._wanted: queue.SimpleQueue[int | None] = queue.SimpleQueue()
-        self._told: list[RestartEvent] = []  # of this round
+        # These events describe the current round as the agent knows it.
+        self._told: list[RestartEvent] = []
         self._is_leaving = False
         self._thread = threading.Thread(
             target=self._run, name=f"everstep-rounds-{group}", daemon=True
@@ -77,11 +87,12 @@ class GroupRendezvous(NodeClient):
         self._thread.start()
 
     def join_next(self, restarts: int) -> None:
+        """Ask for the next round. An event brings the answer."""
         self._wanted.put(restarts)
         self.poke()
 
     def close_soon(self, reason: str) -> None:
-        """For all nodes. Does not wait for the lighthouse to confirm it."""
+        """Close the rendezvous for all nodes, without waiting for the lighthouse to confirm it."""
         if not self.close(reason[:REASON_CHARS_MAX], 0.0) and not self.is_open:
             log.warning(
                 "rendezvous not closed group=%r: the lighthouse cannot be reached", self.group
@@ -97,7 +108,7 @@ class GroupRendezvous(NodeClient):
         return self.closed is not None and self.closed.is_regrouped
 
     def leave(self, reason: str = "") -> None:
-        """For good; nothing is told any more."""
+        """Leave the rendezvous for good. The agent gets no more events."""
         if not self._is_leaving:
             self._is_leaving = True
             self._wanted.put(None)
@@ -127,30 +138,36 @@ class GroupRendezvous(NodeClient):
         self.shutdown()
 
     def _open_store(self) -> str:
-        """For this group's workers, who reach it at HOST:PORT."""
-        settings, stores = self._agent.settings, self._agent.stores
+        """Open the store of this group's workers, or keep a port for it. Return its HOST:PORT."""
+        settings = self._agent.settings
         host, port = settings.meeting.store or (self._address(), 0)
-        return (stores.open if shares_store(settings) else stores.reserve)(self.group, host, port)
+        if shares_store(settings):
+            return self._agent.stores.open(self.group, host, port)
+        return self._agent.stores.reserve(self.group, host, port)
 
     def _address(self) -> str:
-        """Where the other nodes' workers reach this one."""
-        settings, own = self._agent.settings, self.link_address
+        """Return the address at which the other nodes' workers reach this node."""
+        settings = self._agent.settings
         if settings.said.local_addr:
             return str(settings.said.local_addr)
-        if settings.node.max_nodes == 1 or is_loopback(
-            urlsplit(self.target.urls[0]).hostname or ""
-        ):
+        lighthouse_host = urlsplit(self.target.urls[0]).hostname or ""
+        if settings.node.max_nodes == 1 or is_loopback(lighthouse_host):
             return "127.0.0.1"
-        # the lighthouse is on this very host
-        return own if own and not is_loopback(own) else socket.getfqdn()
+        own = self.link_address
+        if own and not is_loopback(own):
+            return own
+        # The link's own address is a loopback one if the lighthouse is on this very host.
+        return socket.getfqdn()
 
     def _stay_out(self, why: str) -> None:
-        self.wait_changed(lambda _: self.is_registered, EXCLUDE_S)  # else nobody would hear of it
+        """Exclude this node from the job, instead of joining a round."""
+        # Without a link nobody would hear of the exclusion.
+        self.wait_changed(lambda _: self.is_registered, EXCLUDE_S)
         self.report(ExcludeNode(why))
         self._tell_agent(JoinFailed(self.group, CODE_DRAINED, self.left_out(why)))
 
     def left_out(self, why: str) -> str:
-        """What people read then."""
+        """Return the message that this node is excluded, with the command that admits it again."""
         node = self._agent.settings.node.excluded_as
         admit = self.target.command("nodes", "admit", node)
         return f"this node is left out of the job ({why}): repair it, then `{admit}`"
@@ -160,7 +177,7 @@ class GroupRendezvous(NodeClient):
             self._tell(event)
 
     def _watch(self) -> None:
-        """Tell what becomes of this round, until it is over or the next is wanted."""
+        """Tell the agent what changes in this round, until it is over or the next one is wanted."""
         self._told = [LinkChanged(self.group, True)]
         while not isinstance(self._told[-1], RoundOver):
             self.wait_changed(
@@ -168,13 +185,14 @@ class GroupRendezvous(NodeClient):
             )
             if not self._wanted.empty():
                 return
-            before, self._told = self._told, self._look()
+            before = self._told
+            self._told = self._look()
             for event in self._told:
                 if event not in before:
                     self._tell_agent(event)
 
     def _look(self) -> list[RestartEvent]:
-        """What is the case now; the last of it is RoundOver, if the round is."""
+        """Describe the round's present state as events. If it is over, RoundOver comes last."""
         news: list[RestartEvent] = [LinkChanged(self.group, self.is_open)]
         if self.closed is not None:
             news.append(Closed(self.group, self.closed.reason))
@@ -183,8 +201,7 @@ class GroupRendezvous(NodeClient):
                 news.append(NodesWait(self.group))
             if not self.is_in(self.round):
                 news.append(RoundOver(self.group, self.why_dissolved or "its round is over"))
-        except (
-            EverstepError
-        ) as error:  # the link has failed for good, for which there is no next round either
+        except EverstepError as error:
+            # The link has failed for good, so there will be no next round either.
             news.append(RoundOver(self.group, str(error)))
         return news

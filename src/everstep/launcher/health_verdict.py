@@ -1,0 +1,179 @@
+"""Decides whether this machine may take part in a job.
+
+The verdict rests on the quick checks of node_health.py, on the user's `--health-check` command,
+and on how often workers have failed here. The agent asks for it before each rendezvous round.
+"""
+
+import contextlib
+import logging
+import os
+import signal
+import subprocess
+import tempfile
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+
+from everstep.launcher.node_health import Finding, Subject
+from everstep.settings.spelling import OFF
+
+# The user's command has so long to end.
+CHECK_S = 120.0
+# If the command fails, the log gets so much of the end of its output.
+LOGGED_BYTES = 1 << 20
+# The verdict quotes less of it, since the lighthouse keeps only 200 characters of a reason.
+OUTPUT_BYTES = 150
+HOUR_S = 3600.0
+# The checks pause so long, since what ended processes have held may not be free at once.
+PAUSE_S = 5.0
+
+log = logging.getLogger("everstep.launcher")
+
+
+class NodeHealth:
+    """Checks this node before it joins, and again after each failure of a worker here.
+
+    All groups of a node share one, and any thread may use it.
+
+    The quick checks hold up only the first join. They do not hold up even that on a node that is
+    alone, since no other machine could take its place. At all other times they run on a thread.
+
+    Two faults are only logged, once. One is an error that a GPU had before this agent began, since
+    otherwise no job could ever begin on it. The other is a wrong clock, since the lighthouse's
+    clock may be the wrong one.
+    """
+
+    def __init__(
+        self,
+        command: str,
+        failures_max: int,
+        environment: Mapping[str, str] | None = None,
+        find: Callable[[], Iterable[Finding]] = tuple,
+        on_ill: Callable[[str], None] = log.warning,
+        *,
+        is_alone: bool = False,
+        pause_s: float = PAUSE_S,
+    ) -> None:
+        """Remember how to check. Nothing is checked yet.
+
+        `command` is for /bin/sh. It is "" if there is none, and OFF turns off the quick checks,
+        too. `failures_max` failures within an hour exclude the node, and 0 allows any number.
+        `find` makes the quick checks. `on_ill` is told of the faults that they find on a thread.
+        """
+        self._command = command
+        self._environment = environment
+        self._find = find
+        self._on_ill = on_ill
+        self._pause_s = pause_s
+        self._is_alone = is_alone
+        self._failures_max = failures_max
+        self._failures: deque[float] = deque(maxlen=max(1, failures_max))
+        self._last_failure = ""
+        self._lock = threading.Lock()
+        self._must_check = command != OFF
+        # Only one thread at a time makes the quick checks in the background.
+        self._background_lock = threading.Lock()
+        # A thread has been started for the quick checks, and has not begun them yet.
+        self._is_due = False
+        # The first check has found these faults, which are only logged. It is None before that.
+        self._tolerated: set[Finding] | None = None
+        self._verdict = ""
+
+    def worker_failed(self, why: str) -> None:
+        """Count a failure of a worker on this node. Call it only if the failure began here."""
+        with self._lock:
+            self._failures.append(time.monotonic())
+            self._last_failure = why
+            self._must_check = self._command != OFF
+
+    def verdict(self) -> str:
+        """Return why this node must not join, or "" if it may. A verdict against it is final."""
+        with self._lock:
+            if self._must_check and not self._verdict:
+                self._must_check = False
+                self._verdict = self._check()
+            if not self._verdict and self._has_failed_too_often():
+                self._verdict = (
+                    f"{self._failures_max} failures within an hour, the last: {self._last_failure}"
+                )
+            return self._verdict
+
+    def _check(self) -> str:
+        """Make or start the quick checks, and run the user's command. Return what is wrong."""
+        is_first = self._tolerated is None
+        if is_first and not self._is_alone:
+            if fault := self._find_lasting():
+                return fault
+        elif not self._is_due:
+            self._is_due = True
+            threading.Thread(
+                target=self._check_in_background, name="everstep-health", daemon=True
+            ).start()
+        return _run(self._command, self._environment) if self._command else ""
+
+    def _has_failed_too_often(self) -> bool:
+        if self._failures_max == 0 or len(self._failures) < self._failures_max:
+            return False
+        return time.monotonic() - self._failures[0] < HOUR_S
+
+    def _check_in_background(self) -> None:
+        with self._background_lock:
+            time.sleep(self._pause_s)
+            self._is_due = False
+            if ill := self._find_lasting():
+                self._on_ill(ill)
+
+    def _find_lasting(self) -> str:
+        """Describe the faults that the quick checks find twice, with a pause in between."""
+        if found := self._find_ill():
+            time.sleep(self._pause_s)
+            found &= self._find_ill()
+        return f"health check: {'; '.join(sorted(found))}" if found else ""
+
+    def _find_ill(self) -> set[str]:
+        """Make the quick checks once, and return the faults that count against this node."""
+        fatal = {finding for finding in self._find() if finding.is_fatal}
+        if self._tolerated is None:
+            self._tolerated = {
+                finding for finding in fatal if finding.subject in (Subject.CLOCK, Subject.ONE_GPU)
+            }
+            for finding in self._tolerated:
+                log.warning("%s: %s; %s", finding.what, finding.said, finding.remedy)
+        return {
+            f"{finding.what}: {finding.said}"
+            for finding in fatal - self._tolerated
+            if finding.subject is not Subject.CLOCK
+        }
+
+
+def _run(command: str, environment: Mapping[str, str] | None) -> str:
+    """Run the user's command. Return what is wrong, or "" if it exits with 0."""
+    with tempfile.TemporaryFile() as output:
+        check = subprocess.Popen(
+            command,
+            shell=True,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            env=environment,
+            start_new_session=True,
+        )
+        try:
+            how = f"exit code {check.wait(CHECK_S)}"
+        except subprocess.TimeoutExpired:
+            how = f"no end within {CHECK_S:g} s"
+        # This ends the command if it still runs, and whatever it has left behind.
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(check.pid, signal.SIGKILL)
+        if check.wait() == 0:
+            return ""
+        size = output.seek(0, os.SEEK_END)
+        output.seek(max(0, size - LOGGED_BYTES))
+        written = output.read()
+        if written:
+            log.warning(
+                "health check: %s; its output:\n%s", how, written.decode(errors="replace").rstrip()
+            )
+        said = " ".join(written[-OUTPUT_BYTES:].decode(errors="replace").split())
+        return f"health check: {how}: {said}" if said else f"health check: {how}"
