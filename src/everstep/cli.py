@@ -1,4 +1,8 @@
-"""The `everstep` command. Each command imports what it runs only when it runs, so that `--help` answers at once."""
+"""The `everstep` command, with one function for each of its subcommands.
+
+Each function imports what it needs only when it runs, so that `--help` answers at once. `run` and
+`config` have their own parser, in launcher/command_line.py.
+"""
 
 import argparse
 import contextlib
@@ -23,21 +27,37 @@ TROUBLES_SHOWN_MAX = 5
 # Scripts of earlier releases may run these. `everstep --help` does not list them.
 FORMER_COMMANDS = ("admit",)
 
-Said = argparse.Namespace
-Command = Callable[[Said], int | None]  # returns the exit code; None: 0
-Option = tuple[tuple[str, ...], dict[str, Any]]  # as argparse takes it
+# `everstep demo` drops variables with these prefixes. They would make it part of the job that this
+# shell belongs to, or of a job on the shell's cluster.
+FOREIGN_PREFIXES = (
+    "EVERSTEP_",
+    "PET_",
+    "SLURM_",
+    "TORCHELASTIC_",
+    "REPLICA_GROUP_",
+    "NUM_REPLICA_",
+    "JOB_COMPLETION_INDEX",
+)
 
+Said = argparse.Namespace
+# A command returns its exit code. None stands for 0.
+Command = Callable[[Said], int | None]
+# An option is the flags and the keyword arguments of argparse's `add_argument`.
+Option = tuple[tuple[str, ...], dict[str, Any]]
+
+
+# The decorator `command` fills this table.
 COMMANDS: dict[str, tuple[Command, tuple[Option, ...]]] = {}
 
 
 def main() -> None:
-    """Entry point: an error of ours is one line for the operator, not a traceback."""
+    """Run the command. Everstep's own errors are printed as one line, without a traceback."""
     arguments = sys.argv[1:]
     try:
-        # their options are torchrun's
+        # These two take torchrun's options, and have their own parser.
         if arguments[:1] == ["run"] or arguments[:2] == ["config", "show"]:
             sys.exit(_run(arguments))
-        # Its one argument may look like an option.
+        # The argument of `config explain` may look like an option.
         if arguments[:2] == ["config", "explain"]:
             sys.exit(_explain(arguments[2:]))
         if arguments and arguments[0].endswith(".py"):
@@ -47,7 +67,8 @@ def main() -> None:
         sys.exit(said.command(said))
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
-    except BrokenPipeError:  # `| head` has seen enough
+    except BrokenPipeError:
+        # A reader such as `| head` has seen enough. Python must not flush into that pipe at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         sys.exit(1)
     except EverstepError as error:
@@ -56,6 +77,7 @@ def main() -> None:
 
 
 def _run(arguments: list[str]) -> int:
+    """Carry out `everstep run` or `everstep config show`, and return the exit code."""
     from everstep.launcher import options
     from everstep.launcher.settings import settings_of
     from everstep.logs import configure_logging
@@ -66,7 +88,8 @@ def _run(arguments: list[str]) -> int:
     settings = settings_of(arguments[1:], os.environ)
     configure_logging("text")
     options.log_as_said(settings.said)
-    from everstep.launcher import agent  # heavy, and --help does not need it
+    # The agent takes long to import, and `--help` has exited before this line.
+    from everstep.launcher import agent
 
     return agent.run(settings)
 
@@ -115,6 +138,7 @@ def option(*flags: str, kind: spelling.Kind[Any] | None = None, **how: Any) -> O
 
 
 def _seconds(flag: str, said: str) -> Option:
+    """Declare a duration. `--join-timeout` is stored as `join_timeout_s`."""
     return option(
         flag,
         kind=spelling.SECONDS,
@@ -125,7 +149,7 @@ def _seconds(flag: str, said: str) -> Option:
 
 
 def command(*options: Option) -> Callable[[Command], Command]:
-    """Makes a function a command of its name, and its docstring the help."""
+    """Make the decorated function the subcommand of its name. Its docstring is the help."""
 
     def add(function: Command) -> Command:
         COMMANDS[function.__name__.rstrip("_").replace("_", "-")] = function, options
@@ -135,7 +159,11 @@ def command(*options: Option) -> Callable[[Command], Command]:
 
 
 def _path(text: str) -> Path:
-    """An empty one would be the current folder: a variable of the shell that is not set."""
+    """Read a path, and refuse an empty one.
+
+    An empty path usually comes from a shell variable that is not set, and would mean the current
+    folder.
+    """
     if not spelling.bare(text):
         raise ConfigError(
             "an option for a file or folder is empty: give its path, or leave the option out"
@@ -256,10 +284,11 @@ def _where_to_listen(bind: str | None, port: int | None) -> dict[str, object]:
     return {"bind": address.host, "port": address.port}
 
 
-# ---- what operators ask of it
+# ---- commands that change a job
 
 
 def _target(said: Said) -> "LinkTarget":
+    """Return the lighthouse and the job that the options or the environment name."""
     from everstep.link.subscribe import target
 
     return target(
@@ -272,6 +301,7 @@ def _names_lighthouse(said: Said) -> bool:
 
 
 def _ask(said: Said, request: str, **whom: str) -> None:
+    """Send an operator's request to the lighthouse, and print its answer."""
     from everstep.link.operate import ask
 
     _say(ask(_target(said), request, **whom))
@@ -334,7 +364,7 @@ def nodes(said: Said) -> None:
     _say(f"Repair it, then let it in again: {admit}")
 
 
-# ---- what people are shown
+# ---- commands that show something
 
 
 @command(
@@ -378,12 +408,10 @@ def status(said: Said) -> None:
         _say(json.dumps(found))
         return
     summary = found["summary"]
-    _say(
-        f"{shown.headline(summary)}\n\n{shown.groups_table(summary, shutil.get_terminal_size().columns)}"
-    )
-    for group in [group for group in summary["groups"] if not group["is_well"]][
-        :TROUBLES_SHOWN_MAX
-    ]:
+    width = shutil.get_terminal_size().columns
+    _say(f"{shown.headline(summary)}\n\n{shown.groups_table(summary, width)}")
+    in_trouble = [group for group in summary["groups"] if not group["is_well"]]
+    for group in in_trouble[:TROUBLES_SHOWN_MAX]:
         _say("\n" + shown.why(summary, group["name"], target))
 
 
@@ -436,14 +464,12 @@ def page(said: Said) -> None:
 
     target = _target(said)
     if addresses.as_page(target.url) is not None:
-        # This raises if it is the address of a page already.
+        # The given address looks like that of a page. If it is one, this call raises and says so.
         lighthouse_status(target)
     token = target.credentials.token
-    key = (
-        f"#key={http_key(token, 'operate' if said.operate else 'read')}"
-        if token is not None
-        else ""
-    )
+    key = ""
+    if token is not None:
+        key = "#key=" + http_key(token, "operate" if said.operate else "read")
     for url in target.urls:
         _say(f"{url}/jobs/{quote(target.credentials.job_id, safe='')}{key}")
 
@@ -470,12 +496,13 @@ def doctor(said: Said) -> int:
     for found in examine(named):
         if said.node and (not found.is_fatal or found.what == "lighthouse"):
             continue
-        is_fatal |= found.is_fatal
-        mark = "ok" if not found.remedy else "BAD" if found.is_fatal else "look"
-        _say(
-            f"{mark:<5}{found.what}: {found.said}"
-            + (f"\n     -> {found.remedy}" if found.remedy else "")
-        )
+        if found.is_fatal:
+            is_fatal = True
+        if not found.remedy:
+            _say(f"ok   {found.what}: {found.said}")
+            continue
+        mark = "BAD" if found.is_fatal else "look"
+        _say(f"{mark:<5}{found.what}: {found.said}\n     -> {found.remedy}")
     return int(is_fatal)
 
 
@@ -487,32 +514,18 @@ def demo(said: Said) -> None:
     """Train a small GPT in 3 replica groups here, kill one, and see it come back."""
     import tempfile
 
-    # What would make another job of it: settings of one that this shell belongs to, or of the shell's cluster.
-    foreign = (
-        "EVERSTEP_",
-        "PET_",
-        "SLURM_",
-        "TORCHELASTIC_",
-        "REPLICA_GROUP_",
-        "NUM_REPLICA_",
-        "JOB_COMPLETION_INDEX",
-    )
-    environ = {name: value for name, value in os.environ.items() if not name.startswith(foreign)}
-    # On the CPU whatever the machine has: its devices might not divide among the groups.
+    environ = {
+        name: value for name, value in os.environ.items() if not name.startswith(FOREIGN_PREFIXES)
+    }
+    # The demo runs on the CPU, since the machine's GPUs might not divide among the groups.
     environ |= {"CUDA_VISIBLE_DEVICES": "", "TORCH_CPP_LOG_LEVEL": "ERROR"}
     killed_at = os.path.join(tempfile.gettempdir(), f"everstep-demo-{os.getpid()}")
-    command = [
-        "run",
-        "--replica-groups",
-        "3",
-        "--max-restarts",
-        "1",
-        "-m",
-        "everstep.demo",
-        killed_at,
-    ]
-    command += ["--json"] if said.json else []
-    command += [] if said.seed is None else ["--seed", str(said.seed)]
+    command = ["run", "--replica-groups", "3", "--max-restarts", "1"]
+    command += ["-m", "everstep.demo", killed_at]
+    if said.json:
+        command.append("--json")
+    if said.seed is not None:
+        command += ["--seed", str(said.seed)]
     os.execve(sys.executable, [sys.executable, "-m", "everstep.cli", *command], environ)
 
 

@@ -1,8 +1,11 @@
-"""Settings of a trainer and of a lighthouse: explicit arguments first, then the environment, then the default.
+"""The settings of a Manager and of a lighthouse, and the checks of their values.
 
-Every wrong value is a ConfigError that names the argument or variable, the value, and what to do. Nothing else in the
-package reads the environment, and nothing writes it, but for what `worker_environment` does in a worker's interpreter.
-docs/command-line.md explains every variable.
+An argument wins over the environment, and the environment over the default. A wrong value raises a
+ConfigError that names the argument or variable, the value, and the remedy. docs/api.md explains
+every variable.
+
+Apart from cli.py and a worker's start (worker_environment.py, launcher/script.py), only this module
+reads the environment. It writes only torch's NCCL variables.
 """
 
 import contextlib
@@ -35,16 +38,16 @@ CRASH_LOOP_LIMIT = 8
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class GroupSettings:
-    """This process among the ranks of its replica group. Rank 0 is the leader.
-
-    The leader publishes its address under a key of `namespace`, in torchrun's store (`store`) or in that of the
-    script's own process group. With `hosts_store` the leader opens `store` itself.
-    """
+    """Says which rank of its replica group this process is, and how it finds rank 0, the leader."""
 
     rank: int = 0
     size: int = 1
+    # The leader publishes its address in this store, which is usually torchrun's. With None it uses
+    # the store of the script's own process group.
     store: tuple[str, int] | None = None
+    # The leader opens `store` itself.
     hosts_store: bool = False
+    # The key of the leader's address lies in this namespace.
     namespace: str = ""
 
     def __post_init__(self) -> None:
@@ -54,8 +57,9 @@ class GroupSettings:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class ManagerSettings:
-    """Settings of a trainer. `lighthouse` is as in `lighthouse_url`; None: train alone, without network."""
+    """The checked settings of a Manager. `manager_settings` makes them. Raises ConfigError."""
 
+    # This is a result of `lighthouse_url`. With None the group trains alone, without a network.
     lighthouse: str | None = None
     job_id: str = "default"
     token: bytes | None = dataclasses.field(default=None, repr=False)
@@ -63,19 +67,22 @@ class ManagerSettings:
     token_file: Path | None = dataclasses.field(default=None, compare=False)
     tls_ca: Path | None = None
     replica_group_id: str = "0"
-    replica_groups: int = 0  # 0: not known
+    replica_groups: int = 0  # 0 if it is not known
     min_replicas: int = 1
     connect_timeout_s: float = 30.0
     collective_timeout_s: float = 300.0
     drain_grace_s: float = 20.0
     proactive_recovery: bool = True
     backend: str = "gloo"
-    recovery_transport: object = "http"  # or an object that is one (engine/transports.py)
-    # TORCH_*
+    # This is a transport's name, or the transport itself (engine/transports.py).
+    recovery_transport: object = "http"
+    # These are the TORCH_* variables as they were before Everstep set its own.
     nccl_environment: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
     group: GroupSettings = dataclasses.field(default_factory=GroupSettings)
-    worker: str = ""  # the token that its agent gave this process; "": no agent
-    steps_file: str = ""  # where that agent reads how many steps it has committed
+    # The agent knows this process by this token. It is empty without an agent.
+    worker: str = ""
+    # The agent reads in this file how many steps this process has committed.
+    steps_file: str = ""
 
     def __post_init__(self) -> None:
         if self.backend not in ("gloo", "nccl"):
@@ -97,8 +104,9 @@ class ManagerSettings:
         check_count("min_replicas", self.min_replicas, 1, REPLICA_GROUPS_MAX)
         if 0 < self.replica_groups < self.min_replicas:
             raise ConfigError(
-                f"min_replicas={self.min_replicas} is above the number of replica groups, {self.replica_groups}: no "
-                "step would ever commit; lower min_replicas or raise NUM_REPLICA_GROUPS"
+                f"min_replicas={self.min_replicas} is above the number of replica groups, "
+                f"{self.replica_groups}: no step would ever commit; lower min_replicas or raise "
+                "NUM_REPLICA_GROUPS"
             )
         leader = self.group.store if self.group.hosts_store else None
         if leader is not None and self.token is None and not is_loopback(leader[0]):
@@ -114,28 +122,36 @@ class ManagerSettings:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class LighthouseSettings:
-    """Settings of a lighthouse. Durations are in seconds; port 0 takes any free one."""
+    """The checked settings of a lighthouse. Durations are in seconds. Raises ConfigError."""
 
     bind: str = "127.0.0.1"
-    port: int = LIGHTHOUSE_PORT
+    port: int = LIGHTHOUSE_PORT  # 0 takes any free port
     min_replicas: int = 1
     join_timeout_s: float = 10.0
     heartbeat_timeout_s: float = 2.0
     link_grace_s: float = 0.02
-    node_timeout_s: float = 6.0  # of silence, until a node is held to be dead
-    stuck_timeout_s: float | None = None  # None: learned from each job's steps
-    stuck_floor_s: float = 10.0  # the least that is learned
-    stuck_initial_s: float = 300.0  # for the first steps of a process
-    # without it, or `state`, the lighthouse's memory ends with its process
+    # A node that is silent for so long counts as dead.
+    node_timeout_s: float = 6.0
+    # One group may keep all others waiting for so long. With None the limit is learned from each
+    # job's steps.
+    stuck_timeout_s: float | None = None
+    # A learned limit is never shorter than this.
+    stuck_floor_s: float = 10.0
+    # This limit holds for the first steps of a process.
+    stuck_initial_s: float = 300.0
+    # Jobs are remembered in this folder. Without it or `state`, they end with the process.
     state_dir: Path | None = None
-    # etcd://HOST:PORT/PREFIX: remember jobs there, and stand by while another lighthouse does
+    # With etcd://HOST:PORT/PREFIX, jobs are remembered there. This lighthouse then stands by while
+    # another one serves them.
     state: str = ""
     token: bytes | None = dataclasses.field(default=None, repr=False)
     tls_cert: Path | None = None
     tls_key: Path | None = None
-    jobs: tuple[str, ...] = ()  # the only jobs that are served; (): any
+    # Only these jobs are served. If there are none, any job is.
+    jobs: tuple[str, ...] = ()
     jobs_max: int = 1000
-    events_kept_max: int = 4096  # of each job, for readers that come late or fall behind
+    # So many events of each job are kept for readers that come late or fall behind.
+    events_kept_max: int = 4096
     # Processes of this user on this machine read over HTTP without the token.
     own_user_reads: bool = False
     # It has no effect. Programs of release 0.1.0 may give it.
@@ -161,8 +177,8 @@ class LighthouseSettings:
             )
         if self.token is None and not is_loopback(self.bind):
             raise ConfigError(
-                f"bind={self.bind} opens the lighthouse to the network, and there is no job token: give --token-file "
-                "(EVERSTEP_TOKEN_FILE), or bind 127.0.0.1"
+                f"bind={self.bind} opens the lighthouse to the network, and there is no job "
+                "token: give --token-file (EVERSTEP_TOKEN_FILE), or bind 127.0.0.1"
             )
         if (self.tls_cert is None) != (self.tls_key is None):
             raise ConfigError("--tls-cert and --tls-key belong together: give both, or neither")
@@ -181,17 +197,18 @@ class LighthouseSettings:
         return self.heartbeat_timeout_s / 4
 
 
-# Torch's NCCL watchdog ends the process when a peer dies, unless it finds these when a process group is made. torchrun
-# sets the first to 1 for every job, so what stands there is nobody's wish.
+# torch's NCCL watchdog ends the process when a peer dies, unless it finds the first two of these
+# when a process group is made. They replace the values in the environment. torchrun sets the first
+# to 1 for every job, so that value is not the user's wish.
 #
-# With more ranks than the third says (128 by default), several of them make an id for NCCL each. Everstep tells the
-# others the id of rank 0 alone.
+# With more ranks than the third allows (128 by default), several ranks each make an id for NCCL.
+# Everstep passes on only the id of rank 0.
 NCCL_VARIABLES = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
     "TORCH_NCCL_ENABLE_MONITORING": "0",
     "TORCH_NCCL_RANKS_PER_ROOT": "4096",
 }
-# These give way to the user's values. With a flight recorder torch's watchdog imports Python
+# The user's own values win over these. With a flight recorder torch's watchdog imports Python
 # modules on its own thread after an error. Without a timeout a communicator that never connects
 # keeps a thread for half an hour. Both are so up to torch 2.14.
 NCCL_DEFAULTS = {"TORCH_FR_BUFFER_SIZE": "0", "TORCH_NCCL_NONBLOCKING_TIMEOUT": "300"}
@@ -232,12 +249,12 @@ def manager_settings(
     environ: Mapping[str, str] | None = None,
     **others: Any,
 ) -> ManagerSettings:
-    """Settings from these arguments or, where they are None, from the environment. Raises ConfigError.
+    """Return a Manager's settings. An argument that is None is taken from the environment.
 
-    `others`: fields of ManagerSettings that no variable is for.
+    `others` are the fields of ManagerSettings that have no variable. Raises ConfigError.
     """
     env = os.environ if environ is None else environ
-    # The groups that the script has made already were made with these values.
+    # Process groups that the script has made already have seen these values, and not ours.
     nccl_environment = {name: value for name, value in env.items() if name.startswith("TORCH_")}
     if others.get("backend") == "nccl" and environ is None:
         os.environ.update(NCCL_VARIABLES | _missing_nccl_defaults(os.environ))
@@ -248,32 +265,33 @@ def manager_settings(
     authorities = tls_ca if tls_ca is not None else spelling.variable(env, "EVERSTEP_TLS_CA")
     if address is None and spelling.variable(env, "TORCHFT_LIGHTHOUSE"):
         raise ConfigError(
-            f"TORCHFT_LIGHTHOUSE={env['TORCHFT_LIGHTHOUSE']} is the address of torchft's lighthouse: start `everstep "
-            "lighthouse`, and set EVERSTEP_LIGHTHOUSE"
+            f"TORCHFT_LIGHTHOUSE={env['TORCHFT_LIGHTHOUSE']} is the address of torchft's "
+            "lighthouse: start `everstep lighthouse`, and set EVERSTEP_LIGHTHOUSE"
         )
     group = (
         str(replica_group_id) if replica_group_id is not None else name_in(env, "REPLICA_GROUP_ID")
     )
     if address is not None and not group:
         raise ConfigError(
-            "this replica group has no name: set REPLICA_GROUP_ID (0, 1, 2, …), or pass replica_group_id"
+            "this replica group has no name: set REPLICA_GROUP_ID (0, 1, 2, …), or pass "
+            "replica_group_id"
         )
+    if job_id is None:
+        job_id = name_in(env, "EVERSTEP_JOB_ID") or "default"
+    if replica_groups is None:
+        replica_groups = count_in(env, "NUM_REPLICA_GROUPS")
+    if proactive_recovery is None:
+        proactive_recovery = _flag_in(env, "EVERSTEP_PROACTIVE_RECOVERY", "1")
     return ManagerSettings(
         lighthouse=lighthouse_url(address, named) if address is not None else None,
-        job_id=job_id if job_id is not None else name_in(env, "EVERSTEP_JOB_ID") or "default",
+        job_id=job_id,
         token=job_token(token, token_file, env),
         token_file=token_path(token_file, env) if token is None else None,
         tls_ca=path_of(authorities) if authorities else None,
         replica_group_id=group or "0",
-        replica_groups=replica_groups
-        if replica_groups is not None
-        else count_in(env, "NUM_REPLICA_GROUPS"),
+        replica_groups=replica_groups,
         nccl_environment=nccl_environment,
-        proactive_recovery=(
-            proactive_recovery
-            if proactive_recovery is not None
-            else _flag_in(env, "EVERSTEP_PROACTIVE_RECOVERY", "1")
-        ),
+        proactive_recovery=proactive_recovery,
         group=own_group(group_rank, group_size, env),
         worker=env.get("EVERSTEP_WORKER", ""),
         steps_file=env.get("EVERSTEP_STEPS_FILE", ""),
@@ -284,7 +302,7 @@ def manager_settings(
 def own_group(
     rank: int | None = None, size: int | None = None, environ: Mapping[str, str] | None = None
 ) -> GroupSettings:
-    """This process among the ranks that were started together. Raises ConfigError."""
+    """Return this process's place among the ranks that were started with it. Raises ConfigError."""
     env = os.environ if environ is None else environ
     if (rank is None) != (size is None):
         raise ConfigError(
@@ -293,13 +311,11 @@ def own_group(
     if rank is None or size is None:
         if not (env.get("RANK") and env.get("WORLD_SIZE")):
             return GroupSettings()
-        rank, size = count_in(env, "RANK"), count_in(env, "WORLD_SIZE")
+        rank = count_in(env, "RANK")
+        size = count_in(env, "WORLD_SIZE")
     store = None
-    if (
-        env.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
-        and env.get("MASTER_ADDR")
-        and env.get("MASTER_PORT")
-    ):
+    has_agent_store = env.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    if has_agent_store and env.get("MASTER_ADDR") and env.get("MASTER_PORT"):
         store = addresses.HOST.of(env["MASTER_ADDR"], "MASTER_ADDR"), count_in(env, "MASTER_PORT")
     if leader := spelling.variable(env, "EVERSTEP_GROUP_LEADER"):
         host, port = addresses.ADDRESS.of(leader, "EVERSTEP_GROUP_LEADER")
@@ -311,7 +327,8 @@ def own_group(
         size=size,
         store=store,
         hosts_store=bool(leader),
-        # Not the restart count: the agents of several nodes count differently, as each counts only failures of its own.
+        # The restart count cannot be part of the namespace. Each node's agent counts only its own
+        # failures, so the ranks would disagree.
         namespace=env.get("TORCHELASTIC_RUN_ID", ""),
     )
 
@@ -321,7 +338,10 @@ def job_token(
     token_file: str | Path | None = None,
     environ: Mapping[str, str] | None = None,
 ) -> bytes | None:
-    """The job token: the argument, else from the given file, EVERSTEP_TOKEN_FILE or EVERSTEP_TOKEN; else None."""
+    """Return the job token, or None if there is none. Raises ConfigError.
+
+    The first of these counts: `token`, `token_file`, EVERSTEP_TOKEN_FILE, EVERSTEP_TOKEN.
+    """
     env = os.environ if environ is None else environ
     if token is not None:
         return token
@@ -331,13 +351,14 @@ def job_token(
     text = spelling.variable(env, "EVERSTEP_TOKEN").strip()
     if not text:
         return None
-    found = _token_in(os.fsencode(text))  # the very bytes that were set, UTF-8 or not
+    # `fsencode` restores the very bytes that were set, even if they are no UTF-8.
+    found = _token_in(os.fsencode(text))
     check_token("EVERSTEP_TOKEN", found)
     return found
 
 
 def token_path(token_file: str | Path | None, environ: Mapping[str, str]) -> Path | None:
-    """Return the file of the job token: the given one, else that of EVERSTEP_TOKEN_FILE, or None."""
+    """Return the given token file, or else that of EVERSTEP_TOKEN_FILE, or else None."""
     if token_file is None:
         token_file = spelling.variable(environ, "EVERSTEP_TOKEN_FILE")
     return path_of(token_file) if token_file else None
@@ -351,7 +372,7 @@ def read_token_file(path: Path) -> bytes:
             content = file.read(TOKEN_FILE_BYTES_MAX)
     except OSError as error:
         raise ConfigError(f"token file {path} cannot be read: {error.strerror}") from error
-    if mode & 0o077:
+    if mode & (stat.S_IRWXG | stat.S_IRWXO):
         remedy = shell_command("chmod", "600", path.absolute())
         raise ConfigError(f"token file {path} has mode {mode:04o}, so others can read it: {remedy}")
     token = _token_in(content)
@@ -369,7 +390,7 @@ def _token_in(content: bytes) -> bytes:
     except UnicodeDecodeError:
         return content.strip()
     is_text = "".join(text.split()).isprintable()
-    # A token that is long enough only with its quotes has been valid, and stays so.
+    # Earlier releases took a token that is long enough only with its quotes, so it keeps them.
     needs_its_quotes = 0 < len(text.encode()) < TOKEN_BYTES_MIN and content[:1] in (b'"', b"'")
     return text.encode() if is_text and not needs_its_quotes else content.strip()
 
@@ -394,7 +415,7 @@ def lighthouse_url(address: str, name: str = "lighthouse") -> str:
 
 
 def is_ipv6(host: str) -> bool:
-    """Whether this is an IPv6 address, or a name that has no other."""
+    """Return whether the host is an IPv6 address, or a name that has only such addresses."""
     with contextlib.suppress(OSError):
         return {found[0] for found in socket.getaddrinfo(host, None)} == {socket.AF_INET6}
     return ":" in host
@@ -413,13 +434,8 @@ def is_loopback(host: str) -> bool:
 
 
 def check_duration(name: str, value: object) -> None:
-    """Finite and above zero, in seconds."""
-    if (
-        isinstance(value, bool)
-        or not isinstance(value, (int, float))
-        or not math.isfinite(value)
-        or value <= 0
-    ):
+    """Raise ConfigError unless the value is a finite number of seconds above zero."""
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < math.inf:
         raise ConfigError(f"{name}={value!r} is no duration: give seconds, a finite number above 0")
 
 
@@ -439,11 +455,12 @@ def check_job_id(name: str, value: str) -> None:
 
 
 def check_token(name: str, token: bytes | None) -> None:
-    """The error message never contains the value."""
+    """Raise ConfigError for a token of the wrong length. The message never shows the token."""
     if token is not None and not TOKEN_BYTES_MIN <= len(token) <= TOKEN_BYTES_MAX:
         raise ConfigError(
-            f"{name} has {len(token)} bytes; a job token has {TOKEN_BYTES_MIN} to {TOKEN_BYTES_MAX}. Make one with: "
-            "(umask 077; head -c 32 /dev/urandom | base64 > token)"
+            f"{name} has {len(token)} bytes; a job token has {TOKEN_BYTES_MIN} to "
+            f"{TOKEN_BYTES_MAX}. Make one with: (umask 077; head -c 32 /dev/urandom | base64 > "
+            "token)"
         )
 
 

@@ -1,4 +1,7 @@
-"""What `--rdzv-conf` and the scheduler say of a node, for torchrun's handler and for `everstep run`."""
+"""Reads what `--rdzv-conf` and the cluster's scheduler say about a node.
+
+Both `everstep run` and Everstep's rendezvous handler for torchrun use this.
+"""
 
 import dataclasses
 import difflib
@@ -12,12 +15,20 @@ from everstep.errors import ConfigError
 from everstep.settings import spelling
 from everstep.settings.config import count_in
 
-# Of torch's backends. The first one is for `everstep run`; what the others set is there no longer.
+# These keys of torch's own backends are accepted. `everstep run` reads `is_host`. The others
+# configure things that Everstep does not have.
 OF_TORCH = (
-    *("is_host", "store_type", "read_timeout", "heartbeat_timeout"),
-    *("keep_alive_interval", "keep_alive_max_attempt"),
+    "is_host",
+    "store_type",
+    "read_timeout",
+    "heartbeat_timeout",
+    "keep_alive_interval",
+    "keep_alive_max_attempt",
 )
-TORCHRUN_TIMEOUT_S = 900  # torch puts it into every configuration
+# torch puts this `timeout` into every configuration, so it is not the user's wish.
+TORCHRUN_TIMEOUT_S = 900
+# The first of these variables that is set gives the node's number.
+NUMBER_VARIABLES = ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "GROUP_RANK", "SLURM_NODEID")
 KINDS: dict[str, spelling.Kind[Any]] = {
     "join_timeout": spelling.SECONDS,
     "last_call_timeout": spelling.SECONDS,
@@ -35,7 +46,10 @@ KINDS: dict[str, spelling.Kind[Any]] = {
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class RendezvousConf:
-    """The keys of `--rdzv-conf`, as docs/command-line.md explains them. Durations are in seconds; "": not given."""
+    """The keys of `--rdzv-conf`, which docs/rendezvous.md explains.
+
+    Durations are in seconds. An empty text means that the key was not given.
+    """
 
     join_timeout: float = 600.0
     last_call_timeout: float = 5.0
@@ -52,12 +66,14 @@ class RendezvousConf:
     def spec(
         self, *, node_id: str, nonce: str, nodes: tuple[int, int], number: "NodeNumber"
     ) -> NodeSpec:
-        ranks = _policy(self.ranks, number, nodes[1])
+        """Return what this node tells the lighthouse about itself. Raises ConfigError."""
+        min_nodes, max_nodes = nodes
+        ranks = _policy(self.ranks, number, max_nodes)
         return NodeSpec(
             node_id=self.node_id or node_id,
             nonce=nonce,
-            min_nodes=nodes[0],
-            max_nodes=nodes[1],
+            min_nodes=min_nodes,
+            max_nodes=max_nodes,
             join_timeout_s=self.join_timeout,
             last_call_s=self.last_call_timeout,
             ranks=ranks,
@@ -68,7 +84,10 @@ class RendezvousConf:
 
 
 def rendezvous_conf(said: Mapping[str, Any]) -> RendezvousConf:
-    """Raises ConfigError for a key that neither Everstep nor torch's backends have, and names the nearest one."""
+    """Read the keys and values of `--rdzv-conf`.
+
+    Raises ConfigError for a wrong value, and for a key that neither Everstep nor torch has.
+    """
     written = {spelling.key(key): str(value) for key, value in said.items()}
     timeout = written.pop("timeout", str(TORCHRUN_TIMEOUT_S))
     if timeout != str(TORCHRUN_TIMEOUT_S):
@@ -82,53 +101,50 @@ class NodeNumber:
     """What the scheduler, or the command line, says about this node."""
 
     number: int | None = None
-    tasks: int = 0  # nodes that it started in all, spares too; 0: not known
-    is_default: bool = False  # ranks are these numbers where nobody asks for another policy
+    # The scheduler has started so many nodes, spares included. It is 0 if that is not known.
+    tasks: int = 0
+    # The nodes' numbers are their ranks, unless somebody asks for another policy.
+    is_default: bool = False
 
 
 def scheduled(environ: Mapping[str, str]) -> NodeNumber:
-    """As Slurm and others tell each node that they start."""
-    variable = next(
-        (
-            name
-            for name in ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "GROUP_RANK", "SLURM_NODEID")
-            if spelling.variable(environ, name)
-        ),
-        "",
-    )
-    return NodeNumber(
-        number=count_in(environ, variable) if variable else None,
-        tasks=count_in(environ, "SLURM_NTASKS") if variable == "SLURM_PROCID" else 0,
-        is_default=variable == "SLURM_PROCID",
-    )
+    """Return the number that Slurm or another scheduler has given this node, if any."""
+    for variable in NUMBER_VARIABLES:
+        if not spelling.variable(environ, variable):
+            continue
+        number = count_in(environ, variable)
+        if variable == "SLURM_PROCID":
+            tasks = count_in(environ, "SLURM_NTASKS")
+            return NodeNumber(number=number, tasks=tasks, is_default=True)
+        return NodeNumber(number=number)
+    return NodeNumber()
 
 
 def _policy(name: str, node: NodeNumber, nodes_max: int) -> RankPolicy:
+    """Return how nodes get their ranks. `name` is the key `ranks`, and may be empty."""
     if not name:
         is_numbered = node.is_default and node.number is not None and node.number < nodes_max
-        return (
-            RankPolicy.INFRASTRUCTURE
-            if is_numbered and node.tasks <= nodes_max
-            else RankPolicy.PREVIOUS
-        )
+        has_spares = node.tasks > nodes_max
+        return RankPolicy.INFRASTRUCTURE if is_numbered and not has_spares else RankPolicy.PREVIOUS
     if name not in [*RankPolicy]:
         known = ", ".join(policy.value for policy in RankPolicy)
         raise ConfigError(f"--rdzv-conf ranks={name!r} is unknown; use one of {known}")
     if name == RankPolicy.INFRASTRUCTURE and node.number is None:
         raise ConfigError(
-            "--rdzv-conf ranks=infrastructure needs the node's number in SLURM_PROCID or GROUP_RANK (`everstep run` "
-            "also takes --node-rank); none is set"
+            "--rdzv-conf ranks=infrastructure needs the node's number in SLURM_PROCID or "
+            "GROUP_RANK (`everstep run` also takes --node-rank); none is set"
         )
     if name == RankPolicy.INFRASTRUCTURE and node.tasks > nodes_max:
         raise ConfigError(
-            f"--rdzv-conf ranks=infrastructure refuses spares: Slurm started {node.tasks} nodes, at most "
-            f"{nodes_max} take part (--nnodes), so a spare's number could never be its rank; use ranks=previous"
+            f"--rdzv-conf ranks=infrastructure refuses spares: Slurm started {node.tasks} nodes, "
+            f"at most {nodes_max} take part (--nnodes), so a spare's number could never be its "
+            "rank; use ranks=previous"
         )
     return RankPolicy(name)
 
 
 def check_key(prefix: str, key: str, known: Collection[str]) -> None:
-    """Raises ConfigError with the nearest known key, or with all of them."""
+    """Raise ConfigError for an unknown key, and suggest the nearest known one, or list them all."""
     if key not in known:
         nearest = difflib.get_close_matches(key, known, n=1, cutoff=0.4)
         hint = f"did you mean {nearest[0]}?" if nearest else f"known: {', '.join(known)}"

@@ -1,4 +1,4 @@
-"""Which versions of torch Everstep works with. Checked once, when a package that uses torch is imported."""
+"""Checks that Everstep works with the installed torch, when a package that uses it is imported."""
 
 import logging
 import re
@@ -18,29 +18,31 @@ _warned: set[str] = set()
 
 
 def check_torch(torch: ModuleType) -> None:
-    """Raise ConfigError for a torch that is too old, or none; warn, once, of one newer than any that was tested.
+    """Raise ConfigError if the module is not torch, or too old. Warn once if it is untested.
 
-    A newer one is no error: Everstep uses some private names of torch (collectives/torch_private.py), which a release
-    may change, but most do not.
+    A newer torch is no error. Everstep uses some private names of torch
+    (collectives/torch_private.py), which a release may change, but most releases do not.
     """
-    version, where = getattr(torch, "__version__", None), getattr(torch, "__file__", None)
+    version = getattr(torch, "__version__", None)
+    where = getattr(torch, "__file__", None)
     if _RELEASE.match(str(version)) is None:
         # A folder named torch in the working directory imports, too, and is empty.
         raise ConfigError(
-            f"what `import torch` found is not PyTorch: version {version}, at {where or list(torch.__path__)}; "
-            "rename it, or run from another folder"
+            f"what `import torch` found is not PyTorch: version {version}, at "
+            f"{where or list(torch.__path__)}; rename it, or run from another folder"
         )
     release = release_of(str(version))
     if release < OLDEST:
         raise ConfigError(
-            f"torch {version} (at {where}) is too old: Everstep needs torch {_dotted(OLDEST)} or newer and is tested "
-            f"up to {_dotted(NEWEST_TESTED)}; pip install --upgrade 'torch>={_dotted(OLDEST)}'"
+            f"torch {version} (at {where}) is too old: Everstep needs torch {_dotted(OLDEST)} or "
+            f"newer and is tested up to {_dotted(NEWEST_TESTED)}; pip install --upgrade "
+            f"'torch>={_dotted(OLDEST)}'"
         )
     if release > NEWEST_TESTED and str(version) not in _warned:
         _warned.add(str(version))
         _log.warning(
-            "torch %s is newer than %s, the newest that this Everstep was tested with; if its collectives misbehave, "
-            "use that one or a newer Everstep",
+            "torch %s is newer than %s, the newest that this Everstep was tested with; if its "
+            "collectives misbehave, use that one or a newer Everstep",
             version,
             _dotted(NEWEST_TESTED),
         )
@@ -53,7 +55,9 @@ def warn_of_untried_nccl(version: str) -> None:
             "NCCL was never tried with torch %s, only with %s to %s; if groups hang or die with a "
             "peer, pip install --upgrade 'torch>=%s'",
             version,
-            *map(_dotted, (OLDEST_WITH_NCCL, NEWEST_TESTED, OLDEST_WITH_NCCL)),
+            _dotted(OLDEST_WITH_NCCL),
+            _dotted(NEWEST_TESTED),
+            _dotted(OLDEST_WITH_NCCL),
         )
 
 

@@ -1,7 +1,9 @@
-"""What the agent says to a worker before anything is imported; config.py reads all else. Imports next to nothing.
+"""Reads the environment variables that a worker needs before it has imported anything heavy.
 
-Only an interpreter that is not the user's script yet changes its environment; and a restartable function's, whose rank
-may be another one in each attempt.
+The agent sets them. config.py reads all other variables. This module imports next to nothing.
+
+It also changes RANK and WORLD_SIZE for a restartable function, whose rank may be another one each
+time that it is called.
 """
 
 import contextlib
@@ -9,15 +11,39 @@ import enum
 import os
 from collections.abc import Iterator, Mapping
 
+# These variables tell a process its place among the ranks.
+_PLACE = ("RANK", "WORLD_SIZE")
+
+# An agent gives its workers these variables, or they say where the nodes of their job meet.
+_OF_THE_JOB = (
+    "RANK",
+    "LOCAL_RANK",
+    "GROUP_RANK",
+    "ROLE_RANK",
+    "ROLE_NAME",
+    "REPLICA_GROUP_ID",
+    "NUM_REPLICA_GROUPS",
+    "WORLD_SIZE",
+    "LOCAL_WORLD_SIZE",
+    "GROUP_WORLD_SIZE",
+    "ROLE_WORLD_SIZE",
+    "MASTER_ADDR",
+    "MASTER_PORT",
+)
+_PREFIXES_OF_THE_JOB = ("TORCHELASTIC_", "PET_", "EVERSTEP_")
+
 
 def monitor_paths() -> tuple[str, str] | None:
-    """The page that the agent's rank monitor reads, and where it is woken. None: there is no monitor."""
+    """Return the paths of the page that the rank monitor reads, and of the place that wakes it.
+
+    Returns None if this process has no monitor.
+    """
     page, comma, wake = os.environ.get("EVERSTEP_MONITOR", "").partition(",")
     return (page, wake) if comma and page and wake else None
 
 
 def error_path() -> str:
-    """Where this process says what ended it; "": nobody asks."""
+    """Return the file for the exception that ends this process, or "" if nobody asks for it."""
     return os.environ.get("TORCHELASTIC_ERROR_FILE", "")
 
 
@@ -35,17 +61,18 @@ def show_once_steps_file() -> str:
 class Grouping(enum.Enum):
     """How the agent has divided the job's workers, as it says in EVERSTEP_GROUPING."""
 
-    # One world of several workers, which the agent may start again as replica groups.
+    # The workers are one world, which the agent may start again as replica groups.
     WORLD = "world"
-    # Replica groups that the agent has made of nodes or processes.
+    # The agent has made replica groups of the nodes or of the processes.
     AUTOMATIC = "automatic"
-    # As the options said, or there is no agent.
+    # The groups are as the options said, or there is no agent.
     GIVEN = ""
 
 
 def grouping() -> Grouping:
+    """Return how the agent has divided the job's workers."""
     said = os.environ.get("EVERSTEP_GROUPING", "")
-    return next((it for it in Grouping if it.value == said), Grouping.GIVEN)
+    return next((known for known in Grouping if known.value == said), Grouping.GIVEN)
 
 
 def local_rank() -> int:
@@ -56,36 +83,18 @@ def local_rank() -> int:
 
 def has_lighthouse() -> bool:
     """Return whether the environment names a lighthouse."""
-    from everstep.settings.spelling import variable  # most workers never ask
+    # This is imported late, since most workers never ask.
+    from everstep.settings.spelling import variable
 
     return bool(variable(os.environ, "EVERSTEP_LIGHTHOUSE"))
 
 
-# What an agent tells its workers, and what says where the nodes of their job meet.
-_OF_THE_JOB = (
-    *(
-        "RANK",
-        "LOCAL_RANK",
-        "GROUP_RANK",
-        "ROLE_RANK",
-        "ROLE_NAME",
-        "REPLICA_GROUP_ID",
-        "NUM_REPLICA_GROUPS",
-    ),
-    *(
-        "WORLD_SIZE",
-        "LOCAL_WORLD_SIZE",
-        "GROUP_WORLD_SIZE",
-        "ROLE_WORLD_SIZE",
-        "MASTER_ADDR",
-        "MASTER_PORT",
-    ),
-)
-_PREFIXES_OF_THE_JOB = ("TORCHELASTIC_", "PET_", "EVERSTEP_")
-
-
 def without_job(environ: Mapping[str, str]) -> Mapping[str, str]:
-    """For a launcher that a worker has started, which is a job of its own: nothing of the worker's. Else the same."""
+    """Return the environment without the variables of the job that this process is a worker of.
+
+    A launcher that a worker has started runs a job of its own. Outside of a worker, the environment
+    is returned as it is.
+    """
     if "TORCHELASTIC_RUN_ID" not in environ:
         return environ
     return {
@@ -104,13 +113,14 @@ def master_address() -> str:
 
 
 def set_rank(rank: int, world_size: int) -> None:
-    """As a launcher tells a process its place."""
-    os.environ.update(zip(_PLACE, (str(rank), str(world_size)), strict=True))
+    """Set RANK and WORLD_SIZE in this process, as a launcher would."""
+    os.environ["RANK"] = str(rank)
+    os.environ["WORLD_SIZE"] = str(world_size)
 
 
 @contextlib.contextmanager
 def restored_rank() -> Iterator[None]:
-    """What `set_rank` changes within the block is undone after it."""
+    """Undo, when the block ends, what `set_rank` has changed within it."""
     before = {name: os.environ.get(name) for name in _PLACE}
     try:
         yield
@@ -119,6 +129,3 @@ def restored_rank() -> Iterator[None]:
             os.environ.pop(name, None)
             if value is not None:
                 os.environ[name] = value
-
-
-_PLACE = ("RANK", "WORLD_SIZE")
