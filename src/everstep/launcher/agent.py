@@ -201,10 +201,8 @@ def _starter(settings: JobSettings) -> Starter:
     if settings.replica_groups:
         # Their workers would take seconds to import these. Any optimizer needs torch._dynamo.
         preload += ["everstep.train.manager", "torch._dynamo"]
-    if settings.run_as is RunAs.SCRIPT:
-        search_path = str(Path(settings.said.script).resolve().parent)
-    else:
-        search_path = os.getcwd()
+    is_script = settings.run_as is RunAs.SCRIPT
+    search_path = str(Path(settings.said.script).resolve().parent) if is_script else os.getcwd()
     standbys = Standbys(
         count=min(STANDBYS_MAX, workers) if settings.use_standbys else 0,
         preload=(*preload, *settings.said.preload),
@@ -418,7 +416,7 @@ class Agent:
         return any(file.stat().st_size for file in self.scratch.glob("steps-*"))
 
     def _look_for_manager(self) -> None:
-        """Warn if there is no es.Manager. With torch's DDP, each group would train its own model."""
+        """Warn if there is no es.Manager. With torch's DDP each group trains its own model."""
         self._manager_due = math.inf
         if not self._finds_manager():
             log.warning(

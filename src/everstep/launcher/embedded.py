@@ -59,11 +59,10 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
         yield meeting.lighthouse, None
         return
     with contextlib.ExitStack() as stack:
-        bind, port = meeting.lighthouse_bind, meeting.lighthouse_port
         is_own_token = settings.token is not None and local_lighthouses.is_own(settings.token)
         hosted = LighthouseSettings(
-            bind=bind,
-            port=port,
+            bind=meeting.lighthouse_bind,
+            port=meeting.lighthouse_port,
             token=settings.token,
             jobs=(settings.job_id,),
             own_user_reads=is_own_token,
