@@ -122,10 +122,10 @@ class ManagerSettings:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class LighthouseSettings:
-    """The checked settings of a lighthouse. Durations are in seconds. Raises ConfigError."""
+    """Settings of a lighthouse. Durations are in seconds; port 0 takes any free one."""
 
     bind: str = "127.0.0.1"
-    port: int = LIGHTHOUSE_PORT  # 0 takes any free port
+    port: int = LIGHTHOUSE_PORT
     min_replicas: int = 1
     join_timeout_s: float = 10.0
     heartbeat_timeout_s: float = 2.0
