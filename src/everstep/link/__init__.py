@@ -1,6 +1,9 @@
-"""The link between a member and its lighthouse: an authenticated WebSocket that carries MessagePack messages.
+"""The link to a lighthouse: an authenticated WebSocket that carries MessagePack messages.
 
-- `codec` turns messages into frames and back, `auth` is the handshake; both are pure functions of bytes.
-- `client` keeps one link to a lighthouse open; `server` accepts many.
-- `driver` runs a machine of `core/` on an event loop, with one timer.
+- `codec` turns messages into frames and back, and `auth` is the handshake. Neither does any I/O.
+- `client` keeps one link to a lighthouse open, and `server` accepts many.
+- `driver` runs a state machine of `core/` on an event loop, with one timer.
+- `node` and `seat` connect a node's agent to its rendezvous.
+- `operate` and `subscribe` ask a lighthouse over HTTP, and `local_lighthouses` finds those that
+  run on this machine.
 """

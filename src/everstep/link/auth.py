@@ -1,12 +1,14 @@
-"""How the two ends of a link prove to each other that they know the job token, which itself never travels.
+"""The handshake, in which both ends of a link prove that they know the job token.
 
     server   Challenge(version, nonce, wants_token)
-    client   Answer(version, nonce, job_id, role, mac)     mac over both nonces, version, job and role
-    server   Accepted(mac)                                 the same, under another label: the server proves itself too
-             or Refused(code, detail)
+    client   Answer(version, nonce, job_id, role, mac)
+    server   Accepted(mac) or Refused(code, detail)
 
-Without a token on either side the MACs are empty: open mode, which `config` allows on loopback only. All functions
-here are pure but for the nonces, which the shells draw.
+The token itself never travels. The client's MAC covers both nonces, the version, the job and the
+role. The server's MAC covers the same under another label, so the server proves itself too.
+
+If neither side has a token, the MACs are empty. This is open mode, which the settings allow on
+loopback only. The functions here do no I/O, and are pure except that they draw the nonces.
 """
 
 import hmac
@@ -24,15 +26,23 @@ from everstep.net import peer_auth
 
 NONCE_BYTES = 16
 HANDSHAKE_BYTES_MAX = 4096
-HANDSHAKE_S = 5.0  # from the accepted connection to Accepted
-ROLES = ("member", "node")  # of a replica group; an agent, for the rendezvous
-ROLE_CHARS_SHOWN = 40  # a refusal must fit into a handshake frame
+# This limits the time from accepting a connection to sending Accepted.
+HANDSHAKE_S = 5.0
+# A "member" speaks for a replica group. A "node" is an agent that takes part in a rendezvous.
+ROLES = ("member", "node")
+# A refusal quotes only so much of an unknown role, since it must fit into a handshake frame.
+ROLE_CHARS_SHOWN = 40
 
-_CLIENT, _SERVER = "everstep link client", "everstep link server"
+# Each side signs its own label, so that the proof of one side cannot serve as that of the other.
+_CLIENT = "everstep link client"
+_SERVER = "everstep link server"
 
 
 class Challenge(msgspec.Struct, frozen=True, tag="challenge"):
-    """First frame on every link, from the server. `version` comes first in every version of the protocol."""
+    """The first frame on every link, which the server sends.
+
+    The field `version` comes first in every version of the protocol.
+    """
 
     version: int
     nonce: bytes
@@ -40,7 +50,7 @@ class Challenge(msgspec.Struct, frozen=True, tag="challenge"):
 
 
 class Answer(msgspec.Struct, frozen=True, tag="answer"):
-    """Who the client is, and its proof."""
+    """The client's reply to a Challenge. It says who the client is, and carries its proof."""
 
     version: int
     nonce: bytes
@@ -50,7 +60,7 @@ class Answer(msgspec.Struct, frozen=True, tag="answer"):
 
 
 class Accepted(msgspec.Struct, frozen=True, tag="accepted"):
-    """The server's proof; Hello may follow."""
+    """The server accepts the client, and gives its own proof. The client may now say Hello."""
 
     mac: str = ""
 
@@ -64,42 +74,44 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
     version: int = PROTOCOL_VERSION
 
     def __repr__(self) -> str:
-        return f"Credentials(job_id={self.job_id!r}, role={self.role!r}, token={'set' if self.token else None})"
+        shown_token = "set" if self.token else None
+        return f"Credentials(job_id={self.job_id!r}, role={self.role!r}, token={shown_token})"
 
 
 def sign(token: bytes, *parts: str | bytes) -> str:
-    """In hex; see peer_auth.py."""
-    return peer_auth.sign(
-        token, *(part.encode() if isinstance(part, str) else part for part in parts)
-    ).hex()
+    """Return the HMAC of the parts in hex, as `peer_auth.sign` computes it."""
+    encoded = [part.encode() if isinstance(part, str) else part for part in parts]
+    return peer_auth.sign(token, *encoded).hex()
 
 
 def verify(token: bytes, mac: str, *parts: str | bytes) -> bool:
-    """Whether `mac` is the signature of the parts; in constant time."""
+    """Say whether `mac` is the signature of the parts. The comparison takes constant time."""
     return hmac.compare_digest(mac.encode(), sign(token, *parts).encode())
 
 
 def http_key(token: bytes, scope: str) -> str:
-    """A key that HTTP clients send as `Authorization: Bearer` instead of the token. `scope` is "read" or "operate".
+    """Return a key that HTTP clients send as `Authorization: Bearer` instead of the token.
 
-    It opens HTTP pages and nothing else: it cannot open a link, and the token cannot be derived from it.
+    `scope` is "read" or "operate". The key opens HTTP pages and nothing else: it cannot open a
+    link, and the token cannot be derived from it.
     """
     return sign(token, "everstep http", scope)
 
 
 def admits(token: bytes | None, bearer: str, scope: str) -> bool:
-    """Whether `bearer`, which is the token or a key made from it, allows pages of this scope. Constant time."""
+    """Say whether `bearer`, which is the token or a key made from it, opens pages of this scope."""
     if token is None:
         return True
     given = bearer.encode("utf-8", "surrogateescape")
     accepted = [token, http_key(token, "operate").encode()]
     if scope == "read":
         accepted.append(http_key(token, "read").encode())
+    # `any` would stop at the first match. `sum` compares all, so the time gives nothing away.
     return sum(hmac.compare_digest(given, right) for right in accepted) > 0
 
 
 def refused(token: bytes | None) -> LighthouseRefused:
-    """For a client whose request the lighthouse has answered with status 401."""
+    """Return the error for a client whose request the lighthouse has answered with status 401."""
     return LighthouseRefused(
         RefusalCode.BAD_TOKEN, _TOKEN_MISSING if token is None else _TOKEN_WRONG
     )
@@ -116,7 +128,8 @@ def judge(token: bytes | None, asked: Challenge, answer: Answer) -> Accepted | R
     """Check a client's Answer to our challenge."""
     if not speak_together(answer.version, asked.version):
         detail = (
-            f"the lighthouse speaks protocol version {asked.version}, the client version {answer.version}: "
+            f"the lighthouse speaks protocol version {asked.version}, "
+            f"the client version {answer.version}: "
             "their releases of everstep may be one apart at most; upgrade the older one"
         )
         return Refused(RefusalCode.BAD_VERSION, detail)
@@ -137,7 +150,10 @@ def judge(token: bytes | None, asked: Challenge, answer: Answer) -> Accepted | R
         )
     if not 0 < len(answer.job_id) <= JOB_ID_CHARS_MAX or not answer.job_id.isprintable():
         shown = answer.job_id[:JOB_ID_CHARS_MAX]
-        detail = f"job id {shown!r} must have 1 to {JOB_ID_CHARS_MAX} printable characters: check EVERSTEP_JOB_ID"
+        detail = (
+            f"job id {shown!r} must have 1 to {JOB_ID_CHARS_MAX} printable characters: "
+            "check EVERSTEP_JOB_ID"
+        )
         return Refused(RefusalCode.WRONG_JOB, detail)
     return Accepted(sign(token, *_signed(_SERVER, asked, answer)) if token is not None else "")
 
@@ -178,7 +194,7 @@ encode: Callable[[Challenge | Answer | Accepted | Refused], bytes] = (
 )
 _from_server: msgspec.msgpack.Decoder[Challenge | Accepted | Refused]
 _from_server = msgspec.msgpack.Decoder(Challenge | Accepted | Refused)
-# Both raise RemoteProtocolError.
+# Both functions raise RemoteProtocolError for a frame that they cannot decode.
 decode_from_server = partial(codec.decode, _from_server, bytes_max=HANDSHAKE_BYTES_MAX)
 decode_from_client = partial(
     codec.decode, msgspec.msgpack.Decoder(Answer), bytes_max=HANDSHAKE_BYTES_MAX
@@ -186,17 +202,21 @@ decode_from_client = partial(
 
 
 def _signed(label: str, asked: Challenge, given: Answer) -> tuple[str | bytes, ...]:
+    """Return the parts that the MAC of the side with this label covers."""
     return (label, str(given.version), asked.nonce, given.nonce, given.job_id, given.role)
 
 
 _TOKEN_MISSING = (
-    "this lighthouse wants the job token and the client has none: give it the file of the lighthouse's --token-file "
-    "in EVERSTEP_TOKEN_FILE"
+    "this lighthouse wants the job token and the client has none: "
+    "give it the file of the lighthouse's --token-file in EVERSTEP_TOKEN_FILE"
 )
-_TOKEN_WRONG = "the job token is not the lighthouse's: compare EVERSTEP_TOKEN_FILE with the lighthouse's --token-file"
+_TOKEN_WRONG = (
+    "the job token is not the lighthouse's: "
+    "compare EVERSTEP_TOKEN_FILE with the lighthouse's --token-file"
+)
 _SERVER_HAS_NO_TOKEN = (
-    "a job token is configured here, but the lighthouse asks for none: start it with --token-file, or check "
-    "EVERSTEP_LIGHTHOUSE"
+    "a job token is configured here, but the lighthouse asks for none: "
+    "start it with --token-file, or check EVERSTEP_LIGHTHOUSE"
 )
 _SERVER_UNPROVEN = (
     "the lighthouse could not prove that it knows the job token: check EVERSTEP_LIGHTHOUSE"

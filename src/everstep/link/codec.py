@@ -1,7 +1,8 @@
-"""Messages to frames and back. A frame is one WebSocket binary message: one tagged MessagePack map.
+"""Turns messages into frames and back.
 
-Whatever does not decode into a message of the right direction is a RemoteProtocolError that says what was wrong; its
-receiver drops the link and nothing else.
+A frame is one binary WebSocket message, which holds one tagged MessagePack map. If a frame does not
+decode into a message of the right direction, a RemoteProtocolError says what was wrong. The
+receiver then drops that link and nothing else.
 """
 
 from collections.abc import Callable
@@ -26,10 +27,11 @@ LinkMessage = ToLighthouse | ToMember | FromNode | ToNode
 
 
 def encode(message: LinkMessage) -> bytes:
-    """Make one frame. Raises LocalProtocolError if the message is too large: a bug."""
+    """Return the message's frame. Raises LocalProtocolError if it is too large, which is a bug."""
     try:
         frame = _encoder.encode(message)
-    except UnicodeEncodeError:  # an exception names a file whose name is not UTF-8
+    except UnicodeEncodeError:
+        # The message may quote an exception that names a file whose name is not UTF-8.
         frame = _encoder.encode(_as_utf8(msgspec.to_builtins(message, builtin_types=(bytes,))))
     if len(frame) > FRAME_BYTES_MAX:
         raise LocalProtocolError(
@@ -39,7 +41,7 @@ def encode(message: LinkMessage) -> bytes:
 
 
 def _as_utf8(value: Any) -> Any:
-    """The same, with a "?" for what no UTF-8 can say."""
+    """Return a copy of the value with a "?" for each character that UTF-8 cannot encode."""
     if isinstance(value, dict):
         return {key: _as_utf8(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -50,6 +52,7 @@ def _as_utf8(value: Any) -> Any:
 def decode(
     decoder: "msgspec.msgpack.Decoder[_MessageT]", frame: Frame, bytes_max: int = FRAME_BYTES_MAX
 ) -> _MessageT:
+    """Return the message in a frame. Raises RemoteProtocolError if the frame is illegal."""
     if isinstance(frame, str):
         raise RemoteProtocolError(f"a text frame of {len(frame)} characters; messages are binary")
     if len(frame) > bytes_max:
@@ -63,7 +66,7 @@ def decode(
         ) from error
 
 
-# By direction; all raise RemoteProtocolError.
+# Each direction has its own decoder. All of them raise RemoteProtocolError.
 decode_to_lighthouse: Callable[[Frame], ToLighthouse] = partial(
     decode, msgspec.msgpack.Decoder(ToLighthouse)
 )
