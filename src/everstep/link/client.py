@@ -1,7 +1,7 @@
 """A member's end of the link: one connection to the lighthouse, which is always reopened.
 
-The link has its own thread and event loop, so that it answers while the training thread computes. While the link is
-down nothing is queued: the next Hello says everything.
+The link has its own thread and event loop, so that it answers while the training thread computes.
+While the link is down nothing is queued, since the next Hello carries the member's whole state.
 """
 
 import asyncio
@@ -26,14 +26,20 @@ from everstep.link.dial import CLOSE_S, CONNECT_S, LinkTarget, dial, trust, why
 from everstep.net import fork_guard
 from everstep.net.peer_auth import tune
 
+# The pause between two attempts to connect begins at the first value and doubles up to the second.
 RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 2.0
-RETRY_MAX_OF_SEVERAL_S = 0.25  # lighthouses: a failure may wait for the next one to lead
-STABLE_S = 1.0  # a link that lived so long makes the next retry a quick one again
-# the least time an attempt gets, to hear why it fails: the timeout may pass by so much
+# With several lighthouses the pause stays shorter, since a failure may be waiting to be handled by
+# the next one that leads.
+RETRY_MAX_OF_SEVERAL_S = 0.25
+# After a link that has lived this long, the pauses begin at RETRY_FIRST_S again.
+STABLE_S = 1.0
+# An attempt to connect gets at least this time, so that we learn why it fails. The connect timeout
+# may be exceeded by as much.
 LAST_ATTEMPT_S = 1.0
 QUEUE_MESSAGES_MAX = 1024
-# of trying for the first time; one that starts together with this process is there by then
+# A warning is logged if the first connection takes longer. A lighthouse that starts together with
+# this process is there by then.
 SAY_AFTER_S = 2.0
 
 log = logging.getLogger("everstep.link")
@@ -42,13 +48,17 @@ MessageT = TypeVar("MessageT", contravariant=True)
 
 
 class LinkHandler(Protocol[MessageT]):
-    """The user of a link. Every method runs on the link's thread and must not block. on_open and on_close alternate."""
+    """The user of a link.
+
+    Every method runs on the link's thread and must not block. Calls of `on_open` and `on_close`
+    alternate.
+    """
 
     def on_start(self, loop: asyncio.AbstractEventLoop) -> None:
         """The thread has started; nothing is connected yet."""
 
     def on_open(self) -> None:
-        """The link is open and authenticated. What is sent from now on goes out on this link, or is lost."""
+        """The link is open and authenticated. What is sent now goes out on it, or is lost."""
 
     def on_message(self, message: MessageT) -> None: ...
 
@@ -57,17 +67,18 @@ class LinkHandler(Protocol[MessageT]):
     def on_failed(self, error: Exception) -> None:
         """The link and its thread have ended for good.
 
-        Before the first connection the error is LighthouseRefused, LighthouseUnreachable or ConfigError; any other is a
-        bug. After the first connection the client never gives up: it logs a refusal and tries again.
+        Before the first connection the error is LighthouseRefused, LighthouseUnreachable or
+        ConfigError, and any other is a bug. After the first connection the client never gives up:
+        it logs a refusal and tries again.
         """
 
 
 class LinkClient(Generic[MessageT]):
-    """Keeps a link open.
+    """Keeps a link to the lighthouse open.
 
-    `start` returns at once. Call `send` from any thread, `close` from any other than the link's own.
+    `start` returns at once. Call `send` from any thread, and `close` from any but the link's own.
 
-    `decode` turns a frame into a message; by default one for a member.
+    `decode` turns a frame into a message. The default decodes the messages that a member gets.
     """
 
     def __init__(
@@ -79,13 +90,17 @@ class LinkClient(Generic[MessageT]):
         self._target = target
         self._handler = handler
         self._decode = decode
-        self._outbox: collections.deque[bytes] | None = None  # of the open link; each has its own
-        self._ending: asyncio.Future[str] | None = None  # of the open link: set it to end the link
+        # The frames that wait to be sent. Each link has its own outbox, and None means no link.
+        self._outbox: collections.deque[bytes] | None = None
+        # Setting a reason as the result of this future ends the open link.
+        self._ending: asyncio.Future[str] | None = None
         self._was_open = False
         # The lighthouse is of a release that is too far from this one, so the link keeps trying.
         self.waits_for_upgrade = False
-        self._is_refused = False  # the handler says why
-        self._first = threading.Event()  # the first connection, or the failure of it
+        # The last message was a refusal. The handler reports it, so the link's end is not logged.
+        self._is_refused = False
+        # This is set when the first link is open, or when there will never be one.
+        self._first = threading.Event()
         self._error: Exception | None = None
         self._last_reason = ""
         self._thread: threading.Thread | None = None
@@ -95,7 +110,8 @@ class LinkClient(Generic[MessageT]):
         self._connecting: asyncio.Task[None] | None = None
         self._is_stopping = False
         self._fd = -1
-        self.local_host = ""  # this host's address on the link that was opened last
+        # This host's address on the link that was opened last.
+        self.local_host = ""
 
     def __enter__(self) -> "LinkClient[MessageT]":
         self.start()
@@ -108,7 +124,8 @@ class LinkClient(Generic[MessageT]):
 
     def start(self) -> None:
         assert self._thread is None, "a LinkClient starts once"
-        # A selector of our own lists every socket, also one that is still connecting, for the fork guard.
+        # The fork guard needs every socket, also one that is still connecting. A selector of our
+        # own lists them all.
         self._selector = selectors.DefaultSelector()
         self._loop = asyncio.SelectorEventLoop(self._selector)
         thread = threading.Thread(target=self._thread_main, name="everstep-link", daemon=True)
@@ -116,7 +133,7 @@ class LinkClient(Generic[MessageT]):
         self._thread = thread
 
     def wait_open(self, timeout_s: float) -> bool:
-        """Whether it connected within `timeout_s`. Raises the error if it failed for good."""
+        """Say whether a link opened within `timeout_s`. Raises the error if it failed for good."""
         self._first.wait(timeout_s)
         if self._error is not None:
             raise self._error
@@ -127,8 +144,9 @@ class LinkClient(Generic[MessageT]):
         return self._outbox is not None
 
     def send(self, message: codec.LinkMessage) -> str:
-        """Queue a message for the open link. Returns "" or why it was dropped."""
-        frame, outbox = codec.encode(message), self._outbox
+        """Queue a message for the open link. Return "", or the reason why it was dropped."""
+        frame = codec.encode(message)
+        outbox = self._outbox
         if outbox is None:
             return "the link is down"
         if len(outbox) >= QUEUE_MESSAGES_MAX:
@@ -141,7 +159,10 @@ class LinkClient(Generic[MessageT]):
         return ""
 
     def close(self, goodbye: Goodbye | None = None, timeout_s: float = 2.0) -> bool:
-        """Say goodbye if the link is open, and end the link and its thread. Returns False if it had to be cut off."""
+        """Say goodbye if the link is open, and end the link and its thread.
+
+        Return False if the link did not close within `timeout_s` and had to be cut.
+        """
         if self._thread is None:
             return True
         if goodbye is not None:
@@ -158,7 +179,10 @@ class LinkClient(Generic[MessageT]):
     # ---- the link's thread
 
     async def run(self) -> None:
-        """Keep the link open until it is closed. `start` runs this on the thread; or await it on your event loop."""
+        """Keep the link open until it is closed.
+
+        `start` runs this on the link's thread. You may await it on your own event loop instead.
+        """
         self._loop = asyncio.get_running_loop()
         unguard = fork_guard.guard(self._fds)
         try:
@@ -179,11 +203,12 @@ class LinkClient(Generic[MessageT]):
         try:
             self._loop.run_until_complete(self.run())
         except Exception as error:
-            # Thread boundary: a bug in a callback must reach the training thread instead of ending the link silently.
+            # A bug in a callback must reach the training thread, and not end the link silently.
             log.exception("the link thread failed")
             self._fail(error)
         finally:
-            if left := asyncio.all_tasks(self._loop):  # of the handler
+            # The handler may have left tasks of its own on the loop.
+            if left := asyncio.all_tasks(self._loop):
                 self._cancel()
                 self._loop.run_until_complete(asyncio.wait(left))
             self._loop.close()
@@ -194,12 +219,11 @@ class LinkClient(Generic[MessageT]):
         self._handler.on_failed(error)
 
     async def _keep_connected(self) -> None:
+        """Open one link after the other. Only before the first one can this give up and raise."""
         give_up_at = time.monotonic() + self._target.connect_timeout_s
         say_at = min(give_up_at, time.monotonic() + SAY_AFTER_S)
-        delay, delay_max = (
-            RETRY_FIRST_S,
-            RETRY_MAX_OF_SEVERAL_S if len(self._target.urls) > 1 else RETRY_MAX_S,
-        )
+        delay = RETRY_FIRST_S
+        delay_max = RETRY_MAX_OF_SEVERAL_S if len(self._target.urls) > 1 else RETRY_MAX_S
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
         connector = aiohttp.TCPConnector(ssl=trust(self._target) or True, force_close=True)
         async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
@@ -244,7 +268,7 @@ class LinkClient(Generic[MessageT]):
                 delay = min(delay * 2, delay_max)
 
     async def _connect_once(self, session: aiohttp.ClientSession, until: float | None) -> None:
-        """Open one link and serve it until it ends."""
+        """Open one link and serve it until it ends. Connecting should end at the time `until`."""
         limit = CONNECT_S + auth.HANDSHAKE_S
         if until is not None:
             limit = min(limit, max(LAST_ATTEMPT_S, until - time.monotonic()))
@@ -262,7 +286,7 @@ class LinkClient(Generic[MessageT]):
     async def _serve(
         self, websocket: aiohttp.ClientWebSocketResponse, outbox: collections.deque[bytes]
     ) -> str:
-        """Read and write until the link ends. Returns why it ended."""
+        """Read and write until the link ends. Return why it ended."""
         assert self._ending is not None
         reader = asyncio.create_task(self._read(websocket))
         writer = asyncio.create_task(self._write(websocket, outbox))
@@ -273,6 +297,7 @@ class LinkClient(Generic[MessageT]):
                 return reader.result()
             if writer.done():
                 return why(writer.exception())
+            # This side ends the link. If the client is closing, its last frames still go out.
             writer.cancel()
             await asyncio.wait({writer})
             while self._is_stopping and outbox:
@@ -286,6 +311,7 @@ class LinkClient(Generic[MessageT]):
             await asyncio.gather(reader, writer, return_exceptions=True)
 
     async def _read(self, websocket: aiohttp.ClientWebSocketResponse) -> str:
+        """Pass each message to the handler until the link ends. Return why it ended."""
         while True:
             received = await websocket.receive()
             if received.type is aiohttp.WSMsgType.BINARY:
@@ -312,16 +338,19 @@ class LinkClient(Generic[MessageT]):
             await self._wake.wait()
             self._wake.clear()
             while outbox:
-                # Cancelled within this await, the frame has been handed over whole.
+                # If the task is cancelled in this await, the frame has been handed over whole.
                 await websocket.send_bytes(outbox.popleft())
 
     def _begin(self) -> collections.deque[bytes]:
+        """Tell the handler that a link is open, and return the link's new outbox."""
         outbox = self._outbox = collections.deque()
         self._ending = asyncio.get_running_loop().create_future()
         if self._is_stopping:
             self._begin_stop()
         self._wake.clear()
-        self._was_open, self._is_refused, self._last_reason = True, False, ""
+        self._was_open = True
+        self._is_refused = False
+        self._last_reason = ""
         self._first.set()
         self._handler.on_open()
         return outbox
@@ -344,6 +373,7 @@ class LinkClient(Generic[MessageT]):
             self._ending.set_result(reason)
 
     def _report_once(self, reason: str, is_warning: bool = False) -> None:
+        """Log why there is no link, unless the reason is the same as last time."""
         if reason != self._last_reason and not self._is_stopping:
             level = logging.WARNING if self._was_open or is_warning else logging.INFO
             log.log(level, "no link lighthouse=%s reason=%s", self._target.url, reason)
@@ -368,6 +398,7 @@ class LinkClient(Generic[MessageT]):
             task.cancel()
 
     def _fds(self) -> list[int]:
+        """Return the descriptors that a forked child must not keep."""
         if self._selector is not None:
             return list(self._selector.get_map() or ())  # type: ignore[arg-type]
         return [self._fd] if self.is_open and self._fd >= 0 else []

@@ -1,7 +1,9 @@
-"""Runs one state machine of `core/` on an event loop: passes it events and the time, and performs what it returns.
+"""Runs one state machine of `core/` on an event loop.
 
-The state machine says when it wants to be called next, and the driver keeps one timer for that (the idea is aioquic's).
-Event loops may wake slightly early, so a tick gets the later of the deadline and the clock.
+The driver passes events and the time to the machine, and performs the effects that it returns. The
+machine says when it wants to be called next, and the driver keeps one timer for that (the idea is
+aioquic's). An event loop may wake slightly early, so a tick gets the later of the timer's deadline
+and the clock.
 """
 
 import asyncio
@@ -24,11 +26,15 @@ class Machine(Protocol[EventT]):
 
 
 class Driver(Generic[EventT]):
-    """Calls one state machine. `perform(effects)` gets the effects of every call in order, and must not block.
+    """Calls one state machine, and hands the effects of every call to `perform`, in order.
 
-    Pass a `lock` if other threads use the state machine: then `receive`, `run` and `wake` may be called from any
-    thread, and `perform` runs under the lock. Without one everything belongs to the loop's thread. `perform` must not
-    call the driver. An exception is a bug: it reaches the caller, or, if it comes from a tick, `on_crash`.
+    `perform` must not block, and must not call the driver.
+
+    Pass a `lock` if other threads use the state machine. Then `receive`, `run` and `wake` may be
+    called from any thread, and `perform` runs under the lock. Without a lock, everything belongs
+    to the loop's thread.
+
+    An exception is a bug. It reaches the caller, or `on_crash` if it comes from a tick.
     """
 
     def __init__(
@@ -47,11 +53,12 @@ class Driver(Generic[EventT]):
         self._clock = clock
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_at: float | None = None  # read and written under the lock
+        # When the timer is to ring. It is read and written under the lock.
+        self._timer_at: float | None = None
         self._is_closed = False
 
     def attach(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Start the timer. Call it on the loop's thread; events may come earlier."""
+        """Start the timer. Call this on the loop's thread. Events may be received before it."""
         with self._lock:
             self._loop = loop
             self._arm()
@@ -68,7 +75,7 @@ class Driver(Generic[EventT]):
         self.run(lambda now: self._machine.receive(event, now))
 
     def run(self, call: Callable[[float], list[Effect]]) -> None:
-        """Call the state machine in another way (`start`, say) with the current time, and perform what it returns."""
+        """Pass the time to `call`, such as the machine's `start`, and perform its effects."""
         with self._lock:
             if self._is_closed:
                 return
@@ -76,19 +83,23 @@ class Driver(Generic[EventT]):
             self._arm()
 
     def wake(self) -> None:
-        """Somebody called the state machine directly: ask for its next deadline again."""
+        """Ask the machine for its next deadline again, after somebody has called it directly."""
         with self._lock:
             self._arm()
 
     def _arm(self) -> None:
-        """Under the lock. A timer that rings too early is set again, so only an earlier deadline needs a new one."""
+        """Have the timer ring at the machine's next deadline. The caller holds the lock.
+
+        A timer that rings too early is set again, so only an earlier deadline needs a new one.
+        """
         deadline = self._machine.next_deadline()
         if deadline is None or self._loop is None or self._is_closed:
             return
         if self._timer_at is not None and self._timer_at <= deadline:
             return
         self._timer_at = deadline
-        with contextlib.suppress(RuntimeError):  # the loop has ended, and ticking with it
+        # If the loop has ended, there are no more ticks to ask for.
+        with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._set_timer)
 
     def _set_timer(self) -> None:
@@ -105,14 +116,16 @@ class Driver(Generic[EventT]):
         try:
             self._tick()
         except Exception as error:
-            # Loop boundary: the loop would only log it, and the machine would stand still.
+            # The loop would only log the error, and the machine would stand still.
             if self._on_crash is None:
                 raise
             self._on_crash(error)
 
     def _tick(self) -> None:
         with self._lock:
-            timer_at, self._timer_at, self._timer = self._timer_at, None, None
+            timer_at = self._timer_at
+            self._timer_at = None
+            self._timer = None
             if self._is_closed or timer_at is None:
                 return
             now = max(timer_at, self._clock())

@@ -1,8 +1,9 @@
-"""The server's end of every link: accepts, authenticates, decodes, and sends without waiting for anybody.
+"""The server's end of every link. It accepts, authenticates, decodes, and sends without waiting.
 
-One event loop owns it. Frames are written straight into each connection's transport: its write buffer is the send
-queue. A reader so slow that the buffer passes SEND_BYTES_MAX loses its link; the others never notice. A message for
-many links is encoded once, WebSocket header included.
+One event loop owns the server. Frames are written straight into each connection's transport, whose
+write buffer is the send queue. If a client reads so slowly that the buffer passes SEND_BYTES_MAX,
+it loses its link, and the others never notice. A message for many links is encoded once, including
+its WebSocket header.
 """
 
 import asyncio
@@ -24,15 +25,23 @@ from everstep.net import fork_guard
 from everstep.net.peer_auth import tune
 
 SEND_BYTES_MAX = 1 << 20
-# unauthenticated connections; one more, and the oldest is cut: who means it answers at once
+# So many connections may be unauthenticated at once. One more cuts the oldest, since a real client
+# answers at once.
 HANDSHAKES_MAX = 1024
 LINKS_MAX = 20_000
-# a member says Hello when its first step begins: it may have data to load before
+# A link that sends no message for so long after it opened is dropped. The limit is generous, since
+# a member says Hello when its first step begins, and may have data to load before.
 FIRST_WORD_S = 900.0
-CLOSE_GRACE_S = 0.5  # for the other side to take its last frames before the connection is cut
+# The other side has this time to read its last frames before a closed link is cut.
+CLOSE_GRACE_S = 0.5
 
-_BINARY, _CLOSE, _PONG = 0x82, 0x88, 0x8A  # final frame; opcodes 2, 8 and 10 (RFC 6455, 5.2)
+# The first byte of a frame: the bit for "final", and the opcode 2, 8 or 10 (RFC 6455, 5.2).
+_BINARY = 0x82
+_CLOSE = 0x88
+_PONG = 0x8A
+# After a frame of these types the connection is still open.
 _GOES_ON = (aiohttp.WSMsgType.BINARY, aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG)
+# A close frame holds 125 bytes: two for its code, and the rest for the reason.
 _CLOSE_BYTES_MAX = 123
 
 log = logging.getLogger("everstep.link")
@@ -41,10 +50,13 @@ MessageT = TypeVar("MessageT", contravariant=True)
 
 
 class LinkListener(Protocol[MessageT]):
-    """The user of the server's links. Called on the loop's thread; every `opened` is followed by one `closed`."""
+    """The user of the server's links.
+
+    Its methods are called on the loop's thread. Every `opened` is followed by one `closed`.
+    """
 
     def admit(self, job_id: str) -> Refused | None:
-        """Return None to accept an authenticated client."""
+        """Return None to accept an authenticated client, or else the refusal to send to it."""
 
     def opened(self, link: int, job_id: str) -> None: ...
     def message(self, link: int, message: MessageT) -> None: ...
@@ -52,7 +64,12 @@ class LinkListener(Protocol[MessageT]):
 
 
 class LinkServer:
-    """Serves links. `handle` is the aiohttp handler of their path. Link numbers are never reused."""
+    """Serves links, and gives each a number that is never reused.
+
+    `handle` is the aiohttp handler of their path. `listener` hears the links of members, and
+    `nodes` those of agents. `on_proven` gets the request of each client that was accepted.
+    `may_speak` returns False when another lighthouse may lead, and then nothing more is sent.
+    """
 
     def __init__(
         self,
@@ -65,7 +82,7 @@ class LinkServer:
         on_proven: Callable[[web.Request], None] = lambda _: None,
         may_speak: Callable[[], bool] = lambda: True,
     ) -> None:
-        """`may_speak` returns False when another lighthouse may lead. Then nothing more is sent."""
+        # Each role has a listener, and a decoder for its messages.
         self._roles: dict[str, tuple[Any, Callable[[bytes], Any]]] = {
             "member": (listener, codec.decode_to_lighthouse)
         }
@@ -76,27 +93,31 @@ class LinkServer:
         self._first_word_s = first_word_s
         self._on_proven = on_proven
         self._may_speak = may_speak
+        # The authenticated links, by number.
         self._links: dict[int, _Link] = {}
-        # also those that are not authenticated yet, or closing
+        # All connections, including those that are not authenticated yet or are closing.
         self._connections: dict[_Link, None] = {}
         self._numbers = itertools.count(1)
-        self._handshakes: dict[_Link, None] = {}  # those that are not authenticated yet
+        # The connections that are not authenticated yet, the oldest first.
+        self._handshakes: dict[_Link, None] = {}
         self._unguard = fork_guard.guard(self._fds)
         self._is_closed = False
 
     @property
     def links(self) -> int:
-        """The number of authenticated connections. Any thread."""
+        """The number of authenticated connections. Any thread may read it."""
         return len(self._links)
 
     @property
     def own_hosts(self) -> list[str]:
-        """The addresses of this machine at which the authenticated connections arrived. Any thread."""
+        """This machine's addresses at which the open links arrived. Any thread may read them."""
         return [link.own_host for link in list(self._links.values())]
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
+        """Serve one connection, from the upgrade to WebSocket until its end."""
         if "Origin" in request.headers:
-            # A web page somewhere would use its reader's access to this port; trainers send no Origin.
+            # Only browsers send an Origin. Any web page could otherwise use its reader's access
+            # to this port.
             raise web.HTTPForbidden(text="browsers have no business here")
         if len(self._connections) >= LINKS_MAX:
             raise web.HTTPServiceUnavailable(text=f"{LINKS_MAX} links are open; this is the limit")
@@ -108,7 +129,8 @@ class LinkServer:
         )
         try:
             is_upgrade = websocket.can_prepare(request).ok
-        except ValueError:  # of a key that is not ASCII
+        except ValueError:
+            # aiohttp raises this for a WebSocket key that is not ASCII.
             is_upgrade = False
         if not is_upgrade:
             raise web.HTTPUpgradeRequired(
@@ -116,8 +138,9 @@ class LinkServer:
             )
         try:
             await websocket.prepare(request)
-        except (ConnectionError, RuntimeError):  # the latter is uvloop's
-            return web.Response()  # for nobody: it has gone again
+        except (ConnectionError, RuntimeError):
+            # The client has gone, so nobody gets this response. uvloop says so by a RuntimeError.
+            return web.Response()
         transport = request.transport
         if transport is None or self._is_closed:
             return websocket
@@ -130,8 +153,9 @@ class LinkServer:
             elif opening is not None:
                 self._on_proven(request)
                 await self._serve(link, websocket, opening)
+            # Read on until the other side closes. Closing over unread bytes would reset the
+            # connection, and our last frames would be lost.
             while link.why_closed and (await websocket.receive()).type in _GOES_ON:
-                # read on until the other side closes: closing over unread bytes would reset our last frames away
                 pass
         finally:
             self._connections.pop(link, None)
@@ -140,8 +164,10 @@ class LinkServer:
 
     def send(self, message: codec.LinkMessage, links: Iterable[int]) -> None:
         """Queue a message on each of these links that is still open."""
+        if not self._may_speak():
+            return
         frame: bytes | None = None
-        for number in links if self._may_speak() else ():
+        for number in links:
             link = self._links.get(number)
             if link is None:
                 continue
@@ -150,7 +176,7 @@ class LinkServer:
             self._write(link, frame)
 
     def close_link(self, number: int, reason: str) -> None:
-        """Close a link after everything queued is sent. `closed` is called later, not from within this call."""
+        """Close a link behind all that is queued. The listener is told after this call returns."""
         link = self._links.get(number)
         if link is not None:
             link.close(reason)
@@ -169,7 +195,7 @@ class LinkServer:
     async def _authenticate(
         self, link: "_Link", websocket: web.WebSocketResponse
     ) -> auth.Answer | Refused | None:
-        """The client's accepted Answer; None if the client disconnected."""
+        """Return the client's accepted Answer, a refusal, or None if the client disconnected."""
         self._handshakes[link] = None
         if len(self._handshakes) > HANDSHAKES_MAX:
             oldest = next(iter(self._handshakes))
@@ -207,7 +233,8 @@ class LinkServer:
             )
         if not self._may_speak():
             return Refused(RefusalCode.BUSY, "another lighthouse leads")
-        refusal: Refused | None = self._roles[answer.role][0].admit(answer.job_id)
+        listener, _ = self._roles[answer.role]
+        refusal: Refused | None = listener.admit(answer.job_id)
         if refusal is not None:
             return refusal
         link.write(_frame(_BINARY, auth.encode(verdict)))
@@ -238,7 +265,7 @@ class LinkServer:
             self._forget(link, detail)
 
     async def _read(self, link: "_Link", websocket: web.WebSocketResponse) -> str:
-        """Pass on every message until the link ends. Returns why it ended."""
+        """Pass on every message until the link ends. Return why it ended."""
         why = f"not a word within {self._first_word_s:g} s"
         silence = asyncio.get_running_loop().call_later(self._first_word_s, self._drop, link, why)
         while True:
@@ -253,7 +280,8 @@ class LinkServer:
                     return self._drop(link, str(error))
                 link.listener.message(link.number, message)
             elif received.type is aiohttp.WSMsgType.PING:
-                # Not left to aiohttp, which would answer behind our close, and wait for a slow reader.
+                # We answer pings ourselves. aiohttp would answer even after our close frame, and
+                # would wait for a slow reader.
                 self._write(link, _frame(_PONG, received.data))
             elif received.type is aiohttp.WSMsgType.PONG:
                 pass
@@ -287,6 +315,7 @@ class LinkServer:
             link.listener.closed(link.number, detail)
 
     def _fds(self) -> list[int]:
+        """Return the descriptors that a forked child must not keep."""
         return [
             link.fd
             for link in tuple(self._connections)
@@ -302,14 +331,14 @@ class _Link:
         self.transport = transport
         self.address = address
         self.why_closed = ""
-        # who hears of it, once it is authenticated, and in which messages
+        # Once the link is authenticated, its role decides on the listener and the decoder.
         self.listener: Any = None
         self.decode: Callable[[bytes], Any] = codec.decode_to_lighthouse
         self.own_host: str = (transport.get_extra_info("sockname") or ("",))[0]
         self.fd = tune(transport.get_extra_info("socket"))
 
     def write(self, frame: bytes) -> bool:
-        """Returns False if the link must be cut because its reader is too slow."""
+        """Queue a frame. Return False if the link must be cut because its reader is too slow."""
         if self.why_closed or self.transport.is_closing():
             return True
         waiting = self.transport.get_write_buffer_size()
@@ -324,11 +353,13 @@ class _Link:
         if self.why_closed or self.transport.is_closing():
             return
         self.why_closed = reason or "closed"
+        # Shorten the reason without leaving half a character at its end.
         text = reason.encode()[:_CLOSE_BYTES_MAX].decode(errors="ignore").encode()
         self.transport.write(
             _frame(_CLOSE, struct.pack("!H", aiohttp.WSCloseCode.POLICY_VIOLATION) + text)
         )
-        # Half-close only: closing over unread bytes resets the connection, and the last frames would be lost.
+        # Close only our direction. Closing over unread bytes would reset the connection, and the
+        # last frames would be lost.
         if self.transport.can_write_eof():
             # A peer that has died answers the frame above with a reset.
             with contextlib.suppress(OSError):
@@ -337,7 +368,10 @@ class _Link:
 
 
 def _frame(opcode: int, payload: bytes) -> bytes:
-    """An unmasked WebSocket frame, as servers send them."""
+    """Return an unmasked WebSocket frame, as servers send them.
+
+    The second byte is the payload's size, or 126 or 127 if the size follows in 2 or 8 bytes.
+    """
     size = len(payload)
     if size < 126:
         return struct.pack("!BB", opcode, size) + payload
