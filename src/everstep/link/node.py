@@ -1,7 +1,8 @@
 """A node's connection to its rendezvous: blocking calls over a link that has a thread of its own.
 
-An agent is the user: `next_round` until there is one, then run the workers until `needs_new_round`. Nothing is polled:
-what the lighthouse has to say arrives by itself, and `wait_changed` wakes up.
+An agent calls `next_round`, which blocks until there is a round. It then runs its workers until
+`needs_new_round` is true. Nothing is polled: the lighthouse sends its news by itself, and that
+wakes up `wait_changed`.
 """
 
 import asyncio
@@ -48,24 +49,34 @@ from everstep.link.client import LinkClient
 from everstep.link.dial import LinkTarget
 
 LEAVE_S = 2.0
-SAY_AFTER_S = 2.0  # without news, while a node waits for a round
+# A node that waits for a round logs a warning after this time without news.
+SAY_AFTER_S = 2.0
 
 log = logging.getLogger("everstep.rendezvous")
 
 
-@functools.cache  # once: each replica group of a node has a client
+# Each replica group of a node has its own client. The cache makes them warn only once in all.
+@functools.cache
 def _say_spare() -> None:
     log.warning("waiting: this node is a spare, and takes the place of the first that fails")
 
 
 class NodeClient:
-    """One node of one (job, group). `start` first; then any method from any thread, one `next_round` at a time.
+    """One node in the rendezvous of one (job, group).
 
-    Set `on_fence` and `vouch` before `start` where there are workers to speak for. Both are given a name, perhaps of a
-    worker that is not this node's, on the link's thread, and must not block or raise. `on_fence` ends the worker; its
-    end is then reported as any other. `vouch` returns the state of its process: a letter as in /proc, "" when it is
-    gone. `on_incident` is given each
-    failure in the job, there too. `show_logs` returns the end of what the workers have written, and may take its time.
+    Call `start` first. After that any thread may call any method, but only one `next_round` may
+    run at a time.
+
+    An agent that has workers sets these callbacks before `start`:
+
+    - `on_fence(worker)` kills the worker. Its end is then reported like any other.
+    - `vouch(worker)` returns the state of the worker's process: a letter as in /proc, or "" if the
+      process is gone.
+    - `on_incident(incident)` is told of each failure in the job.
+    - `show_logs()` returns the end of what the workers have written. It may take its time.
+
+    The first three run on the link's thread, and must not block or raise. The worker that they are
+    asked about may belong to another node.
     """
 
     def __init__(self, target: LinkTarget, group: str, spec: NodeSpec) -> None:
@@ -75,13 +86,15 @@ class NodeClient:
         self.on_incident: Callable[[Incident], object] = lambda _: None
         self.show_logs: Callable[[], str] = lambda: ""
         self._changed = threading.Condition()
-        self._machine = NodeMachine(group, spec)  # under the condition, as all below
+        # The condition's lock guards the machine and the fields below it.
+        self._machine = NodeMachine(group, spec)
         self._client: LinkClient[ToNode] = LinkClient(target, self, codec.decode_to_node)
         self._beating: asyncio.Task[None] | None = None
         self._error: Exception | None = None
         # The tokens of the workers that were started with a pid, by their names on the link.
         self._tokens: dict[str, str] = {}
-        self._closed_at: float | None = None  # since when a link that was open is lost
+        # When the link was lost. It is None while a link is open, and before the first one.
+        self._closed_at: float | None = None
 
     def __enter__(self) -> "NodeClient":
         self.start()
@@ -91,11 +104,14 @@ class NodeClient:
         self.shutdown()
 
     def start(self) -> None:
-        """Returns at once. The link connects in the background, and again whenever it is lost."""
+        """Return at once. The link connects in the background, and again whenever it is lost."""
         self._client.start()
 
     def leave(self, reason: str = "") -> None:
-        """Leave the rendezvous if it can be reached. Never blocks; a call that does raises RendezvousEnded."""
+        """Leave the rendezvous, and tell the lighthouse if it can be reached.
+
+        This never blocks. A call that is waiting for a round raises RendezvousEnded.
+        """
         with self._changed:
             self._error = self._error or RendezvousEnded("this node has left")
             self._say(self._machine.leave(reason))
@@ -109,19 +125,22 @@ class NodeClient:
     # ---- rounds
 
     def next_round(self, open_store: Callable[[], str], restarts: int = 0) -> RoundInfo:
-        """Leave the round this node is in, and wait for the next to be complete. Blocks.
+        """Leave the round that this node is in, and block until the next one is complete.
 
-        `restarts`: of the group's workers after failures, as far as this node knows; `RoundInfo` has what all know.
+        `restarts` says how often the group's workers were restarted after failures, as far as this
+        node knows. The returned `RoundInfo` has the count that all nodes know.
 
-        `open_store` is called on this thread if this node is to host the round's store; it returns `host:port`.
-        Raises RendezvousTimedOut, RendezvousEnded, NodeExcluded,
-        ConfigError, LighthouseRefused and LighthouseUnreachable.
+        If this node is to host the round's store, `open_store` is called on this thread. It must
+        return the store's `host:port`.
+
+        Raises RendezvousTimedOut, RendezvousEnded, NodeExcluded, ConfigError, LighthouseRefused
+        or LighthouseUnreachable.
         """
         with self._changed:
             self._raise_if_refused()
             self._raise_if_closed()
             self._say(self._machine.join(restarts))
-            is_said = False
+            has_warned = False
             while True:
                 self._raise_if_refused()
                 if self._machine.stage is NodeStage.IDLE:
@@ -136,14 +155,15 @@ class NodeClient:
                 if host is not None:
                     self._host(host, open_store)
                     continue
-                if (
-                    not self._changed.wait(min(SAY_AFTER_S, self._wait_max_s() or SAY_AFTER_S))
-                    and not is_said
-                ):
-                    is_said = self._say_who_is_missing()
+                has_news = self._changed.wait(min(SAY_AFTER_S, self._wait_max_s() or SAY_AFTER_S))
+                if not has_news and not has_warned:
+                    has_warned = self._say_who_is_missing()
 
     def _say_who_is_missing(self) -> bool:
-        """Log which nodes are missing. Returns False without a link: why there is none matters more."""
+        """Log what this node waits for.
+
+        Without a link, log nothing and return False: why there is no link matters more.
+        """
         spec = self._machine.spec
         if not self.is_open:
             return False
@@ -151,23 +171,29 @@ class NodeClient:
             _say_spare()
         elif spec.any_group:
             log.warning(
-                "waiting: a replica group needs %d nodes; if all groups have them, this one is a spare",
+                "waiting: a replica group needs %d nodes; "
+                "if all groups have them, this one is a spare",
                 spec.min_nodes,
             )
         elif spec.min_nodes > 1:
             log.warning(
-                "waiting for other nodes: this job needs %d; start it on each, with the same --rdzv-id and address",
+                "waiting for other nodes: this job needs %d; "
+                "start it on each, with the same --rdzv-id and address",
                 spec.min_nodes,
             )
         elif spec.max_nodes == 1:
             log.warning(
-                "waiting: another node runs this already, and this one is its spare; a replica group of its own needs "
-                "another --replica-group-id"
+                "waiting: another node runs this already, and this one is its spare; "
+                "a replica group of its own needs another --replica-group-id"
             )
         return True
 
     def _host(self, round_: RendezvousRound, open_store: Callable[[], str]) -> None:
-        """Open the round's store. Called under the lock, which is released meanwhile."""
+        """Open the round's store, and tell the lighthouse its address.
+
+        The caller holds the lock. It is released while `open_store` runs, so that the link's
+        thread can go on.
+        """
         self._changed.release()
         try:
             address = open_store()
@@ -176,47 +202,54 @@ class NodeClient:
         self._say(self._machine.hosted(round_, address))
 
     def _wait_max_s(self) -> float | None:
-        """How long to wait at most. Raises if the lighthouse was away for the whole join timeout."""
-        if self._closed_at is None:  # for the first link the target has a timeout of its own
+        """Return how much longer a lost lighthouse is waited for, or None if none is lost.
+
+        Raises LighthouseUnreachable if it has been away for the whole join timeout.
+        """
+        # The wait for the first link is limited by the target's connect timeout instead.
+        if self._closed_at is None:
             return None
         left = self._closed_at + self._machine.spec.join_timeout_s - time.monotonic()
         if left <= 0:
             raise LighthouseUnreachable(
-                f"no lighthouse at {self.target.url} for {self._machine.spec.join_timeout_s:g} s while this node "
-                "waits for a round: start it again, or correct the endpoint"
+                f"no lighthouse at {self.target.url} for {self._machine.spec.join_timeout_s:g} s "
+                "while this node waits for a round: start it again, or correct the endpoint"
             )
         return left
 
     def leave_round(self, reason: str = "") -> bool:
-        """End the round that this node is in; all may join the next. Returns False without a link."""
+        """End this node's round, so that all may join the next. Return False without a link."""
         with self._changed:
             self._say(self._machine.leave(reason))
             self._changed.notify_all()
             return self.is_open
 
     def store(self, info: RoundInfo) -> Any:
-        """Return a `torch.distributed.Store` of this round, in the TCPStore that rank 0 has opened."""
+        """Return a `torch.distributed.Store` of this round, in the TCPStore that rank 0 opened."""
         return round_store(info.store, str(info.round))
 
     def stand(self, health: NodeHealth) -> None:
-        """Report this node's health in its round. When all healthy nodes have FINISHED, the rendezvous is closed."""
+        """Report this node's health in its round.
+
+        When all healthy nodes have FINISHED, the rendezvous is closed.
+        """
         with self._changed:
             self._say(self._machine.stand(health))
 
     @property
     def is_registered(self) -> bool:
-        """The lighthouse knows this node and hears it."""
+        """True if the lighthouse has welcomed this node on the link that is open."""
         return self._machine.is_registered
 
     @property
     def needs_new_round(self) -> bool:
-        """The round is over, or the next has room for nodes that wait. False without a link."""
+        """True if the lighthouse said that the round is over, or that nodes wait for the next."""
         with self._changed:
             self._raise_if_refused()
             return self._machine.needs_new_round
 
     def is_in(self, info: RoundInfo) -> bool:
-        """Whether this round is still valid and has this node, as far as it knows."""
+        """Say whether this node is still in that round, as far as it knows."""
         with self._changed:
             self._raise_if_refused()
             last = self._machine.last
@@ -228,12 +261,12 @@ class NodeClient:
 
     @property
     def is_open(self) -> bool:
-        """Whether the link to the lighthouse is open."""
+        """True if the link to the lighthouse is open."""
         return self._client.is_open
 
     @property
     def waiting(self) -> int:
-        """How many nodes wait that have room in the next round; 0 without a link."""
+        """The number of waiting nodes that have room in the next round. It is 0 without a link."""
         with self._changed:
             self._raise_if_refused()
             return self._machine.waiting if self.is_open else 0
@@ -243,7 +276,10 @@ class NodeClient:
         return self._machine.why_dissolved
 
     def wait_changed(self, is_wanted: Callable[["NodeClient"], bool], timeout_s: float) -> bool:
-        """Wait until `is_wanted(self)` is true; it is checked after every change. Returns False after `timeout_s`."""
+        """Wait until `is_wanted(self)` is true, or return False after `timeout_s`.
+
+        The condition is checked after every change.
+        """
         with self._changed:
             return self._changed.wait_for(lambda: is_wanted(self), timeout_s)
 
@@ -260,7 +296,7 @@ class NodeClient:
 
     @takes_close_scope
     def close(self, reason: str = "", timeout_s: float = 2.0) -> bool:
-        """Close the rendezvous for all nodes. Returns whether the lighthouse confirmed it in time."""
+        """Close the rendezvous for all nodes. Say whether the lighthouse confirmed it in time."""
         with self._changed:
             if self._machine.closed is not None:
                 return True
@@ -272,9 +308,11 @@ class NodeClient:
     # ---- workers
 
     def worker_started(self, worker: str, pid: int | None = None) -> None:
-        """It runs, under this name (`worker_name`); none is used twice. Any thread; never blocks.
+        """Report that a worker runs. Any thread may call this, and it never blocks.
 
-        With `pid`, `worker` is its EVERSTEP_WORKER, here and in all other calls and callbacks.
+        Without `pid`, `worker` is the name that `worker_name` makes. No name may be used twice.
+        With `pid`, `worker` is the worker's EVERSTEP_WORKER, here and in all other calls and
+        callbacks.
         """
         name = worker if pid is None else worker_name(worker, pid)
         with self._changed:
@@ -283,11 +321,14 @@ class NodeClient:
             self._say(self._machine.worker_started(name))
 
     def worker_ended(self, worker: str, detail: str, *, is_clean: bool = False) -> None:
-        """It has ended, for certain; `detail` says how: "SIGKILL", "exit code 1", "out of memory".
+        """Report that a worker has ended for certain. Any thread may call this; it never blocks.
 
-        The others go on without it from here on: say it as early as it is known. It is said again after every
-        reconnect; of one that was not started here nothing is said. `is_clean`: it exited with 0. Any thread; never
-        blocks.
+        `detail` says how it ended, such as "SIGKILL", "exit code 1" or "out of memory". `is_clean`
+        means that it exited with 0.
+
+        Call this as early as possible, since the other members go on without the worker from then
+        on. The report is repeated after every reconnect. Nothing is reported about a worker that
+        was not started here.
         """
         with self._changed:
             name = next((name for name, token in self._tokens.items() if token == worker), worker)
@@ -295,9 +336,11 @@ class NodeClient:
             self._say(self._machine.worker_ended(WorkerEnded(name, detail, is_clean)))
 
     def report(self, report: Report) -> bool:
-        """For the job's events and its nodes' logs; an ExcludeNode keeps this node out from its next join on.
+        """Send a report for the job's event log and the logs of its nodes.
 
-        Any thread; never blocks. False: there is no lighthouse, and the next one will hear of it.
+        An ExcludeNode keeps this node out from its next join on. Return False if there is no
+        lighthouse now; the next one then gets the report. Any thread may call this, and it never
+        blocks.
         """
         with self._changed:
             messages = self._machine.report(report)
@@ -324,7 +367,7 @@ class NodeClient:
             case Fence(worker):
                 self.on_fence(self._tokens.get(worker, worker))
             case ShowLogs(number):
-                # A thread of its own: a file system that hangs must not silence this node.
+                # This gets its own thread, since a hanging file system must not silence this node.
                 threading.Thread(target=self._answer_logs, args=(number,), daemon=True).start()
             case Incident():
                 self.on_incident(message)
@@ -332,6 +375,7 @@ class NodeClient:
                 self._hear(message)
 
     def _hear(self, message: ToNode) -> None:
+        """Pass a message to the state machine, and wake up whoever waits for a change."""
         with self._changed:
             was = self._machine.stage
             self._say(self._machine.receive(message))
@@ -341,9 +385,8 @@ class NodeClient:
                     self._beat(message.heartbeat_interval_s)
                 )
             if was is NodeStage.MEMBER and self._machine.stage is NodeStage.IDLE:
-                why = self._machine.why_dissolved or (
-                    self._machine.refusal.detail if self._machine.refusal else ""
-                )
+                refusal = self._machine.refusal
+                why = self._machine.why_dissolved or (refusal.detail if refusal else "")
                 log.info("round over node=%s reason=%r", self._machine.spec.node_id, why)
             self._changed.notify_all()
 
@@ -398,5 +441,5 @@ class NodeClient:
 
     @property
     def link_address(self) -> str:
-        """This host's address as the lighthouse's network sees it; "" without a link."""
+        """This host's address on the link that was opened last. It is "" before the first link."""
         return self._client.local_host

@@ -1,9 +1,9 @@
 """Finds hosts of other members that do not answer, while a collective takes long.
 
-When a network path silently drops packets, TCP notices it only after a quarter of an hour. Until then the members at
-its ends wait, and all others wait for them. The lighthouse cannot tell who is cut off, since all of them wait alike.
-But a live host answers a connection attempt at once, whatever its processes do. So a waiting member tries to connect to
-each peer.
+When a network path silently drops packets, TCP notices it only after a quarter of an hour. Until
+then the members at its ends wait, and all others wait for them. The lighthouse cannot tell who is
+cut off, since all of them wait alike. But a live host answers a connection attempt at once,
+whatever its processes do. So a waiting member tries to connect to each peer.
 """
 
 import asyncio
@@ -16,29 +16,33 @@ from collections.abc import Callable, Mapping
 from everstep.core.types import QuorumId
 
 LOOK_INTERVAL_S = 0.5
-PROBE_S_MIN = 3.5  # the kernel sends the first packet again after 1 s and after 3
-# with more peers, those at distances of a power of two: a ring's neighbours among them
+# A probe waits at least this long, since the kernel sends its first packet again after 1 and 3 s.
+PROBE_S_MIN = 3.5
+# With more ranks than this, only the peers whose distance is a power of two are probed. They
+# include the neighbours in a ring.
 PROBES_MAX = 64
+# A connection attempt that fails with one of these errors has got no answer from the host.
 SILENT = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class LongWait:
-    """A collective that this process has been waiting in since `since`, and the peers' addresses by rank."""
+    """A collective that this process has been waiting in since the time `since`."""
 
     quorum_id: QuorumId
     since: float
     waited_s: float
     probe_after_s: float
     rank: int
+    # The host and port of each peer, by rank.
     addresses: tuple[tuple[str, int], ...]
 
 
 class PathWatch:
-    """Checks the paths, on the link's loop, until that ends.
+    """Probes the peers during long waits. It runs on the link's loop until that loop ends.
 
-    `waits` returns the collective that this process waits in, if any. `report` gets the ranks whose hosts do not
-    answer.
+    `waits` returns the collective that this process waits in, if any. `report` gets the ranks
+    whose hosts do not answer.
     """
 
     def __init__(
@@ -54,24 +58,24 @@ class PathWatch:
         self._task = loop.create_task(self._run())
 
     async def _run(self) -> None:
-        asked: LongWait | None = None  # the wait of the last probe
+        # The wait during which the last probe was made.
+        probed: LongWait | None = None
         while True:
             await asyncio.sleep(LOOK_INTERVAL_S)
             wait = self._waits()
             if wait is None:
                 continue
-            is_same = asked is not None and (asked.quorum_id, asked.since) == (
-                wait.quorum_id,
-                wait.since,
-            )
-            # Twice as late each time: a long reduction is not disturbed for nothing.
-            due_s = 2 * asked.waited_s if is_same and asked is not None else wait.probe_after_s
+            due_s = wait.probe_after_s
+            if probed is not None and _is_same_collective(probed, wait):
+                # Each probe comes twice as late, so that a long reduction is rarely disturbed.
+                due_s = 2 * probed.waited_s
             if wait.waited_s < due_s:
                 continue
-            asked = wait
+            probed = wait
             silent = await _silent_ranks(wait)
+            # The probe took time, and the wait may have ended meanwhile.
             wait = self._waits()
-            if silent and wait is not None and wait.quorum_id == asked.quorum_id:
+            if silent and wait is not None and wait.quorum_id == probed.quorum_id:
                 took = f"after {wait.waited_s:.1f} s in a collective"
                 details = {
                     rank: f"no answer from {wait.addresses[rank][0]}, {took}" for rank in silent
@@ -79,7 +83,12 @@ class PathWatch:
                 self._report(wait.quorum_id, details)
 
 
+def _is_same_collective(one: LongWait, other: LongWait) -> bool:
+    return one.quorum_id == other.quorum_id and one.since == other.since
+
+
 async def _silent_ranks(wait: LongWait) -> list[int]:
+    """Probe the peers all at once, and return the ranks whose hosts do not answer in time."""
     asked = {
         rank: asyncio.ensure_future(_does_answer(*wait.addresses[rank]))
         for rank in _ranks_to_ask(wait.rank, len(wait.addresses))
@@ -92,14 +101,14 @@ async def _silent_ranks(wait: LongWait) -> list[int]:
 
 
 async def _does_answer(host: str, port: int) -> bool:
-    """The host lives if it answers, also if it refuses the connection."""
+    """Say whether the host answers. A host that refuses the connection has answered too."""
     try:
         ipaddress.ip_address(host)
     except ValueError:
-        return True  # looking a name up would block this thread
-    with socket.socket(
-        socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM
-    ) as sock:
+        # A host name is not probed, since looking it up would block this thread.
+        return True
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with socket.socket(family, socket.SOCK_STREAM) as sock:
         sock.setblocking(False)
         try:
             await asyncio.get_running_loop().sock_connect(sock, (host, port))
@@ -109,9 +118,10 @@ async def _does_answer(host: str, port: int) -> bool:
 
 
 def _ranks_to_ask(rank: int, size: int) -> list[int]:
+    """Return the peers that this rank probes, of `size` ranks in all. See PROBES_MAX."""
     if size <= PROBES_MAX:
         return [other for other in range(size) if other != rank]
     distances = [1 << k for k in range((size - 1).bit_length())]
-    return sorted(
-        {(rank + d) % size for d in distances} | {(rank - d) % size for d in distances} - {rank}
-    )
+    ahead = {(rank + distance) % size for distance in distances}
+    behind = {(rank - distance) % size for distance in distances}
+    return sorted((ahead | behind) - {rank})

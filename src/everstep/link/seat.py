@@ -1,6 +1,7 @@
-"""A node's connection to the place where nodes get the numbers of their replica groups.
+"""A node's connection to the rendezvous that gives it a seat: the number of its replica group.
 
-It stays open as long as the agent runs: that keeps the seat (core/rendezvous/seats.py).
+The node keeps its seat while the connection is open, so it stays open as long as the agent runs.
+core/rendezvous/seats.py is the other side.
 """
 
 import logging
@@ -13,7 +14,10 @@ log = logging.getLogger("everstep.launcher")
 
 
 class SeatClient(NodeClient):
-    """`start`, then `wait_for_seat`. `close` tells all nodes that the training is complete."""
+    """Asks for a seat. Call `start`, and then `wait_for_seat`.
+
+    `close` tells all nodes that the training is complete.
+    """
 
     def __init__(
         self, target: LinkTarget, world: str, spec: NodeSpec, preferred: int | None
@@ -29,14 +33,14 @@ class SeatClient(NodeClient):
 
     def wait_for_seat(self) -> Seat:
         """Block until this node has a seat. Raises as `next_round` does."""
-        is_said = False
+        has_warned = False
         with self._changed:
             while (seat := self.seat) is None:
                 self._raise_if_refused()
                 self._raise_if_closed()
                 has_news = self._changed.wait(min(SAY_AFTER_S, self._wait_max_s() or SAY_AFTER_S))
-                if not has_news and not is_said and self.is_open:
-                    is_said = True
+                if not has_news and not has_warned and self.is_open:
+                    has_warned = True
                     log.warning(
                         "waiting for other nodes: this job needs %d; start it on each, with the "
                         "same --rdzv-id and address. If all are here, this node is a spare",
