@@ -1,7 +1,9 @@
-"""Lighthouses that agents of this user run on this machine: the address and job of each, and how jobs ended.
+"""Keeps track of the lighthouses that this user's agents run on this machine.
 
-`everstep run` has a token for the lighthouse that it starts, or else every user of the machine could end the job. The
-job's other agents and `everstep status` read it in a folder that only this user can open. It has a file for each port.
+`everstep run` gives the lighthouse that it starts a token, since otherwise every user of the
+machine could end the job. The job's other agents and `everstep status` read the token in a folder
+that only this user can open. The folder also has a file for each lighthouse, which is named after
+its port and holds its address and job, and the reports of the last jobs that ended.
 """
 
 import contextlib
@@ -24,18 +26,24 @@ REPORTS_MAX = 20
 
 
 class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
+    """The entry of one lighthouse in the folder."""
+
     url: str
     job_id: str
-    # The process that has it.
+    # The process in which the lighthouse runs.
     pid: int = msgspec.field(default_factory=os.getpid)
 
 
 def own_token() -> str:
-    """What the lighthouses let in that this user's agents run on this machine. Raises ConfigError."""
+    """Return the token of this user's local lighthouses, and make it first if there is none.
+
+    Raises ConfigError.
+    """
     path = _folder() / "token"
     if not path.exists():
         mine = _written(path, secrets.token_urlsafe(32).encode())
-        with contextlib.suppress(FileExistsError):  # of two agents the first one decides
+        # If two agents get here at once, the token of the first one counts.
+        with contextlib.suppress(FileExistsError):
             os.link(mine, path)
         mine.unlink()
     return path.read_text(encoding="utf-8")
@@ -50,7 +58,7 @@ def is_own(token: bytes) -> bool:
 
 
 def announce(here: LocalLighthouse) -> None:
-    """The lighthouse is listening now. Raises ConfigError."""
+    """Write the entry of a lighthouse that is listening now. Raises ConfigError."""
     path = _path(here.url)
     _written(path, msgspec.json.encode(here)).replace(path)
 
@@ -60,7 +68,8 @@ def forget(here: LocalLighthouse) -> None:
 
 
 def find(url: str) -> LocalLighthouse | None:
-    """This user's lighthouse at this address, if it is on this machine. Several addresses are never an agent's own."""
+    """Return the entry of this user's lighthouse at this address, if it is on this machine."""
+    # A list of several addresses never names the lighthouse of an agent.
     if "," in url or not is_loopback(urlsplit(url).hostname or ""):
         return None
     return _read(_path(url))
@@ -80,7 +89,10 @@ def token_for(url: str) -> bytes | None:
 
 
 def running(job_id: str | None = None) -> list[LocalLighthouse]:
-    """The lighthouses that answer, of this job or any. Entries of those that do not are removed."""
+    """Return the lighthouses of this job that answer, or those of all jobs if `job_id` is None.
+
+    The entries of lighthouses that do not answer are removed.
+    """
     found = []
     for path in sorted(_folder().glob("[0-9]*[0-9]")):
         here = _read(path)
@@ -92,7 +104,10 @@ def running(job_id: str | None = None) -> list[LocalLighthouse]:
 
 
 def keep_report(job_id: str, report: str) -> None:
-    """The web page of a job that ends; those of the last REPORTS_MAX jobs are kept. Raises ConfigError."""
+    """Store the web page of a job that ends, and keep those of the last REPORTS_MAX jobs.
+
+    Raises ConfigError.
+    """
     path = _report_path(job_id)
     _written(path, report.encode()).replace(path)
     for old in sorted(_folder().glob("*.html"), key=_written_at)[:-REPORTS_MAX]:
@@ -100,13 +115,17 @@ def keep_report(job_id: str, report: str) -> None:
 
 
 def kept_report(job_id: str | None) -> str:
-    """Of this job, or of the one that ended last. Raises ConfigError."""
+    """Return the stored web page of this job, or for None that of the job that ended last.
+
+    Raises ConfigError if there is none.
+    """
     kept = _folder().glob("*.html") if job_id is None else [_report_path(job_id)]
     newest = max(kept, key=_written_at, default=None)
     if newest is None or not newest.exists():
         name = f"job {job_id}" if job_id is not None else "job of yours"
         raise ConfigError(
-            f"no {name} runs or has ended here: set EVERSTEP_LIGHTHOUSE, or give --lighthouse HOST:PORT"
+            f"no {name} runs or has ended here: "
+            "set EVERSTEP_LIGHTHOUSE, or give --lighthouse HOST:PORT"
         )
     return newest.read_text(encoding="utf-8")
 
@@ -116,7 +135,7 @@ def _report_path(job_id: str) -> Path:
 
 
 def _written_at(path: Path) -> int:
-    """In ns; 0: it is gone, since another job that ended has removed it."""
+    """Return when the file was written, in ns, or 0 if another job's end has just removed it."""
     try:
         return path.stat().st_mtime_ns
     except FileNotFoundError:
@@ -137,7 +156,10 @@ def _path(url: str) -> Path:
 
 
 def _folder() -> Path:
-    """Only this user may write here: else others could redirect this user's commands to their own lighthouse."""
+    """Return the folder, and make it if need be. Raises ConfigError unless it is this user's alone.
+
+    Whoever can write there could redirect this user's commands to a lighthouse of their own.
+    """
     folder = Path(tempfile.gettempdir()) / f"everstep-{os.getuid()}"
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
@@ -154,7 +176,10 @@ def _folder() -> Path:
 
 
 def _written(path: Path, content: bytes) -> Path:
-    """Write it to a new file beside `path`, with mode 0600. Raises ConfigError, and leaves nothing then."""
+    """Write the content to a new file beside `path`, with mode 0600, and return that file.
+
+    If that fails, raise ConfigError and leave no file behind.
+    """
     name = ""
     try:
         descriptor, name = tempfile.mkstemp(dir=path.parent, prefix="new-")

@@ -1,13 +1,13 @@
-"""Requests to a lighthouse over HTTP: an operator's, what reads its pages, and what reads a job's event log.
+"""Asks a lighthouse over HTTP: sends an operator's requests, and reads status and events.
 
-    with subscribe(target) as events:
-        for event in events: ...              # any thread; blocks, and ends when the subscription is closed
+    with Subscription(target) as events:
+        for event in events: ...              # blocks, and ends when the subscription is closed
         event = events.next(timeout_s=5.0)    # raises TimeoutError
         async for event in events: ...        # in an event loop
 
-A subscription brings every event once and in order, over reconnects. A thread of its own reads what the lighthouse
-says. When the user is slow the thread stops to read, and the lighthouse keeps the place; past what it keeps comes a
-`resync`.
+A subscription brings every event once and in order, also across reconnects. A thread of its own
+reads from the lighthouse. When the user is slow, the thread pauses and the lighthouse keeps its
+place in the log. A user who falls behind the oldest event that is kept gets a `resync` event.
 """
 
 import asyncio
@@ -34,32 +34,43 @@ from everstep.net import fork_guard
 from everstep.net.peer_auth import tune
 
 PATH = "/api/v1/events"
-NO_SUCH_ROUTE = "404: Not Found"  # aiohttp's answer
-LINE_BYTES_MAX = 16 << 20  # a resync of a very large job
+# This is aiohttp's answer to a path that it does not know.
+NO_SUCH_ROUTE = "404: Not Found"
+# One line must hold the `resync` event of a very large job.
+LINE_BYTES_MAX = 16 << 20
 QUEUE_MAX = 1024
-RETRY_FIRST_S, RETRY_MAX_S = 0.02, 2.0
-SILENT_S = 30.0  # the lighthouse says that it lives every ten
-LOOK_S = 1.0  # how often a reader in an event loop looks whether it was cancelled
+RETRY_FIRST_S = 0.02
+RETRY_MAX_S = 2.0
+# A stream that is silent for so long is opened anew. The lighthouse sends a keepalive every 10 s.
+SILENT_S = 30.0
+# A thread that waits on the queue checks this often whether it should go on waiting.
+LOOK_S = 1.0
 
 log = logging.getLogger("everstep.link")
 _decode = msgspec.json.Decoder(JobEvent).decode
 
 
 def ask(target: LinkTarget, request: str, **query: str) -> str:
-    """Of the target's job; returns the lighthouse's answer. Raises ConfigError (no such job, group or node),
-    LighthouseRefused (token) and LighthouseUnreachable.
+    """Send an operator's request about the target's job, and return the lighthouse's answer.
 
-    - `drain`, group: let it leave at a step boundary
-    - `admit-node`, node: let it in though a script has excluded it
-    - `keep`, group: of rival states, keep the one that it holds
-    - `new-history`: give up the state that the job's members hold
+    - `drain` with `group` lets that group leave at a step boundary.
+    - `stop` lets every group leave at a step boundary.
+    - `admit-node` with `node` lets that node in, although a script has excluded it.
+    - `keep` with `group` chooses among rival states the one that this group holds.
+    - `new-history` gives up the state that the job's members hold.
+
+    Raises ConfigError if there is no such job, group or node, LighthouseRefused for a wrong token,
+    and LighthouseUnreachable.
     """
     path = f"/api/v1/{request}?{urlencode({'job': target.credentials.job_id, **query})}"
     return _request(target, "POST", path, "operate")
 
 
 def lighthouse_status(target: LinkTarget) -> dict[str, Any]:
-    """The answer of /api/v1/status; `at` is the lighthouse's clock. Raises as `ask` does."""
+    """Return the answer of /api/v1/status, in which `at` is the time on the lighthouse's clock.
+
+    Raises as `ask` does.
+    """
     text = _request(target, "GET", "/api/v1/status", "read")
     with contextlib.suppress(msgspec.DecodeError):
         status = msgspec.json.decode(text, type=dict[str, Any])
@@ -69,7 +80,10 @@ def lighthouse_status(target: LinkTarget) -> dict[str, Any]:
 
 
 def job_status(target: LinkTarget) -> dict[str, Any]:
-    """The target's job in /api/v1/status. Raises ConfigError if there is no such job, and as `ask` does."""
+    """Return the entry of the target's job in /api/v1/status.
+
+    Raises ConfigError if there is no such job, and otherwise as `ask` does.
+    """
     status = lighthouse_status(target)
     job: dict[str, Any] | None = status["jobs"].get(target.credentials.job_id)
     if job is None:
@@ -79,14 +93,20 @@ def job_status(target: LinkTarget) -> dict[str, Any]:
 
 
 def job_report(target: LinkTarget) -> str:
-    """The web page of the target's job as it is now, in one file that needs no lighthouse. Raises as `ask` does."""
+    """Return the job's web page as it is now, in one file that needs no lighthouse.
+
+    Raises as `ask` does.
+    """
     return _request(
         target, "GET", f"/api/v1/report?{urlencode({'job': target.credentials.job_id})}", "read"
     )
 
 
 def connect(target: LinkTarget, url: str, timeout_s: float) -> http.client.HTTPConnection:
-    """To one of the target's lighthouses. `timeout_s`: of each wait on it. Raises OSError, and ConfigError."""
+    """Connect to `url`, which is one of the target's lighthouses.
+
+    `timeout_s` limits each wait on the connection. Raises OSError or ConfigError.
+    """
     parts = urlsplit(url)
     connection = http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)
     if parts.scheme == "https":
@@ -101,7 +121,10 @@ def connect(target: LinkTarget, url: str, timeout_s: float) -> http.client.HTTPC
 def request(
     connection: http.client.HTTPConnection, target: LinkTarget, method: str, path: str, scope: str
 ) -> http.client.HTTPResponse:
-    """`scope` as in auth.http_key. Raises OSError and HTTPException; LighthouseRefused for a wrong token."""
+    """Send one request with the key for `scope` (see `auth.http_key`), and return the response.
+
+    Raises OSError or HTTPException, and LighthouseRefused for a wrong token.
+    """
     token = target.credentials.token
     headers = (
         {"Authorization": f"Bearer {auth.http_key(token, scope)}"} if token is not None else {}
@@ -127,6 +150,7 @@ def _check_that_a_lighthouse_answers(response: http.client.HTTPResponse, url: st
 
 
 def _request(target: LinkTarget, method: str, path: str, scope: str) -> str:
+    """Try the target's lighthouses in turn, and return the text of the first that answers."""
     reasons = []
     for url in target.urls:
         try:
@@ -154,10 +178,12 @@ def _request(target: LinkTarget, method: str, path: str, scope: str) -> str:
 
 
 class Subscription:
-    """Events of a job. Iterate it from one thread or one event loop; `close` it from any. A context manager.
+    """The events of a job, as a context manager and an iterator.
 
-    The first event may raise LighthouseUnreachable (no answer within the target's connect timeout) or
-    LighthouseRefused. After that it reconnects for as long as it takes.
+    Iterate it from one thread or one event loop. Any thread may call `close`.
+
+    Asking for the first event may raise LighthouseRefused, or LighthouseUnreachable if there is no
+    answer within the target's connect timeout. After that it reconnects for as long as it takes.
     """
 
     def __init__(
@@ -173,7 +199,8 @@ class Subscription:
         self._follow = follow
         self._kinds = frozenset(kinds) if kinds is not None else None
         self._cursor = after
-        self._queue: queue.Queue[JobEvent | None] = queue.Queue(QUEUE_MAX)  # None: it is over
+        # A None in the queue marks the end of the subscription.
+        self._queue: queue.Queue[JobEvent | None] = queue.Queue(QUEUE_MAX)
         self._error: EverstepError | None = None
         self._over = threading.Event()
         self._socket: socket.socket | None = None
@@ -181,10 +208,10 @@ class Subscription:
 
     @property
     def cursor(self) -> str:
-        """The position after the last event that was returned. To continue later, pass it as `after`."""
+        """The position after the last event that was returned. Pass it as `after` to continue."""
         return self._cursor
 
-    # ---- life
+    # ---- opening and closing
 
     def open(self) -> "Subscription":
         self._thread.start()
@@ -211,13 +238,17 @@ class Subscription:
     # ---- readers
 
     def next(self, timeout_s: float | None = None) -> JobEvent:
-        """The next event. Raises TimeoutError after `timeout_s`, StopIteration when the subscription is over."""
+        """Return the next event.
+
+        Raises TimeoutError after `timeout_s`, and StopIteration when the subscription is over.
+        """
         try:
             event = self._queue.get(timeout=timeout_s)
         except queue.Empty:
             raise TimeoutError(f"no event within {timeout_s:g} s") from None
         if event is None:
-            self._queue.put(None)  # for whoever asks next
+            # Put the mark of the end back, so that the next call finds it too.
+            self._queue.put(None)
             raise self._error or StopIteration
         self._cursor = event.cursor
         return event
@@ -237,12 +268,13 @@ class Subscription:
                 yield event
 
     def _look(self) -> JobEvent | Literal[False] | None:
-        """The next event; None when it is over, False if there is none yet."""
+        """Return the next event, False if there is none yet, or None if there will be no more."""
         try:
             return self.next(LOOK_S)
         except TimeoutError:
             return False
-        except StopIteration:  # which no future can carry
+        except StopIteration:
+            # A future cannot carry this exception to the event loop.
             return None
 
     # ---- the thread
@@ -258,38 +290,50 @@ class Subscription:
             self._deliver(None)
 
     def _deliver(self, event: JobEvent | None) -> None:
+        """Wait for room in the queue, and put the event in. After `close` only None gets in."""
         while not self._over.is_set() or event is None:
             with contextlib.suppress(queue.Full):
                 self._queue.put(event, timeout=LOOK_S)
                 return
 
     def _read_for_ever(self) -> None:
+        """Deliver the events of one connection after the other, until the subscription ends."""
         give_up_at: float | None = time.monotonic() + self._target.connect_timeout_s
-        delay, cursor, reason = RETRY_FIRST_S, self._cursor, ""
+        delay = RETRY_FIRST_S
+        cursor = self._cursor
+        last_reason = ""
         while not self._over.is_set():
             try:
                 for event in self._events(cursor):
-                    give_up_at, delay, reason, cursor = None, RETRY_FIRST_S, "", event.cursor
+                    # Once an event has arrived, the subscription never gives up.
+                    give_up_at = None
+                    delay = RETRY_FIRST_S
+                    last_reason = ""
+                    cursor = event.cursor
                     if self._kinds is None or event.kind in self._kinds:
                         self._deliver(event)
                 if not self._follow:
                     return
-                said = "the lighthouse ended the stream"
+                reason = "the lighthouse ended the stream"
             except (http.client.HTTPException, OSError, msgspec.MsgspecError, ValueError) as error:
-                said = why(error)
-            if said != reason and not self._over.is_set():
-                log.info("no events lighthouse=%s reason=%s", self._target.url, said)
-            reason = said
+                reason = why(error)
+            if reason != last_reason and not self._over.is_set():
+                log.info("no events lighthouse=%s reason=%s", self._target.url, reason)
+            last_reason = reason
             if give_up_at is not None and time.monotonic() >= give_up_at:
-                raise LighthouseUnreachable(f"no events from {self._target.url}: {said}")
+                raise LighthouseUnreachable(f"no events from {self._target.url}: {reason}")
             self._urls.rotate(-1)
             self._over.wait(delay * random.uniform(0.5, 1.0))
             delay = min(2 * delay, RETRY_MAX_S)
 
     def _events(self, cursor: str) -> Iterator[JobEvent]:
-        """What one connection brings. Server-sent events: only the data lines matter, and each event has one."""
+        """Open one connection, and yield its events after `cursor`.
+
+        They come as server-sent events. Only the data lines matter, and each event has one.
+        """
         query = {"job": self._target.credentials.job_id, "follow": str(int(self._follow))}
-        query |= {"after": cursor} if cursor else {}
+        if cursor:
+            query["after"] = cursor
         url = self._urls[0]
         with contextlib.closing(connect(self._target, url, CONNECT_S)) as connection:
             self._socket = connection.sock
@@ -309,9 +353,10 @@ class Subscription:
                     raise http.client.HTTPException(f"HTTP {response.status} {text}")
                 while line := response.readline(LINE_BYTES_MAX):
                     if line.startswith(b"data:"):
-                        yield _decode(line[5:])
+                        yield _decode(line.removeprefix(b"data:"))
 
     def _fds(self) -> list[int]:
+        """Return the descriptors that a forked child must not keep."""
         return (
             [self._socket.fileno()]
             if self._socket is not None and self._socket.fileno() >= 0

@@ -1,10 +1,11 @@
-"""Subscribe to what happens in a job: the failure notices, or every event. Settings as the Manager's.
+"""Subscribes to what happens in a job: its failures, or every event.
 
     with everstep.subscribe_failures() as failures:
         for event in failures:
             print(event.member, event.cause, event.evidence)
 
-The stream informs; it never aborts anything (only a round's Notice, on the members' own links, does that).
+The lighthouse and the job are found by the same settings as for the Manager. The stream only
+informs. It never aborts a step: only a failure round's Notice, on a member's own link, does that.
 """
 
 import datetime
@@ -25,7 +26,7 @@ from everstep.link.local_lighthouses import LocalLighthouse
 from everstep.link.operate import Subscription
 from everstep.settings.config import manager_settings
 
-# `everstep events --json` has them
+# `line` leaves these fields out of an event's details. `everstep events --json` shows them.
 NOT_SHOWN = ("kind", "job_id", "cursor", "at", "snapshot", "stacks")
 
 
@@ -39,11 +40,15 @@ def subscribe_events(
     kinds: Collection[EventKind] | None = None,
     connect_timeout_s: float = 30.0,
 ) -> Subscription:
-    """A Subscription to this job's events; open it with `with`, then iterate, `async for`, or call `next(timeout_s)`.
+    """Return a Subscription to this job's events.
 
-    `after`: a cursor to go on from, "oldest" for all that the lighthouse keeps, or "" for the state now (one `resync`
-    event) and what follows. `follow=False` ends after what is kept. `kinds` selects. Raises ConfigError; see
-    Subscription for the rest.
+    Open it with `with`. Then iterate it, use `async for`, or call `next(timeout_s)`.
+
+    `after` says where to begin: at a cursor, at "oldest" for all that the lighthouse keeps, or at
+    "" for the present state (one `resync` event) and what follows. With `follow=False` it ends
+    after the events that are kept. `kinds` selects which events are returned.
+
+    Raises ConfigError. See Subscription for the errors that can come later.
     """
     where = target(
         lighthouse=lighthouse,
@@ -55,9 +60,11 @@ def subscribe_events(
 
 
 def subscribe_failures(**where: Any) -> Subscription:
-    """Only the failure notices: one `member-failed` for each member that evidence speaks against, and `resync` marks.
+    """Return a Subscription to this job's failures only.
 
-    A graceful leave is not among them. The arguments are those of `subscribe_events`, but for `kinds`.
+    It brings one `member-failed` event for each member that evidence speaks against, and the
+    `resync` events. A graceful leave is no failure. The arguments are those of `subscribe_events`,
+    except for `kinds`.
     """
     return subscribe_events(kinds={EventKind.MEMBER_FAILED, EventKind.RESYNC}, **where)
 
@@ -70,9 +77,10 @@ def target(
     tls_ca: str | Path | None = None,
     connect_timeout_s: float = 10.0,
 ) -> LinkTarget:
-    """The lighthouse and the job, from these arguments and, where they are None, from the environment.
+    """Return the lighthouse and the job to talk to.
 
-    Else it is the lighthouse of this user's `everstep run` on this machine, if there is one.
+    An argument that is None is taken from the environment. If neither names a lighthouse, it is
+    that of this user's `everstep run` on this machine. Raises ConfigError if there is none.
     """
     settings = manager_settings(
         lighthouse=lighthouse,
@@ -82,15 +90,19 @@ def target(
         replica_group_id="0",
         connect_timeout_s=connect_timeout_s,
     )
-    url, job, token = settings.lighthouse, settings.job_id, settings.token
+    url = settings.lighthouse
+    job = settings.job_id
+    token = settings.token
     here = _local(url, job_id) if token is None or url is None else None
     if here is not None:
-        url, token = url or here.url, token or local_lighthouses.own_token().encode()
+        url = url or here.url
+        token = token or local_lighthouses.own_token().encode()
         job = here.job_id if job == "default" else job
     if url is None:
         last = "`everstep report FILE` shows how the last one ended"
         raise ConfigError(
-            f"which lighthouse? No job of yours runs here ({last}): set EVERSTEP_LIGHTHOUSE, or give host:port"
+            f"which lighthouse? No job of yours runs here ({last}): "
+            "set EVERSTEP_LIGHTHOUSE, or give host:port"
         )
     return LinkTarget(
         url=url,
@@ -102,6 +114,7 @@ def target(
 
 
 def _local(url: str | None, job_id: str | None) -> LocalLighthouse | None:
+    """Return this user's local lighthouse at `url`, or without a `url` the only one that fits."""
     if url is not None:
         return local_lighthouses.find(url)
     found = local_lighthouses.running(job_id)
@@ -114,13 +127,12 @@ def _local(url: str | None, job_id: str | None) -> LocalLighthouse | None:
 
 
 def line(event: JobEvent) -> str:
-    """An event as one line for people: local time, what, and whatever applies to it but stacks."""
+    """Return an event as one line for people: its local time, its kind and its details."""
     when = datetime.datetime.fromtimestamp(event.at).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
     words = []
     for name, value in msgspec.to_builtins(event).items():
         if name not in NOT_SHOWN:
-            called = "group" if name == "replica_id" else name.replace("_", " ")
-            words.append(
-                f"{called} {', '.join(value) if isinstance(value, list | tuple) else value}"
-            )
+            label = "group" if name == "replica_id" else name.replace("_", " ")
+            shown = ", ".join(value) if isinstance(value, list | tuple) else value
+            words.append(f"{label} {shown}")
     return "  ".join([when, event.kind.value, *words])
