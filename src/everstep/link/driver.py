@@ -64,7 +64,7 @@ class Driver(Generic[EventT]):
             self._arm()
 
     def close(self) -> None:
-        """Stop all calls and the timer. Call it on the loop's thread, or when the loop has ended."""
+        """Call `call`, such as the machine's `start`, with the time, and perform its effects."""
         with self._lock:
             self._is_closed = True
             if self._timer is not None:
