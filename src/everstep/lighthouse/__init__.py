@@ -1,1 +1,7 @@
-"""The lighthouse as a server: one aiohttp app on one port (`app`), a job and its machine (`job`), the journal."""
+"""The lighthouse as a server. Its decisions are made in `core/lighthouse` and `core/rendezvous`.
+
+- `app` is the aiohttp app, and `listener` serves it on one port.
+- `jobs` and `rendezvous` pass each link's messages to the right state machine, which `job` runs.
+- `journal` stores what must survive a restart in files, and `etcd` stores it in etcd.
+- `event_stream` and `site` show the jobs to programs and to people.
+"""

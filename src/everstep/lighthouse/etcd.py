@@ -1,11 +1,13 @@
 """Stores what lighthouses remember in etcd, and elects which of several lighthouses leads.
 
-The lighthouse that creates the key PREFIX/leader, under a lease, leads while the lease lives; the others stand by. It
-writes each record in a transaction that compares the revisions of this key and of the record. So a lighthouse that was
-stopped and wakes up after its lease writes nothing, and neither does a request that was delayed. Messages that depend
-on a record are sent after it is written, and nothing is sent once the lease is over by the host's own clock.
+The lighthouse that creates the key PREFIX/leader, under a lease, leads while the lease lives. The
+others stand by. The leader writes each record in a transaction that compares the revisions of this
+key and of the record. So a lighthouse that was stopped and wakes up after its lease writes nothing,
+and neither does a request that was delayed. Messages that depend on a record are sent after it is
+written, and nothing is sent once the lease is over by the host's own clock.
 
-It uses etcd's JSON gateway, and compresses records: by default etcd accepts requests up to 1.5 MB.
+This module talks to etcd's JSON gateway. It compresses the records, since by default etcd accepts
+requests up to 1.5 MB only.
 """
 
 import asyncio
@@ -36,11 +38,14 @@ from everstep.lighthouse.journal_formats import (
 from everstep.link import pem_files
 from everstep.settings import addresses, spelling
 
-# whole seconds, and the least that etcd gives; it may take half a second more to notice the end of one
+# etcd grants leases in whole seconds, and none shorter than this. It may take half a second more to
+# notice that one has ended.
 LEASE_S = 2
 RENEW_S = 0.5
-LOOK_S = 0.2  # how often one that stands by looks whether somebody leads
-REQUEST_S = 1.0  # for one member of etcd; then another is asked
+# A lighthouse that stands by checks this often whether another one still leads.
+LOOK_S = 0.2
+# One member of etcd has this time to answer, and then the next one is asked.
+REQUEST_S = 1.0
 RECORDS_A_PAGE = 16
 TRIES_MAX = 5
 PORT = 2379
@@ -49,11 +54,12 @@ log = logging.getLogger("everstep.lighthouse")
 
 
 class Etcd:
-    """Calls the gateway of any member that answers. Any thread."""
+    """A client of etcd that asks its members in turn until one answers. Any thread may use it."""
 
     def __init__(self, url: str) -> None:
         """`url` is the value of --state. Raises ConfigError."""
-        scheme, _, rest = url.partition("://")  # urlsplit takes only one host with brackets
+        # urlsplit cannot be used here, since it takes only one host in brackets.
+        scheme, _, rest = url.partition("://")
         place, _, query = rest.partition("?")
         self.where, _, path = place.partition("/")
         options = dict(parse_qsl(query, keep_blank_values=True))
@@ -61,15 +67,20 @@ class Etcd:
         self._members = [member for member in members if member is not None]
         if scheme.lower() != "etcd" or None in members or set(options) - {"ca", "cert", "key"}:
             raise ConfigError(
-                f"--state {url}: give etcd://HOST:PORT/PREFIX, with a comma between several HOST:PORT; where etcd "
-                "speaks TLS add ?ca=FILE, and &cert=FILE&key=FILE if it asks for a certificate"
+                f"--state {url}: give etcd://HOST:PORT/PREFIX, with a comma between several "
+                "HOST:PORT; where etcd speaks TLS add ?ca=FILE, and &cert=FILE&key=FILE if it "
+                "asks for a certificate"
             )
         self.prefix = path.strip("/") or "everstep"
         files = {name: spelling.path(file) for name, file in options.items()}
         self._tls = _tls(files) if files else None
 
     def call(self, method: str, body: dict[str, Any]) -> dict[str, Any]:
-        """Raises OSError if no member answers, or etcd refuses. The request may have been executed all the same."""
+        """Call a method of the gateway, and return its answer.
+
+        Raises OSError if no member answers, or if etcd refuses. The request may have been executed
+        all the same.
+        """
         errors = []
         for member in tuple(self._members):
             try:
@@ -77,7 +88,7 @@ class Etcd:
             except OSError as error:  # noqa: PERF203
                 errors.append(error)
                 if self._members[0] == member:
-                    # the next call does not wait for this one again
+                    # Move this member to the end, so that the next call does not wait for it.
                     self._members = [*self._members[1:], member]
         raise errors[-1]
 
@@ -101,34 +112,42 @@ class Etcd:
 
 
 class EtcdState:
-    """The journals of all jobs. Call `lead` first. `journal` and what it returns may be used from any thread."""
+    """The journals of all jobs in etcd, and this lighthouse's lease. Call `lead` first.
+
+    Any thread may use `journal` and what it returns.
+    """
 
     def __init__(self, url: str) -> None:
-        """Raises ConfigError."""
+        """`url` is the value of --state. Raises ConfigError."""
         self._etcd = Etcd(url)
         self._leader = _bytes(f"{self._etcd.prefix}/leader")
         self._jobs = f"{self._etcd.prefix}/jobs/"
         self._lease = ""
-        self._elected_at = ""  # the revision in which this lighthouse created the leader's key
+        # The revision in which this lighthouse created the leader's key.
+        self._elected_at = ""
         self._leads_until = 0.0
-        self._is_over = threading.Event()  # closed, or found out that another one leads
-        # by job: the value that its key has, and the revision of that
+        # This is set when the state is closed, or when this lighthouse has lost the lead.
+        self._is_over = threading.Event()
+        # For each job, the value of its key and the revision in which that was written.
         self._records: dict[str, tuple[str, str]] = {}
         self._executor = concurrent.futures.ThreadPoolExecutor(1, "everstep-lease")
         self._keeping: concurrent.futures.Future[str] | None = None
 
     @property
     def leads(self) -> bool:
-        """False as soon as another lighthouse may lead. Any thread."""
+        """This turns False as soon as another lighthouse may lead. Any thread may read it."""
         return _now() < self._leads_until and not self._is_over.is_set()
 
     async def lead(self, address: str) -> None:
-        """Wait until this lighthouse leads. `address` is for the others' logs. Raises ConfigError."""
+        """Wait until this lighthouse leads. Raises ConfigError.
+
+        The lighthouses that stand by show `address` in their logs.
+        """
         await asyncio.wrap_future(self._executor.submit(self._win, address))
         self._keeping = self._executor.submit(self._keep)
 
     async def deposed(self) -> str:
-        """Wait until this lighthouse no longer leads. Returns the reason."""
+        """Wait until this lighthouse no longer leads, and return the reason."""
         assert self._keeping is not None, "lead first"
         return await asyncio.shield(asyncio.wrap_future(self._keeping))
 
@@ -143,17 +162,22 @@ class EtcdState:
     # ---- records
 
     def read(self, job_id: str) -> JournalRecord | None:
-        """The record when this lighthouse began to lead, or as it has written it since.
+        """Return the job's record, as it was found at the election or has been written since.
 
-        Raises ConfigError for one that this release cannot read: that job is refused, and no other.
+        Raises ConfigError for a record that this release cannot read. Only that job is refused.
         """
         value, _ = self._records.get(job_id, ("", ""))
         return _unpacked(value, job_id) if value else None
 
     def write(self, job_id: str, record: JournalRecord) -> None:
-        """Raises OSError if it is unknown whether the record was written. One thread at a time for each job."""
-        key, value = _bytes(self._jobs + job_id), _packed(record)
-        look = [{"request_range": {"key": self._leader}}, {"request_range": {"key": key}}]
+        """Write the job's record if this lighthouse still leads.
+
+        Raises OSError if it is not certain that the record was written. For each job, only one
+        thread may call this at a time.
+        """
+        key = _bytes(self._jobs + job_id)
+        value = _packed(record)
+        read_both = [{"request_range": {"key": self._leader}}, {"request_range": {"key": key}}]
         for _ in range(TRIES_MAX):
             _, revision = self._records.get(job_id, ("", "0"))
             is_ours = [
@@ -162,7 +186,7 @@ class EtcdState:
             ]
             put = {"request_put": {"key": key, "value": value}}
             answer = self._etcd.call(
-                "kv/txn", {"compare": is_ours, "success": [put], "failure": look}
+                "kv/txn", {"compare": is_ours, "success": [put], "failure": read_both}
             )
             if answer.get("succeeded"):
                 self._records[job_id] = value, answer["header"]["revision"]
@@ -171,14 +195,15 @@ class EtcdState:
             if leader.get("create_revision") != self._elected_at:
                 self._is_over.set()
                 raise OSError("another lighthouse leads")
-            # An earlier write was done, though its answer never came.
+            # We still lead, so an earlier write of ours was done although its answer never came.
+            # Try again on top of that revision.
             self._records[job_id] = found.get("value", ""), found.get("mod_revision", "0")
         raise OSError(f"somebody else writes to {self._jobs}{job_id}")
 
     # ---- the lease, on a thread of its own
 
     def _win(self, address: str) -> None:
-        """Returns when this lighthouse leads and has read the records, or when it is closed."""
+        """Block until this lighthouse leads and has read the records, or until it is closed."""
         said = ""
         while not self._is_over.is_set():
             try:
@@ -199,6 +224,7 @@ class EtcdState:
             self._is_over.wait(LOOK_S)
 
     def _take(self, address: str) -> bool:
+        """Try to create the leader's key under a new lease, and say whether that succeeded."""
         asked_at = _now()
         self._lease = self._etcd.call("lease/grant", {"TTL": str(LEASE_S)})["ID"]
         is_free = {"key": self._leader, "target": "CREATE", "create_revision": "0"}
@@ -206,13 +232,17 @@ class EtcdState:
         answer = self._etcd.call("kv/txn", {"compare": [is_free], "success": [put]})
         if not answer.get("succeeded"):
             return False  # the lease ends by itself
-        self._elected_at, self._leads_until = answer["header"]["revision"], asked_at + LEASE_S
+        self._elected_at = answer["header"]["revision"]
+        # Counted from before the request, the lease ends here no later than it does in etcd.
+        self._leads_until = asked_at + LEASE_S
         return True
 
     def _read_all(self) -> None:
-        """Raises OSError."""
+        """Read the records of all jobs, and renew the lease after each page. Raises OSError."""
         self._records.clear()
-        key, end = self._jobs, self._jobs[:-1] + chr(ord("/") + 1)
+        key = self._jobs
+        # This is the first key that sorts behind all keys with the jobs' prefix.
+        end = self._jobs[:-1] + chr(ord("/") + 1)
         while True:
             asked = {"key": _bytes(key), "range_end": _bytes(end), "limit": str(RECORDS_A_PAGE)}
             answer = self._etcd.call("kv/range", asked)
@@ -223,20 +253,22 @@ class EtcdState:
             self._renew()
             if not answer.get("more"):
                 return
+            # The next page begins right behind the last key of this one.
             key += "\0"
 
     def _renew(self) -> None:
-        """Raises OSError if the lease could not be renewed. It may have expired."""
+        """Renew the lease. Raises OSError if that fails, and then the lease may have expired."""
         asked_at = _now()
         answer = self._etcd.call("lease/keepalive", {"ID": self._lease})
         if not self.leads or int(answer.get("result", {}).get("TTL", "0")) <= 0:
-            # also where the answer was late: something may not have been sent meanwhile
+            # The lead also ends if the lease was renewed but the answer came too late, since
+            # messages may have been dropped while `leads` was False.
             self._is_over.set()
             raise OSError("its lease was over")
         self._leads_until = asked_at + LEASE_S
 
     def _keep(self) -> str:
-        """Renew the lease until it is lost or given back. Returns the reason."""
+        """Renew the lease until it is lost or given back, and return the reason."""
         why = "its lease is over"
         while self.leads and not self._is_over.wait(RENEW_S):
             try:
@@ -244,13 +276,14 @@ class EtcdState:
             except OSError as error:  # noqa: PERF203
                 why = str(error)
         self._is_over.set()
-        with contextlib.suppress(OSError):  # then it ends by itself
+        # A lease that cannot be revoked ends by itself.
+        with contextlib.suppress(OSError):
             self._etcd.call("lease/revoke", {"ID": self._lease})
         return why
 
 
 class EtcdJournal:
-    """One job's journal; see `journal.Journal`."""
+    """One job's journal in etcd. It is used like a `journal.Journal`."""
 
     doubt = ""
     remedy = "see to etcd"
@@ -290,13 +323,13 @@ def _unpacked(value: str, job_id: str) -> JournalRecord:
 
 
 def _only(found: dict[str, Any]) -> dict[str, Any]:
-    """The single key of a range; {} if there is none."""
+    """Return the single key that a range request has found, or {} if it found none."""
     kvs: list[dict[str, Any]] = found.get("kvs", [])
     return kvs[0] if kvs else {}
 
 
 def _bytes(text: str) -> str:
-    """Bytes in the gateway's encoding."""
+    """Encode text as the gateway expects keys and values: in base64."""
     return base64.b64encode(text.encode()).decode()
 
 
@@ -321,5 +354,5 @@ def _tls(options: dict[str, str]) -> ssl.SSLContext:
 
 
 def _now() -> float:
-    """A clock that continues while the host is suspended, if there is one."""
+    """Return the time on a clock that continues while the host is suspended, if there is one."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))

@@ -1,11 +1,11 @@
-"""What a lighthouse remembers of its jobs over its own death: one file a job, with the job's last record.
+"""Stores each job's last record in a file of its own, so that it survives the lighthouse.
 
 Each record gets a new file, which takes the old one's place once it is on disk. So a crash leaves
-one of them, and it is whole. journal_formats.py has the bytes.
+one of them, and it is whole. journal_formats.py defines the bytes.
 
-A file that cannot be read is set aside, and the lighthouse asks the members instead. Whether a
-whole file is the newest, only the members can tell (core/lighthouse/strangers.py): its times, its
-mode and its owner say nothing. A file of a newer release stays as it is, and its job is refused.
+A file that cannot be read is set aside, and the lighthouse asks the members instead. Only the
+members can tell whether a whole file is also the newest (core/lighthouse/strangers.py); its times,
+mode and owner prove nothing. A file of a newer release stays as it is, and its job is refused.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ log = logging.getLogger("everstep.lighthouse")
 class StateDir:
     """The directory of a lighthouse's journals. While it is open, no other lighthouse can open it.
 
-    EtcdState (etcd.py) has the same methods, and its journals those of Journal.
+    EtcdState (etcd.py) has the same methods, and its journals have those of Journal.
     """
 
     leads = True
@@ -62,28 +62,35 @@ class StateDir:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             os.close(fd)
-            why = "is in use by another lighthouse: stop that one, or give this one a directory of its own"
-            # Lustre without `-o flock`, NFS without its lock daemon
+            why = (
+                "is in use by another lighthouse: "
+                "stop that one, or give this one a directory of its own"
+            )
+            # Lustre has no locks without `-o flock`, and NFS has none without its lock daemon.
             if not isinstance(error, BlockingIOError):
-                why = f"cannot be locked ({error.strerror}): give one on a file system that knows locks"
+                why = (
+                    f"cannot be locked ({error.strerror}): "
+                    "give one on a file system that knows locks"
+                )
             raise ConfigError(f"state directory {self._path} {why}") from error
         self._lock_fd = fd
         # A forked child would hold the lock after this process is gone.
         self._unguard = fork_guard.guard(lambda: [self._lock_fd] if self._lock_fd >= 0 else [])
 
     async def lead(self, address: str) -> None:  # noqa: ARG002
-        """Lock it, and read every journal there is. Raises ConfigError."""
+        """Lock the directory, and read every journal in it. Raises ConfigError."""
         self.open()
         self.check()
 
     async def deposed(self) -> str:
-        """Never: nobody can take the lock away."""
+        """Wait for ever, since nobody can take the lock away."""
         never: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         return await never
 
     def close(self) -> None:
         self._unguard()
-        fd, self._lock_fd = self._lock_fd, -1
+        fd = self._lock_fd
+        self._lock_fd = -1
         if fd >= 0:
             os.close(fd)
 
@@ -106,16 +113,17 @@ class StateDir:
 
 
 class Journal:
-    """One job's file. `load` comes first; `write` returns when the record is on disk. One thread at a time."""
+    """One job's file. Call `load` first, and use it from one thread at a time."""
 
     remedy = "make it writable"
 
     def __init__(self, path: Path, job_id: str | None) -> None:
         self.path = path
-        self._job_id = job_id  # None: any
-        # Why `load` returned no record although there is a file; "" if it did.
+        # None accepts the record of any job.
+        self._job_id = job_id
+        # If `load` returned no record although there is a file, this says why.
         self.doubt = ""
-        # Where such a file is kept, from the next write on.
+        # The next write copies such an unreadable file to this path.
         self._aside: Path | None = None
 
     def load(self) -> JournalRecord | None:
@@ -143,7 +151,7 @@ class Journal:
         return record
 
     def write(self, record: JournalRecord) -> None:
-        """Make it durable. After an OSError either this record or the one before is on disk."""
+        """Return when the record is on disk. After an OSError either it or the one before is."""
         payload = encode_record(record)
         if len(payload) > RECORD_BYTES_MAX:
             raise OSError(f"a record of {len(payload)} bytes exceeds {RECORD_BYTES_MAX}")
@@ -161,17 +169,18 @@ class Journal:
             os.close(directory)
 
     def _set_aside(self) -> None:
-        """Keep a copy of an unreadable file. It stays in its place until the new one takes that.
+        """Copy an unreadable file aside. The original stays until the new file takes its place.
 
         If it were moved, a crash could leave no file at all, which would mean a new job.
         """
         # Somebody may have moved it meanwhile.
         if self._aside is not None and self.path.exists():
             self._aside.write_bytes(self.path.read_bytes())
-        self._aside, self.doubt = None, ""
+        self._aside = None
+        self.doubt = ""
 
     def _place_aside(self) -> Path:
-        """Return a name that no file has which was set aside before."""
+        """Return the first name that is free of NAME.damaged, NAME.damaged.2 and so on."""
         endings = itertools.chain([""], (f".{number}" for number in itertools.count(2)))
         places = (self.path.with_name(f"{self.path.name}.damaged{ending}") for ending in endings)
         return next(place for place in places if not place.exists())
@@ -181,7 +190,10 @@ class Journal:
 
 
 def _file_name(job_id: str) -> str:
-    """Safe on every file system, and readable where the id is; other ids never share a name."""
+    """Return a name that is safe on every file system, and that no other job id shares.
+
+    An id that is too long, or whose name would have capitals, is told apart by a digest.
+    """
     name = quote(job_id, safe="")
     if len(name) > _FILE_NAME_BYTES_MAX or name != name.lower():
         digest = hashlib.blake2b(job_id.encode(), digest_size=12).hexdigest()
@@ -191,6 +203,6 @@ def _file_name(job_id: str) -> str:
 
 def _misplaced(path: Path, job_id: str) -> ConfigError:
     return ConfigError(
-        f"journal {path} belongs to job {job_id!r}, whose file is {_file_name(job_id)}: give it that name again, or "
-        "move it out of the state directory"
+        f"journal {path} belongs to job {job_id!r}, whose file is {_file_name(job_id)}: "
+        "give it that name again, or move it out of the state directory"
     )

@@ -97,7 +97,8 @@ def _last_frame(body: bytes) -> bytes:
     A crash in the middle of an append left a torn frame at the end. It is ignored, since nothing
     that rests on a record was sent before the record was on disk. No crash explains other damage.
     """
-    last, at = None, 0
+    last = None
+    at = 0
     while len(body) - at >= _FRAME_HEADER_1.size:
         length, length_checksum, checksum = _FRAME_HEADER_1.unpack_from(body, at)
         if xxhash.xxh3_64_intdigest(body[at : at + 4]) & 0xFFFFFFFF != length_checksum:
@@ -118,7 +119,7 @@ def _last_frame(body: bytes) -> bytes:
 
 
 def _with_counter(record: JournalRecord) -> JournalRecord:
-    """Format 1 did not store the newest quorum id. It is that of its newest quorum."""
+    """Add the newest quorum id, which format 1 did not store, from the record's quorums."""
     quorums = [*record.proposals, *filter(None, [record.current])]
     newest = max((quorum.id for quorum in quorums), default=QuorumId(record.epoch, 0))
     return msgspec.structs.replace(record, newest=newest)
