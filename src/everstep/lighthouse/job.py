@@ -1,7 +1,8 @@
-"""Runs a lighthouse's state machines, of jobs and of rendezvous: writes the journal, and keeps effects in order.
+"""Runs the state machine of one job or rendezvous: writes its journal, and keeps effects in order.
 
-Effects after a Persist wait until that record is on disk. Writes run in an executor, one at a time. Records that arrive
-meanwhile are written together, since each replaces the one before. Other jobs do not wait.
+The effects after a Persist wait until that record is on disk. Writes run in an executor, one at a
+time. Of the records that arrive meanwhile only the newest is written, since each replaces the one
+before. Other jobs do not wait.
 """
 
 import asyncio
@@ -35,12 +36,16 @@ from everstep.link.server import LinkServer
 from everstep.settings.config import LighthouseSettings
 
 WRITE_RETRY_S = 0.5
-GONE_RETURN_OF_SEVERAL_S = 0.5  # links to several lighthouses are tried more often
+# With several lighthouses, members try to connect more often. So a member that others say is gone
+# is waited for only this long after a restart.
+GONE_RETURN_OF_SEVERAL_S = 0.5
 _REMEDIES = dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free the disk")
-FIRST_DAY = 1_767_225_600  # 2026 began; epochs count the seconds since then
+# The Unix time at which 2026 began. An epoch that is taken from the clock counts seconds from then.
+FIRST_DAY = 1_767_225_600
 # A clock that is wrong by decades must leave room for later epochs.
 CLOCK_EPOCH_MAX = 1 << 30
-LOG_REPEAT_S = 60.0  # an unchanged line of the same event is said again after this time
+# An event's log line is repeated only after this time, unless its fields have changed.
+LOG_REPEAT_S = 60.0
 
 log = logging.getLogger("everstep.lighthouse")
 
@@ -59,6 +64,7 @@ def make_machine(
     is_doubtful: bool,
     address: str = "",
 ) -> LighthouseMachine:
+    """Return a job's state machine, with new random ids and the journal's last record."""
     config = JobConfig(
         job_id=job_id,
         lighthouse=secrets.token_hex(8),
@@ -82,10 +88,11 @@ def make_machine(
 
 
 class Job(Generic[MachineT]):
-    """One machine and its links. Runs on the server's loop, except the journal's writes. `journal` None: memory only.
+    """One state machine and its links. It runs on the server's loop, except for journal writes.
 
-    `on_crash` is called at most once, if the state machine has a bug. After that it can only be closed. `on_event` gets
-    the entries of the job's event log.
+    If `journal` is None, the records are kept in memory only. `on_event` gets the entries of the
+    job's event log. `on_crash` is called at most once, if the state machine has a bug. After that
+    the job can only be closed.
     """
 
     def __init__(
@@ -101,7 +108,7 @@ class Job(Generic[MachineT]):
         self.job_id = job_id
         self.machine = machine
         self.open_links: dict[int, None] = {}
-        # the last one that is durable, or would be on a disk
+        # The last record that is durable. Without a journal, each counts as durable at once.
         self.record: JournalRecord | None = None
         self._links = links
         self._journal = journal
@@ -109,13 +116,16 @@ class Job(Generic[MachineT]):
         self._on_crash = on_crash
         self._on_event = on_event
         self._driver: Driver[Any] = Driver(machine, self._perform, on_crash=self._crashed)
-        # A number: wait for that Persist. A future: somebody waits until all before it is done.
+        # The effects that wait for their turn. A number stands for the Persist with that number,
+        # and holds up all behind it until it is durable. A future is resolved when its turn comes.
         self._queue: collections.deque[Effect | int | asyncio.Future[None]] = collections.deque()
+        # The numbers of the newest Persist, and of the newest one that is durable.
         self._persists = 0
         self._durable = 0
         self._newest: JournalRecord | None = None
         self._writing: asyncio.Task[None] | None = None
         self._is_closed = False
+        # For each event, the fields of its last log line and when that was logged.
         self._said: dict[str, tuple[dict[str, object], float]] = {}
 
     def start(self) -> None:
@@ -129,11 +139,11 @@ class Job(Generic[MachineT]):
         try:
             self._driver.receive(event)
         except Exception as error:
-            # Boundary between jobs: a bug that one of them met must not end the others.
+            # A bug that one job has met must not end the other jobs.
             self._crashed(error)
 
     async def wait_durable(self, timeout_s: float) -> bool:
-        """Wait until everything so far is on disk and sent. Returns False if it takes too long."""
+        """Wait until everything so far is on disk and sent. Return False after `timeout_s`."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._queue.append(done)
         self._advance()
@@ -142,20 +152,23 @@ class Job(Generic[MachineT]):
 
     @property
     def is_over(self) -> bool:
-        """Nobody is connected, and the job remembers nothing that a member could need."""
+        """True if nobody is connected, and the job remembers nothing that a member could need."""
         return not self.open_links and (
             self.record is None or self.record.ended or self.record.current is None
         )
 
     @property
     def is_forgettable(self) -> bool:
-        """The job can be dropped from memory: the journal has everything for whoever connects next."""
+        """True if the job may be dropped from memory.
+
+        That is so if it is over, or if the journal has everything for whoever connects next.
+        """
         return self.is_over or (
             self._journal is not None and not self.open_links and not self._queue
         )
 
     async def close(self) -> None:
-        """Send and write nothing more. Waits for a write that is running."""
+        """Send and write nothing more, and wait for a write that is running."""
         self.stop()
         if self._writing is not None:
             await asyncio.wait({self._writing})
@@ -181,6 +194,7 @@ class Job(Generic[MachineT]):
         self._advance()
 
     def _advance(self) -> None:
+        """Perform the queued effects up to the first record that is not durable, and write that."""
         while self._queue and not self._is_closed:
             head = self._queue[0]
             if isinstance(head, int) and head > self._durable:
@@ -190,7 +204,8 @@ class Job(Generic[MachineT]):
                             self._write(self._journal)
                         )
                     return
-                self.record, self._durable = self._newest, self._persists
+                self.record = self._newest
+                self._durable = self._persists
             self._queue.popleft()
             if isinstance(head, asyncio.Future):
                 head.set_result(None)
@@ -212,10 +227,11 @@ class Job(Generic[MachineT]):
                 raise AssertionError(f"a lighthouse's machine returned {effect}")
 
     async def _write(self, journal: Journal | EtcdJournal) -> None:
-        """Write until the record that is newest now is on disk."""
+        """Try until the newest record is on disk, and then go on with the queued effects."""
         loop = asyncio.get_running_loop()
         while not self._is_closed:
-            number, record = self._persists, self._newest
+            number = self._persists
+            record = self._newest
             assert record is not None
             try:
                 await loop.run_in_executor(self._executor, journal.write, record)
@@ -223,24 +239,23 @@ class Job(Generic[MachineT]):
                 self._say_not_written(journal, error)
                 await asyncio.sleep(WRITE_RETRY_S)
                 continue
-            self.record, self._durable = record, number
+            self.record = record
+            self._durable = number
             break
         self._writing = None
         try:
             self._advance()
         except Exception as error:
-            # The same boundary: a task's error has no caller.
+            # As in `receive`, the bug ends only this job. Nobody would see this task's error.
             self._crashed(error)
 
     def _say_not_written(self, journal: Journal | EtcdJournal, error: OSError) -> None:
-        """The journal cannot be written, so the job must not decide anything. Tell everybody, and keep trying."""
+        """Tell the log and all members that the journal cannot be written, so the job waits."""
         remedy = _REMEDIES.get(error.errno or 0, journal.remedy)
         fields: dict[str, object] = {"journal": str(journal), "error": str(error)}
-        if self._say(
-            "journal not written",
-            fields | {"remedy": f"{remedy}; the job waits meanwhile"},
-            logging.ERROR,
-        ):
+        fields["remedy"] = f"{remedy}; the job waits meanwhile"
+        is_news = self._say("journal not written", fields, logging.ERROR)
+        if is_news:
             why = error.strerror or str(error)
             self._links.send(
                 Waiting(f"the lighthouse cannot write its journal ({why}): {remedy}"),
@@ -256,7 +271,7 @@ class Job(Generic[MachineT]):
     # ---- for people
 
     def _say(self, event: str, fields: dict[str, object], level: int = logging.INFO) -> bool:
-        """Log a change. Returns False if it just repeats the last line about the same event."""
+        """Log an event and return True, unless that would just repeat its last line."""
         now = time.monotonic()
         fields_before, said_at = self._said.get(event, (None, 0.0))
         if fields == fields_before and now < said_at + LOG_REPEAT_S:
@@ -269,6 +284,7 @@ class Job(Generic[MachineT]):
 
 
 def _plain(value: object) -> str:
-    """The value as one word, or quoted: text from a client must not look like another log line."""
+    """Return the value as one word, or quoted. A client's text must not pass for a log line."""
     text = str(value)
-    return text if text.isprintable() and text and not set(text) & set(' "=') else repr(text)
+    is_one_word = text != "" and text.isprintable() and not set(text) & set(' "=')
+    return text if is_one_word else repr(text)

@@ -25,8 +25,10 @@ from everstep.lighthouse.rendezvous import RendezvousServer
 from everstep.link.server import LinkServer
 from everstep.settings.config import LighthouseSettings
 
-DURABLE_S = 5.0  # that an operator's request waits for the disk
-WRITERS = 4  # journals that are written at the same time
+# An operator's request waits this long for the journal to be written.
+DURABLE_S = 5.0
+# So many journals can be written at the same time.
+WRITERS = 4
 
 NewMachine = Callable[[str, LighthouseSettings, JournalRecord | None, bool], LighthouseMachine]
 
@@ -40,7 +42,10 @@ class NotDurable(Exception):
 
 
 class Jobs:
-    """Passes the links' events to their jobs (it is the server's LinkListener). `state` None: memory only."""
+    """Passes the events of members' links to their jobs. It is the server's LinkListener.
+
+    If `state` is None, the jobs have no journals and are kept in memory only.
+    """
 
     def __init__(
         self,
@@ -53,13 +58,15 @@ class Jobs:
         self._state = state
         self._server: LinkServer | None = None
         self._jobs: dict[str, LighthouseJob] = {}
+        # The job of each open link, by the link's number.
         self._job_of: dict[int, LighthouseJob] = {}
-        # without a state: the last records of crashed jobs
+        # Without journals, a job that crashed starts anew from its last record, which is kept here.
         self._memory: dict[str, JournalRecord] = {}
-        # known before their machine was started: their nodes may be about to come back
+        # The jobs that were started from a record. Their nodes may be about to come back.
         self.returned: set[str] = set()
         self.rendezvous = RendezvousServer(settings, self)
-        self._burials: dict[str, asyncio.Task[None]] = {}
+        # The tasks that close dropped jobs. Such a job cannot start again until its task has ended.
+        self._closing: dict[str, asyncio.Task[None]] = {}
         self.streams = EventStreams(self._status_of, settings.events_kept_max)
         self._executor = concurrent.futures.ThreadPoolExecutor(WRITERS, "everstep-journal")
 
@@ -76,8 +83,8 @@ class Jobs:
         self._job_of.clear()
         for job in jobs:
             await job.close()
-        if self._burials:
-            await asyncio.wait(self._burials.values())
+        if self._closing:
+            await asyncio.wait(self._closing.values())
         self._executor.shutdown()
 
     def status(self) -> dict[str, dict[str, object]]:
@@ -88,7 +95,10 @@ class Jobs:
         }
 
     def summary(self, job_id: str, rows_max: int | None) -> dict[str, object] | None:
-        """Of one job, for people, with its speed and loss over time; None: it is not served."""
+        """Return what people are shown of one job, with its speed and loss over time.
+
+        Return None if the job is not served.
+        """
         status = self._status_of(job_id)
         if status is None:
             return None
@@ -110,9 +120,10 @@ class Jobs:
         }
 
     async def operate(self, request: str, job_id: str, name: str) -> str:
-        """Do what an operator asks for; `name` is a group's, or a node's. Returns what comes of it.
+        """Do what an operator asks for, and return a sentence that says what will happen.
 
-        Raises LookupError, or NotDurable: then it was asked all the same.
+        `name` names the group or node that the request is about. Raises LookupError if the request
+        does not apply. Raises NotDurable if the job has the request but its journal does not yet.
         """
         job = self._jobs.get(job_id)
         if job is None:
@@ -153,27 +164,33 @@ class Jobs:
                 self.rendezvous.admit_node(job_id, name)
                 return f"node {name} may join again"
             case _:
+                # The only request that is left is "new-history".
                 job.receive(StartNewHistory())
                 said = "the state is given up: groups that hold it end, those without it begin anew"
         if not await job.wait_durable(DURABLE_S):
             raise NotDurable(
-                "asked, but the lighthouse cannot write its journal; its log says why. Ask again then"
+                "asked, but the lighthouse cannot write its journal; its log says why. "
+                "Ask again then"
             )
         return said
 
     # ---- links
 
     def admit(self, job_id: str) -> Refused | None:
+        """Start the job if it does not run yet. Return a refusal if it cannot be served."""
         if self._settings.jobs and job_id not in self._settings.jobs:
             served = ", ".join(self._settings.jobs)
             detail = f"job {job_id!r} is not served here, only {served}: check EVERSTEP_JOB_ID"
             return Refused(RefusalCode.WRONG_JOB, detail)
         if job_id in self._jobs:
             return None
-        if job_id in self._burials:
+        if job_id in self._closing:
             return Refused(RefusalCode.BUSY, f"job {job_id!r} is just starting anew; try again")
         if len(self._jobs) >= self._settings.jobs_max and not self._make_room():
-            detail = f"the lighthouse serves {len(self._jobs)} jobs, its limit; start another one for job {job_id!r}"
+            detail = (
+                f"the lighthouse serves {len(self._jobs)} jobs, its limit; "
+                f"start another one for job {job_id!r}"
+            )
             return Refused(RefusalCode.BUSY, detail)
         try:
             self._start(job_id)
@@ -203,7 +220,7 @@ class Jobs:
             job.receive(LinkClosed(link, detail))
 
     def agent(self, job_id: str, event: LinkMessage | LinkClosed) -> None:
-        """A message of a node's agent about its workers, or its link's end."""
+        """Pass to the job what an agent says about its workers, or that its link has ended."""
         job = self._jobs.get(job_id)
         if job is not None:
             job.receive(event)
@@ -222,15 +239,19 @@ class Jobs:
         job = Job(job_id, machine, self._server, self._crashed, publish, journal, self._executor)
         self._jobs[job_id] = job
         job.start()
-        for message in self.rendezvous.running(job_id):  # agents that were here before this machine
+        # Agents that were connected before this start do not repeat which workers they run.
+        for message in self.rendezvous.running(job_id):
             job.receive(message)
 
     def _make_room(self) -> bool:
-        """Drop a job that nobody is connected to; one that is over rather than one that may come back."""
+        """Drop a job that nobody is connected to, and return False if there is none.
+
+        A job that is over is dropped rather than one that may come back.
+        """
         idle = [
-            j
-            for j in self._jobs.values()
-            if j.is_forgettable and not self.rendezvous.has_nodes(j.job_id)
+            job
+            for job in self._jobs.values()
+            if job.is_forgettable and not self.rendezvous.has_nodes(job.job_id)
         ]
         if not idle:
             return False
@@ -239,16 +260,20 @@ class Jobs:
         self.returned.discard(job.job_id)
         self.streams.forget(job.job_id)
         self.rendezvous.forget(job.job_id)
-        self._bury(job)
+        self._begin_closing(job)
         return True
 
-    def _bury(self, job: LighthouseJob) -> None:
-        burial = asyncio.get_running_loop().create_task(job.close())
-        self._burials[job.job_id] = burial
-        burial.add_done_callback(lambda _: self._burials.pop(job.job_id, None))
+    def _begin_closing(self, job: LighthouseJob) -> None:
+        task = asyncio.get_running_loop().create_task(job.close())
+        self._closing[job.job_id] = task
+        task.add_done_callback(lambda _: self._closing.pop(job.job_id, None))
 
     def _crashed(self, job: LighthouseJob, error: Exception) -> None:
-        """A bug. The job starts anew from its last record, as after a crash of the whole lighthouse."""
+        """Drop a job that has met a bug, and close its links.
+
+        When its members connect again, the job starts anew from its last record, as it does after
+        a crash of the whole lighthouse.
+        """
         log.error(
             "job crashed job=%r; it starts anew from its last record", job.job_id, exc_info=error
         )
@@ -260,4 +285,4 @@ class Jobs:
         for link in list(job.open_links):
             self._job_of.pop(link, None)
             self._server.close_link(link, "the lighthouse met a bug in this job; it starts anew")
-        self._bury(job)
+        self._begin_closing(job)

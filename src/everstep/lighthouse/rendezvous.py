@@ -1,4 +1,4 @@
-"""The rendezvous of all jobs of a lighthouse. Each (job, group) has one, which starts with its first node."""
+"""The rendezvous of all jobs. Each (job, group) has one, which starts with its first node."""
 
 import asyncio
 import functools
@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from everstep.lighthouse.jobs import Jobs
 
 GROUPS_MAX = 20_000  # of all jobs together
-LOGS_S = 5.0  # that agents have to show them
+# Agents have this time to answer a request for their workers' logs.
+LOGS_S = 5.0
 LOGS_NODES_MAX = 16
 
 Rendezvous = Job[RendezvousMachine]
@@ -43,25 +44,33 @@ log = logging.getLogger("everstep.lighthouse")
 
 
 class RendezvousServer:
-    """Hands the nodes' links to the rendezvous they name (it is the server's NodeListener). On the server's loop."""
+    """Passes the events of nodes' links to the rendezvous that each node names.
+
+    It is the server's LinkListener for nodes. Use it on the server's loop only.
+    """
 
     def __init__(self, settings: LighthouseSettings, jobs: "Jobs") -> None:
         self._settings = settings
         self._jobs = jobs
         self._links: LinkServer | None = None
+        # The job of each open link, by the link's number.
         self._job_of: dict[int, str] = {}
-        self._rendezvous_of: dict[int, Rendezvous] = {}  # of links that have said Hello
+        # The rendezvous of each link that has said NodeHello.
+        self._rendezvous_of: dict[int, Rendezvous] = {}
         self._open: dict[tuple[str, str], Rendezvous] = {}  # by job and group
-        self._shared: dict[str, tuple[Exclusions, Vacancies]] = {}  # by all groups of each job
-        self._running: dict[int, WorkersRunning] = {}  # what each agent said last
-        self._logs: dict[tuple[int, int], asyncio.Future[str]] = {}  # asked for, by link and number
+        # For each job, what the rendezvous of all its groups share.
+        self._shared: dict[str, tuple[Exclusions, Vacancies]] = {}
+        # For each link, the workers that its agent reported last.
+        self._running: dict[int, WorkersRunning] = {}
+        # The requests for logs that are not answered yet, by link and number of the request.
+        self._logs: dict[tuple[int, int], asyncio.Future[str]] = {}
         self._numbers = itertools.count()
 
     def attach(self, links: LinkServer) -> None:
         self._links = links
 
     def close(self) -> None:
-        """No machine hears or says anything any more."""
+        """Stop every state machine."""
         for rendezvous in self._open.values():
             rendezvous.stop()
         self._open.clear()
@@ -69,7 +78,7 @@ class RendezvousServer:
         self._job_of.clear()
 
     def status(self, job_id: str) -> dict[str, object]:
-        """Of each group."""
+        """Return the status of the job's rendezvous, by group."""
         return {
             name: opened.machine.status()
             for (job, name), opened in self._open.items()
@@ -77,30 +86,35 @@ class RendezvousServer:
         }
 
     def excluded(self, job_id: str) -> dict[str, str]:
-        """Nodes that stay out, and why."""
+        """Return the job's excluded nodes, each with the reason."""
         if job_id not in self._shared:
             return {}
-        return {node.machine: node.reason for node in self._shared[job_id][0].nodes}
+        exclusions, _ = self._shared[job_id]
+        return {node.machine: node.reason for node in exclusions.nodes}
 
     def admit_node(self, job_id: str, node: str) -> None:
-        """Raises LookupError: it is not excluded."""
+        """Let an excluded node join again. Raises LookupError if it is not excluded."""
         excluded = self.excluded(job_id)
         if node not in excluded:
             raise LookupError(
-                f"node {node!r} of job {job_id!r} is not excluded; excluded are: {', '.join(excluded) or 'none'}"
+                f"node {node!r} of job {job_id!r} is not excluded; "
+                f"excluded are: {', '.join(excluded) or 'none'}"
             )
         for (job, _), rendezvous in list(self._open.items()):
             if job == job_id:
                 rendezvous.receive(AdmitNode(node))
-        self._shared[job_id][0].admit(node)  # where every machine has been dropped
+        # If all rendezvous of the job have been dropped, none of them has lifted the exclusion.
+        exclusions, _ = self._shared[job_id]
+        exclusions.admit(node)
 
     async def logs(self, job_id: str, group: str) -> str:
-        """The end of what the group's running workers have written. Raises LookupError."""
+        """Return the end of what the group's running workers have written. Raises LookupError."""
         rendezvous = self._open.get((job_id, group))
         if rendezvous is None or not rendezvous.open_links:
             raise LookupError(f"no agent of group {group!r} is connected: look on its node")
         assert self._links is not None
-        number, loop = next(self._numbers), asyncio.get_running_loop()
+        number = next(self._numbers)
+        loop = asyncio.get_running_loop()
         asked = {
             (link, number): loop.create_future()
             for link in [*rendezvous.open_links][:LOGS_NODES_MAX]
@@ -115,14 +129,17 @@ class RendezvousServer:
         )
 
     def forget(self, job_id: str) -> None:
-        """The job was dropped."""
+        """Drop what the groups of a job have shared, since the job was dropped."""
         self._shared.pop(job_id, None)
 
     def has_nodes(self, job_id: str) -> bool:
         return job_id in self._job_of.values()
 
     def running(self, job_id: str) -> list[LinkMessage]:
-        """For a job that starts anew: what its agents have said, and do not say again."""
+        """Return the agents' last reports of their workers, for a job that starts anew.
+
+        The agents do not send these reports again.
+        """
         return [
             LinkMessage(link, said)
             for link, said in self._running.items()
@@ -149,7 +166,7 @@ class RendezvousServer:
                 return
             rendezvous = self._rendezvous_of[link] = found
             rendezvous.open_links[link] = None
-            # until it says more: it wants to know of incidents
+            # Make the agent known to the job before it has workers, so that it hears of incidents.
             self._hear_agent(link, WorkersRunning(()))
         elif (
             isinstance(message, NodeHello)
@@ -188,11 +205,11 @@ class RendezvousServer:
     # ---- machines
 
     def _find(self, job_id: str, group: str) -> "Rendezvous | str":
-        """The rendezvous, or why there can be none."""
+        """Return the group's rendezvous, started now if need be, or why there can be none."""
         found = self._open.get((job_id, group))
         if found is not None:
             return found
-        if len(group) > REPLICA_ID_CHARS_MAX or not (group.isprintable() or not group):
+        if len(group) > REPLICA_ID_CHARS_MAX or not group.isprintable():
             return f"a group's name has at most {REPLICA_ID_CHARS_MAX} printable characters"
         if len(self._open) >= GROUPS_MAX and not self._make_room():
             return f"the lighthouse serves {GROUPS_MAX} rendezvous, its limit"
@@ -215,6 +232,7 @@ class RendezvousServer:
         return opened
 
     def _make_room(self) -> bool:
+        """Drop one idle rendezvous that has no links, and return False if there is none."""
         for key, rendezvous in self._open.items():
             if not rendezvous.open_links and rendezvous.machine.is_idle:
                 rendezvous.stop()
@@ -223,7 +241,10 @@ class RendezvousServer:
         return False
 
     def _crashed(self, rendezvous: "Rendezvous", error: Exception) -> None:
-        """A bug. This rendezvous starts anew; its nodes come back and say what they are in."""
+        """Drop a rendezvous that has met a bug, and close its links.
+
+        It starts anew when its nodes connect again and say which round they are in.
+        """
         log.error("a rendezvous crashed job=%r; it starts anew", rendezvous.job_id, exc_info=error)
         self._open = {key: opened for key, opened in self._open.items() if opened is not rendezvous}
         for link in list(rendezvous.open_links):
