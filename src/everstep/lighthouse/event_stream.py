@@ -1,11 +1,15 @@
-"""The event logs of a lighthouse's jobs, and their readers: server-sent events on /api/v1/events.
+"""Keeps the event log of each job, and serves it as server-sent events.
 
-    GET /api/v1/events?job=default              from now on, after the state as it is
-    GET /api/v1/events?job=default&after=CURSOR  what came after; the header Last-Event-ID does the same
-    GET /api/v1/events?job=default&after=oldest  everything that is kept first; with &follow=0 nothing after it
+    GET /api/v1/events?job=default               the present state, and then each new event
+    GET /api/v1/events?job=default&after=CURSOR  the events after this one
+    GET /api/v1/events?job=default&after=oldest  all events that are kept, and then the new ones
 
-A reader holds a cursor, not a queue: however slow it is, it costs the lighthouse one connection's write buffer. One
-that the log has overtaken gets a `resync` event with the state now. Format: the HTML standard, "Server-sent events".
+The header Last-Event-ID does the same as `after`. With `&follow=0` the stream ends after the events
+that are kept. The format is that of the HTML standard, "Server-sent events".
+
+A reader holds a cursor, not a queue. However slow it is, it costs the lighthouse only the write
+buffer of one connection. A reader that falls behind the oldest event that is kept gets a `resync`
+event with the present state.
 """
 
 import asyncio
@@ -23,13 +27,14 @@ from everstep.core.status.summary import summary
 READERS_MAX = 1000
 BATCH = 256
 KEEPALIVE_S = 10.0
-WRITE_S = 30.0  # a reader that takes nothing for so long is cut
+# A reader that takes no data for so long is cut.
+WRITE_S = 30.0
 
 Snapshot = Callable[[str], "dict[str, object] | None"]
 
 
 class Feed:
-    """One job's log, over all its lives, and who waits for more of it."""
+    """One job's event log and its readers. When the job starts anew, only `log` is replaced."""
 
     def __init__(self) -> None:
         self.log: EventLog | None = None
@@ -43,16 +48,21 @@ class Feed:
         self.wake()
 
     async def changed(self, timeout_s: float) -> bool:
+        """Wait until `wake` is called, or return False after `timeout_s`."""
         done, _ = await asyncio.wait({self._news}, timeout=timeout_s)
         return bool(done)
 
     def wake(self) -> None:
-        news, self._news = self._news, asyncio.get_running_loop().create_future()
+        news = self._news
+        self._news = asyncio.get_running_loop().create_future()
         news.set_result(None)
 
 
 class EventStreams:
-    """All jobs' feeds. On the server's loop. `snapshot` gives a job's status, or None for a job that is not served."""
+    """The feeds of all jobs. Use it on the server's loop only.
+
+    `snapshot` returns a job's status, or None for a job that is not served.
+    """
 
     def __init__(self, snapshot: Snapshot, kept_max: int) -> None:
         self._snapshot = snapshot
@@ -62,14 +72,17 @@ class EventStreams:
         self._is_closed = False
 
     def begin(self, job_id: str) -> Callable[[JobEvent], None]:
-        """A job (re)starts; call what is returned with each of its events. Readers start from the state as it is."""
+        """Begin a new log for a job that starts, and return the function that appends to it.
+
+        Readers of the job's earlier log go on from the present state.
+        """
         feed = self._feeds.setdefault(job_id, Feed())
         feed.log = EventLog(job_id, secrets.token_hex(4), self._kept_max)
         feed.wake()
         return feed.append
 
     def publish(self, job_id: str, event: JobEvent) -> None:
-        """Of a job that may have been dropped."""
+        """Append an event to the job's log, unless the job has been dropped."""
         feed = self._feeds.get(job_id)
         if feed is not None and feed.log is not None:
             feed.append(event)
@@ -77,11 +90,11 @@ class EventStreams:
     def summary(
         self, job_id: str, status: dict[str, object], rows_max: int | None = None
     ) -> dict[str, object]:
-        """What people are shown of a job that is served; `status` as in /api/v1/status."""
+        """Return what people are shown of a served job. `status` is as in /api/v1/status."""
         return summary(job_id, status, self._feeds[job_id].chronicle, time.time(), rows_max)
 
     def last_words(self, job_id: str, group: str) -> str:
-        """Of the group's last failure. Raises LookupError."""
+        """Return the last words of the group's last failure. Raises LookupError."""
         feed = self._feeds.get(job_id)
         record = feed.chronicle.groups.get(group) if feed is not None else None
         if record is None:
@@ -89,30 +102,32 @@ class EventStreams:
         return record.last_words
 
     def all_last_words(self, job_id: str) -> dict[str, str]:
-        """By group, of a job that is served."""
+        """Return the last words of each group of a job that is served."""
         return {
             name: record.last_words for name, record in self._feeds[job_id].chronicle.groups.items()
         }
 
     def forget(self, job_id: str) -> None:
-        """The job was dropped; its log goes with it, once nobody reads."""
+        """Drop the log of a job that was dropped. If it has readers, the last one to go does so."""
         feed = self._feeds.get(job_id)
         if feed is not None and not feed.readers:
             del self._feeds[job_id]
 
     def close(self) -> None:
-        """Every stream ends."""
+        """End every stream."""
         self._is_closed = True
         for feed in self._feeds.values():
             feed.wake()
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
+        """Serve one reader of /api/v1/events until its stream ends."""
         job_id = request.query.get("job", "default")
         follow = request.query.get("follow", "1") not in ("0", "false", "no")
         cursor = request.headers.get("Last-Event-ID") or request.query.get("after", "")
         feed = self._feeds.get(job_id)
         if not follow and (feed is None or feed.log is None):
-            known = ", ".join(j for j, f in self._feeds.items() if f.log is not None) or "none"
+            served = [name for name, other in self._feeds.items() if other.log is not None]
+            known = ", ".join(served) or "none"
             raise web.HTTPNotFound(text=f"no job {job_id!r} here; jobs: {known}\n")
         if self._readers >= READERS_MAX:
             raise web.HTTPServiceUnavailable(
@@ -125,7 +140,8 @@ class EventStreams:
         try:
             await self._stream(feed, job_id, response, cursor, follow)
         except (ConnectionError, asyncio.TimeoutError):
-            pass  # it went away, or does not read
+            # The reader went away, or does not read.
+            pass
         finally:
             self._readers -= 1
             feed.readers -= 1
@@ -140,6 +156,7 @@ class EventStreams:
     async def _stream(
         self, feed: Feed, job_id: str, response: web.StreamResponse, cursor: str, follow: bool
     ) -> None:
+        """Write the events after `cursor`, or a `resync` if the log does not have that cursor."""
         await write(response, b": everstep events\n\n")
         why = "the log does not reach back so far" if cursor else "subscribed"
         while not self._is_closed:
@@ -161,7 +178,7 @@ class EventStreams:
 
 
 def encode(event: JobEvent) -> bytes:
-    """One server-sent event. JSON has no raw line breaks, so one data line holds it."""
+    """Return one server-sent event. JSON has no raw line breaks, so one data line holds it."""
     data = msgspec.json.encode(event)
     return b"id: %s\nevent: %s\ndata: %s\n\n" % (
         event.cursor.encode(),

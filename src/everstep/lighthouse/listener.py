@@ -1,4 +1,8 @@
-"""Serves the lighthouse's port: turns connections away when there is no room, and cuts those that send no request."""
+"""Serves the lighthouse's port, and protects it from clients that ask too much.
+
+It turns connections away when there is no room, cuts those that send no request, and refuses
+requests that are too large or come from foreign web pages.
+"""
 
 import asyncio
 import ipaddress
@@ -19,20 +23,21 @@ from aiohttp.typedefs import Middleware
 from everstep.net.peer_auth import tune
 
 BACKLOG = 4096
-# a connection that is neither a link nor an event stream begins a request this often, or is cut
+# A connection must begin a request this often, or it is cut. Links and event streams are exempt.
 REQUEST_S = 15.0
-# The limit of one request, and on a link of all that comes before the proof of the job token.
+# This limits one request. On a link it limits all that comes before the proof of the job token.
 REQUEST_BYTES_MAX = 32 << 10
 TOO_LARGE = (
     f"a request to a lighthouse has at most {REQUEST_BYTES_MAX >> 10} kB, with its address and "
     "headers, and none needs a body. In a browser, delete the cookies of this host.\n"
 )
-# Most clients send all of a request before they read. So the rest of one that is too large is
-# dropped unread, for so long: a connection that is cut loses its answer.
+# Most clients send all of a request before they read, and would lose the answer if they were cut at
+# once. So the rest of a request that is too large is received and dropped for this long.
 DROP_S = 5.0
-FDS_RESERVED = 64  # beyond those open at the start: journals, and what the process itself opens
+# So many descriptors are kept free for the journals and whatever else the process opens later.
+FDS_RESERVED = 64
 LOG_REPEAT_S = 60.0
-# they look after their connections themselves
+# The handlers of these paths look after their connections themselves.
 _LONG_LIVED = ("/link", "/api/v1/events", "/api/v1/watch")
 
 log = logging.getLogger("everstep.lighthouse")
@@ -40,7 +45,7 @@ _http_log = logging.getLogger("everstep.http")
 
 
 class Connection(web.RequestHandler):
-    """One connection, and the instant until which it must have begun a request."""
+    """One HTTP connection, which is cut if it sends too much or begins no request in time."""
 
     __slots__ = ("_allowance", "_request_s", "_timer", "is_refused", "lost")
 
@@ -57,7 +62,8 @@ class Connection(web.RequestHandler):
         )
         self._request_s = request_s
         self._timer: asyncio.TimerHandle | None = None
-        self._allowance: float = REQUEST_BYTES_MAX  # what it may still send
+        # How many bytes the client may still send.
+        self._allowance: float = REQUEST_BYTES_MAX
         self.is_refused = False
         self.lost = asyncio.Event()
 
@@ -97,7 +103,7 @@ class Connection(web.RequestHandler):
         self._timer = asyncio.get_running_loop().call_later(DROP_S, self.transport.abort)
 
     def trust(self) -> None:
-        """A link that has proved itself: its frames have limits of their own."""
+        """Lift the limit on bytes for a link that is authenticated. Its frames have their own."""
         self._allowance = math.inf
 
     def expect_nothing(self) -> None:
@@ -106,7 +112,10 @@ class Connection(web.RequestHandler):
             self._timer = None
 
     def expect_request(self) -> None:
-        """From now on; also that what was answered to the last one is taken."""
+        """Give the client a new allowance of bytes, and a new deadline for its next request.
+
+        The client must also have taken the answer to its last request by then.
+        """
         if self.is_refused:
             return
         self.expect_nothing()
@@ -143,7 +152,8 @@ async def listen(
         return _Refusal()
 
     handshake_s = request_s if tls is not None else None
-    # asyncio accepts so many at a time, before the first of them counts. The queue may be longer.
+    # asyncio accepts up to `backlog` connections at a time, before the first of them is counted.
+    # So that number is small, and the kernel's queue is made longer afterwards.
     serving = await asyncio.get_running_loop().create_server(
         connection,
         sock=listener,
@@ -156,6 +166,8 @@ async def listen(
 
 
 class _Refusal(asyncio.Protocol):
+    """Closes a connection for which there is no room."""
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport.close()
 
@@ -164,7 +176,7 @@ class _Refusal(asyncio.Protocol):
 async def look_after(
     request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
 ) -> web.StreamResponse:
-    """The app's middleware that tells connections which begin requests from those that only stay."""
+    """Refuse a request that is too large, and renew its connection's deadline (a middleware)."""
     connection = request.protocol
     if not isinstance(connection, Connection):
         return await handler(request)
@@ -185,13 +197,13 @@ async def look_after(
 
 
 def trust(request: web.Request) -> None:
-    """Who sent it has proved that he knows the job token."""
+    """Lift the limit on bytes for a client that has proved that it knows the job token."""
     if isinstance(request.protocol, Connection):
         request.protocol.trust()
 
 
 def _is_news(record: logging.LogRecord) -> bool:
-    """Strangers that speak no HTTP, or go away in the middle, are no errors of this server."""
+    """Keep clients that speak no HTTP, or go away in the middle, out of the server's error log."""
     error = record.exc_info[1] if record.exc_info else None
     return not isinstance(error, HttpProcessingError | ConnectionError)
 
@@ -200,20 +212,23 @@ _http_log.addFilter(_is_news)
 
 
 def refuse_foreign_pages(*, has_token: bool) -> Middleware:
-    """The app's middleware that keeps web pages of others away: a browser here would ask in their name.
+    """Return a middleware that refuses what a browser asks on behalf of another site's page.
 
-    A page's requests name it in `Origin`. One whose host name suddenly leads to this port (DNS rebinding) has our
-    origin, but `Host` gives it away. Where there is a token, such a page does not have it.
+    Such a request names the other site in `Origin`. A page whose host name suddenly leads to this
+    port (DNS rebinding) has our origin, but `Host` gives it away. That check is needed only
+    without a job token, since such a page does not know the token.
     """
 
     @web.middleware
     async def check(
         request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
-        host, origin = request.headers.get("Host"), request.headers.get("Origin")
+        host = request.headers.get("Host")
+        origin = request.headers.get("Origin")
         if origin is not None and urlsplit(origin).netloc != host:
             raise web.HTTPForbidden(text="pages of other sites have no business here\n")
-        if not has_token and host is not None and not _is_here(host):  # every browser sends one
+        # Every browser sends a Host header, so a request without one comes from no page.
+        if not has_token and host is not None and not _is_here(host):
             text = (
                 "without a job token this lighthouse answers to localhost and to addresses only\n"
             )
@@ -224,6 +239,7 @@ def refuse_foreign_pages(*, has_token: bool) -> Middleware:
 
 
 def _is_here(host: str) -> bool:
+    """Say whether a Host header is an IP address, or names localhost or this machine."""
     try:
         name = urlsplit(f"//{host}").hostname or ""
         if name in ("localhost", socket.gethostname().lower()) or name.endswith(".localhost"):

@@ -1,4 +1,4 @@
-"""Whether a request comes from a process of this very user on this machine.
+"""Finds out whether a request comes from a process of this very user on this machine.
 
 `everstep run` makes a token for its lighthouse to keep other users out. Its own user needs none to
 read the status with curl, since that user can read the token's file anyway.
@@ -14,12 +14,14 @@ from aiohttp import web
 
 from everstep.settings.config import is_loopback
 
+# This is how /proc/net/tcp writes the state of an open connection.
 ESTABLISHED = "01"
 
 
 def is_of_this_user(request: web.Request) -> bool:
     """Ask the kernel who owns the other end of the request's connection."""
-    # A foreign web page whose name leads here (DNS rebinding) has this user's browser ask for it.
+    # A foreign web page whose host name leads here (DNS rebinding) could make this user's browser
+    # send the request. The Host header gives that away.
     if request.transport is None or not _names_loopback(request.headers.get("Host", "")):
         return False
     theirs = request.transport.get_extra_info("peername")
@@ -30,6 +32,8 @@ def is_of_this_user(request: web.Request) -> bool:
         table = Path("/proc/net/tcp6" if ":" in theirs[0] else "/proc/net/tcp").read_text()
     except OSError:
         return False
+    # Fields 1 to 3 of a line are the socket's address, its peer's address and its state. Field 7
+    # is the user who owns it.
     wanted = [_as_in_table(*theirs[:2]), _as_in_table(*ours[:2]), ESTABLISHED]
     sockets = (line.split() for line in table.splitlines())
     return any(fields[1:4] == wanted and fields[7] == str(os.getuid()) for fields in sockets)

@@ -1,10 +1,10 @@
 """The lighthouse's web page: its three files, and the stream of server-sent events that it shows.
 
-    /, /jobs/NAME              the page; it has nothing secret in it, so anybody may load it
-    /api/v1/watch?job=NAME     summaries of one job, about one a second; without `job` of all of them
+    /, /jobs/NAME              the page, which holds no secret, so that anybody may load it
+    /api/v1/watch?job=NAME     summaries of one job, or without `job` of all, about one a second
 
-However many pages are open, each job is summed up once a second at most, and all of that takes at most BUILD_SHARE of
-one core: with very many groups the pages are a little behind instead.
+However many pages are open, each job is summed up at most once a second. All of that takes at most
+BUILD_SHARE of one core, so with very many groups the pages lag a little instead.
 """
 
 import asyncio
@@ -22,14 +22,15 @@ from everstep.lighthouse.jobs import Jobs
 
 INTERVAL_S = 1.0
 BUILD_SHARE = 0.01
-ROWS_MAX = 100  # groups of one job that the page shows, those in trouble first
+# The page shows so many groups of one job, those in trouble first.
+ROWS_MAX = 100
 JOBS_MAX = 100
 READERS_MAX = 200
 FILES = {"page.html": "text/html", "page.js": "text/javascript", "page.css": "text/css"}
 HEADERS = {
     "Content-Security-Policy": (
-        "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' data:; "
-        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+        "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
+        "img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
     ),
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
@@ -38,14 +39,17 @@ HEADERS = {
 
 
 class Site:
-    """On the server's loop."""
+    """Serves the web page and its stream of summaries. Use it on the server's loop only."""
 
     def __init__(self, jobs: Jobs) -> None:
         self._jobs = jobs
         folder = resources.files("everstep.lighthouse") / "page"
         self._files = {name: (folder / name).read_bytes() for name in FILES}
+        # How many pages watch each job. The key "" stands for the list of all jobs.
         self._watched: collections.Counter[str] = collections.Counter()
+        # The newest summary for each of these keys, in JSON.
         self._newest: dict[str, bytes] = {}
+        # The streams wait for this future, which is resolved when the summaries are renewed.
         self._news: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
@@ -56,7 +60,7 @@ class Site:
         app.router.add_get("/{file:page\\.js|page\\.css}", self._page)
 
     async def close(self) -> None:
-        """Every stream ends."""
+        """End every stream."""
         self._is_closed = True
         if self._task is not None:
             self._task.cancel()
@@ -69,9 +73,12 @@ class Site:
         )
 
     def report(self, summary: Mapping[str, object], words: Mapping[str, str]) -> str:
-        """The page of one job as it is now, in one file that needs no lighthouse. `words`: the last ones, by group."""
+        """Return the page of one job as it is now, in one file that needs no lighthouse.
+
+        `words` has the last words of each group.
+        """
         page, script, style = (self._files[name].decode() for name in FILES)
-        # No text of a script can end the element that the data is in.
+        # With "<" escaped, no text from a training script can end the element that holds the data.
         told = (
             msgspec.json.encode({"summary": summary, "words": words})
             .decode()
@@ -90,7 +97,11 @@ class Site:
     # ---- the stream
 
     async def watch(self, request: web.Request, *, may_operate: bool) -> web.StreamResponse:
-        """`may_operate`: whether this reader's key would let it; the page shows its buttons then."""
+        """Stream summaries to one page until it goes away.
+
+        `may_operate` says whether this reader's key allows an operator's requests. If so, the page
+        shows its buttons.
+        """
         job_id = request.query.get("job", "")
         if self._watched.total() >= READERS_MAX:
             raise web.HTTPServiceUnavailable(
@@ -111,7 +122,8 @@ class Site:
                 await write(response, b"data: %s\n\n" % self._newest[job_id])
                 await asyncio.shield(news)
         except (ConnectionError, asyncio.TimeoutError):
-            pass  # it went away, or does not read
+            # The reader went away, or does not read.
+            pass
         finally:
             self._watched[job_id] -= 1
             if not self._watched[job_id]:
@@ -120,7 +132,7 @@ class Site:
         return response
 
     async def _keep_fresh(self) -> None:
-        """While anybody watches."""
+        """Renew the summaries and wake the streams, again and again while anybody watches."""
         took_s = 0.0
         try:
             while self._watched:
@@ -128,13 +140,16 @@ class Site:
                 began_at = time.thread_time()
                 self._newest = {job_id: self._build(job_id) for job_id in self._watched}
                 took_s = time.thread_time() - began_at
-                news, self._news = self._news, asyncio.get_running_loop().create_future()
+                news = self._news
+                self._news = asyncio.get_running_loop().create_future()
                 news.set_result(None)
         finally:
-            # whoever still waits looks again: at the end, or to start this anew
+            # Wake the streams that still wait. They end if the site is closed, and otherwise they
+            # start this task anew.
             self._news.set_result(None)
 
     def _build(self, job_id: str) -> bytes:
+        """Return the job's summary in JSON, or for "" the list of all jobs."""
         if job_id:
             return msgspec.json.encode(self._jobs.summary(job_id, ROWS_MAX))
         names = self._jobs.names()
