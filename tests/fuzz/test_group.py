@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from everstep.collectives.process_group import Membership
 from everstep.collectives.store import (
-    LENGTH,
     PURPOSE,
     AskMissing,
     Bring,
@@ -21,7 +20,6 @@ from everstep.collectives.store import (
     Request,
     StoreClient,
     connect_store,
-    frame,
 )
 from everstep.collectives.wires import VotePort, Wires
 from everstep.core.types import (
@@ -35,6 +33,7 @@ from everstep.core.types import (
 )
 from everstep.engine.header import ROW_NUMBERS, Contribution, StepHeader
 from everstep.errors import PeerLost, StepInterrupted
+from everstep.net.frames import LENGTH, frame
 from tests.fuzz.damage import packed, spoiled
 from tests.fuzz.rounds import Fuzz, rounds
 from tests.support.proven import accept_proven, proven

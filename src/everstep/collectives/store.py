@@ -8,7 +8,7 @@ other's name (torch 2.13). That takes 5 s whenever an answer is lost, and the se
 meanwhile. Also, aborting a wait on it prints pages of warnings.
 
 A member first proves that it knows the job token (net/peer_auth.py), for one prefix of keys. Then
-both sides send frames: a length (4 bytes, big endian) and a MessagePack value.
+both sides send frames (net/frames.py):
 
     member   Bring(key, rank, size, value)    once for each key
     store    Gathered(values)                 when all `size` members have brought theirs
@@ -18,12 +18,10 @@ both sides send frames: a length (4 bytes, big endian) and a MessagePack value.
 """
 
 import contextlib
-import selectors
 import socket
-import struct
 import threading
 import time
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable
 
 import msgspec
@@ -31,6 +29,8 @@ import msgspec
 from everstep.core.types import Address, joined
 from everstep.errors import PeerLost, StepInterrupted
 from everstep.net import fork_guard
+from everstep.net.frame_server import Connection, FrameServer
+from everstep.net.frames import FrameTooLong, IllegalFrame, frame, read_message
 from everstep.net.peer_auth import Badge, Call, Gate, NotProven, complete, seal, unseal
 
 MEMBERS_MAX = 4096
@@ -43,7 +43,6 @@ MEETINGS_MAX = 1024  # open at once
 # The store remembers so many broken meetings, to tell members that come late who has left.
 ENDED_KEPT = 256
 CLOSE_TIMEOUT_S = 5.0
-LENGTH = struct.Struct(">I")
 PURPOSE = "store"
 CONNECT_TIMEOUT_S = 10.0
 MISSING_TIMEOUT_S = 1.0
@@ -75,13 +74,7 @@ class Missing(msgspec.Struct, frozen=True, tag="missing"):
 Request = Bring | AskMissing
 Reply = Gathered | Left | Missing
 
-_encoder = msgspec.msgpack.Encoder()
 _requests: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)
-
-
-def frame(message: Request | Reply) -> bytes:
-    payload = _encoder.encode(message)
-    return LENGTH.pack(len(payload)) + payload
 
 
 class HostedStore:
@@ -94,9 +87,11 @@ class HostedStore:
         # Members pass this as `Membership.store`.
         self.address = joined(listener.getsockname()[:2])
         self._wake, wake = socket.socketpair()
-        server = _Server(Gate(listener, Badge(secret=token, purpose=PURPOSE)), wake)
-        self._lift_guard = fork_guard.guard(server.fds)
-        self._thread = threading.Thread(target=server.serve, name="everstep-store", daemon=True)
+        meetings = _Meetings(Gate(listener, Badge(secret=token, purpose=PURPOSE)))
+        self._lift_guard = fork_guard.guard(meetings.server.fds)
+        self._thread = threading.Thread(
+            target=meetings.serve, args=(wake,), name="everstep-store", daemon=True
+        )
         self._thread.start()
 
     def close(self) -> None:
@@ -112,191 +107,93 @@ class HostedStore:
         self.close()
 
 
-class _Member(msgspec.Struct, eq=False):
-    """One connection."""
-
-    sock: socket.socket
-    # All keys that this member uses must begin with this.
-    keys: str
-    received: bytearray = msgspec.field(default_factory=bytearray)
-    # These are views, so all members of a meeting share one copy of its reply.
-    unsent: deque[memoryview] = msgspec.field(default_factory=deque)
-    # The member waits for the others under these keys.
-    meetings: set[str] = set()
-
-
 class _Meeting(msgspec.Struct):
     """The gather under one key: the values and connections of those who have come, by rank."""
 
     size: int
     values: dict[int, bytes] = {}
-    members: dict[int, _Member] = {}
+    members: dict[int, Connection] = {}
 
 
-class _Server:
-    """The state of the store's thread. Only `fds` is for others, namely for a forked child."""
+class _Meetings:
+    """The store's side of the protocol. It belongs to the store's thread."""
 
-    def __init__(self, gate: Gate, wake: socket.socket) -> None:
-        self._gate = gate
-        self._wake = wake
-        # The members are listed by descriptor.
-        self._members: dict[int, _Member] = {}
+    def __init__(self, gate: Gate) -> None:
+        self.server = FrameServer(gate, self, _requests, REQUEST_BYTES_MAX)
         self._meetings: dict[str, _Meeting] = {}
+        # For each member, this has the keys under which it waits for the others.
+        self._waits: dict[Connection, set[str]] = {}
         # For the key of each broken meeting, this has the rank that left.
         self._ended: OrderedDict[str, int] = OrderedDict()
         self._held_bytes = 0
-        self._selector = selectors.DefaultSelector()
 
-    def fds(self) -> list[int]:
-        return [*self._gate.fds(), *self._members]
+    def serve(self, stop: socket.socket) -> None:
+        with stop:
+            self.server.serve_until_readable(stop)
+            self.server.close()
 
-    def serve(self) -> None:
-        self._selector.register(self._gate, selectors.EVENT_READ)
-        self._selector.register(self._wake, selectors.EVENT_READ)
-        while True:
-            ready = self._selector.select(self._gate.next_s())
-            for sock, about in self._gate.admit():
-                self._accept(sock, about)
-            for key, events in ready:
-                if key.fileobj is self._wake:
-                    return self._end()
-                if (member := self._members.get(key.fd)) is not None:
-                    self._attend(member, events)
+    def on_connect(self, connection: Connection) -> None:
+        self._waits[connection] = set()
+        if len(self._waits) > CONNECTIONS_MAX:
+            self.server.disconnect(connection)
 
-    def _end(self) -> None:
-        for member in tuple(self._members.values()):
-            self._dismiss(member)
-        self._gate.close()
-        self._wake.close()
-        self._selector.close()
+    def on_message(self, connection: Connection, message: Request) -> None:
+        # In its handshake the member has named the prefix of all its keys.
+        if not message.key.startswith(connection.about.decode(errors="replace")):
+            raise IllegalFrame("the key is not one of this member's")
+        if isinstance(message, Bring):
+            self._bring(connection, message)
+        else:
+            self.server.send(connection, frame(Missing(self._missing(message.key))))
 
-    def _accept(self, sock: socket.socket, about: bytes) -> None:
-        if len(self._members) >= CONNECTIONS_MAX:
-            sock.close()
-            return
-        self._members[sock.fileno()] = _Member(sock, about.decode(errors="replace"))
-        self._selector.register(sock, selectors.EVENT_READ)
-
-    def _attend(self, member: _Member, events: int) -> None:
-        try:
-            if events & selectors.EVENT_WRITE:
-                self._flush(member)
-            if events & selectors.EVENT_READ:
-                data = member.sock.recv(64 * 1024)
-                if not data:
-                    self._dismiss(member)
-                    return
-                self._hold(len(data))
-                member.received += data
-                self._take_requests(member)
-        except BlockingIOError:
-            return
-        except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError, _Illegal):
-            self._dismiss(member)
-
-    def _hold(self, count: int) -> None:
-        if self._held_bytes + count > HELD_BYTES_MAX:
-            raise _Illegal
-        self._held_bytes += count
-
-    def _take_requests(self, member: _Member) -> None:
-        received = member.received
-        while len(received) >= LENGTH.size:
-            (length,) = LENGTH.unpack_from(received)
-            if length > REQUEST_BYTES_MAX:
-                raise _Illegal
-            if len(received) < LENGTH.size + length:
-                return
-            request = _requests.decode(bytes(received[LENGTH.size : LENGTH.size + length]))
-            del received[: LENGTH.size + length]
-            self._held_bytes -= LENGTH.size + length
-            if not request.key.startswith(member.keys):
-                raise _Illegal
-            if isinstance(request, Bring):
-                self._bring(member, request)
-            else:
-                meeting = self._meetings.get(request.key)
-                missing = (
-                    []
-                    if meeting is None
-                    else [r for r in range(meeting.size) if r not in meeting.values]
-                )
-                self._send(member, frame(Missing(missing)))
-
-    def _bring(self, member: _Member, brought: Bring) -> None:
-        if not 0 <= brought.rank < brought.size <= MEMBERS_MAX:
-            raise _Illegal
-        if brought.key in self._ended:
-            self._send(member, frame(Left(self._ended[brought.key])))
-            return
-        meeting = self._meetings.get(brought.key)
-        if meeting is None:
-            if len(self._meetings) >= MEETINGS_MAX:
-                raise _Illegal
-            meeting = self._meetings[brought.key] = _Meeting(brought.size)
-        if meeting.size != brought.size or brought.rank in meeting.values:
-            raise _Illegal
-        self._hold(len(brought.value))
-        meeting.values[brought.rank] = brought.value
-        meeting.members[brought.rank] = member
-        member.meetings.add(brought.key)
-        if len(meeting.values) == meeting.size:
-            self._conclude(
-                brought.key, Gathered([meeting.values[rank] for rank in range(meeting.size)])
-            )
-
-    def _conclude(self, key: str, reply: Reply) -> None:
-        meeting = self._meetings.pop(key)
-        self._held_bytes -= sum(map(len, meeting.values.values()))
-        for other in meeting.members.values():
-            other.meetings.discard(key)
-        encoded = frame(reply)
-        for other in meeting.members.values():
-            self._send(other, encoded)
-
-    def _dismiss(self, member: _Member) -> None:
-        if self._members.pop(member.sock.fileno(), None) is None:
-            return
-        self._selector.unregister(member.sock)
-        member.sock.close()
-        self._held_bytes -= len(member.received)
-        for key in tuple(member.meetings):
-            meeting = self._meetings[key]
-            rank = next(rank for rank, other in meeting.members.items() if other is member)
-            del meeting.members[rank]
+    def on_disconnect(self, connection: Connection) -> None:
+        """Tell all who wait for this member that it has left."""
+        for key in tuple(self._waits[connection]):
+            members = self._meetings[key].members
+            rank = next(rank for rank, member in members.items() if member is connection)
             self._ended[key] = rank
             if len(self._ended) > ENDED_KEPT:
                 self._ended.popitem(last=False)
             self._conclude(key, Left(rank))
+        del self._waits[connection]
 
-    def _send(self, member: _Member, encoded: bytes) -> None:
-        if member.sock.fileno() not in self._members:
+    def _missing(self, key: str) -> list[int]:
+        meeting = self._meetings.get(key)
+        if meeting is None:
+            return []
+        return [rank for rank in range(meeting.size) if rank not in meeting.values]
+
+    def _bring(self, member: Connection, brought: Bring) -> None:
+        if not 0 <= brought.rank < brought.size <= MEMBERS_MAX:
+            raise IllegalFrame("the rank or the size is out of range")
+        if brought.key in self._ended:
+            self.server.send(member, frame(Left(self._ended[brought.key])))
             return
-        if sum(map(len, member.unsent)) + len(encoded) > REPLY_BYTES_MAX:
-            self._dismiss(member)
-            return
-        member.unsent.append(memoryview(encoded))
-        try:
-            self._flush(member)
-        except OSError:
-            self._dismiss(member)
+        if self._held_bytes + len(brought.value) > HELD_BYTES_MAX:
+            raise IllegalFrame("the store is full")
+        meeting = self._meetings.get(brought.key)
+        if meeting is None:
+            if len(self._meetings) >= MEETINGS_MAX:
+                raise IllegalFrame("too many meetings are open")
+            meeting = self._meetings[brought.key] = _Meeting(brought.size)
+        if meeting.size != brought.size or brought.rank in meeting.values:
+            raise IllegalFrame("the rank or the size contradicts another member's")
+        self._held_bytes += len(brought.value)
+        meeting.values[brought.rank] = brought.value
+        meeting.members[brought.rank] = member
+        self._waits[member].add(brought.key)
+        if len(meeting.values) == meeting.size:
+            values = [meeting.values[rank] for rank in range(meeting.size)]
+            self._conclude(brought.key, Gathered(values))
 
-    def _flush(self, member: _Member) -> None:
-        while member.unsent:
-            try:
-                sent = member.sock.send(member.unsent[0])
-            except BlockingIOError:
-                break
-            rest = member.unsent.popleft()[sent:]
-            if rest:
-                member.unsent.appendleft(rest)
-        wanted = selectors.EVENT_READ | (selectors.EVENT_WRITE if member.unsent else 0)
-        if self._selector.get_key(member.sock).events != wanted:
-            self._selector.modify(member.sock, wanted)
-
-
-class _Illegal(Exception):
-    """The protocol does not allow this request, so the member is disconnected."""
+    def _conclude(self, key: str, reply: Reply) -> None:
+        """End a meeting, and send the reply to all its members that are still connected."""
+        meeting = self._meetings.pop(key)
+        self._held_bytes -= sum(map(len, meeting.values.values()))
+        encoded = frame(reply)
+        for member in meeting.members.values():
+            self._waits[member].discard(key)
+            self.server.send(member, encoded)
 
 
 _replies: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
@@ -393,12 +290,13 @@ class StoreClient:
             raise PeerLost(f"the store is gone: {error.strerror or error}") from None
 
     def _receive(self, deadline: float) -> Reply:
-        (length,) = LENGTH.unpack(self._read(LENGTH.size, deadline))
-        if length > REPLY_BYTES_MAX:
-            raise PeerLost("the store sent something that is too long")
         try:
-            return _replies.decode(self._read(length, deadline))
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            return read_message(
+                lambda count: self._read(count, deadline), _replies, REPLY_BYTES_MAX
+            )
+        except FrameTooLong:
+            raise PeerLost("the store sent something that is too long") from None
+        except IllegalFrame as error:
             raise PeerLost(f"the store sent something illegible: {error}") from None
 
     def _read(self, count: int, deadline: float) -> bytes:

@@ -3,15 +3,15 @@
 Rank 0 starts the server, which runs until the last rank has left. The server is a process of its
 own, so the others can go on when rank 0 dies or hangs. It runs this file alone, without torch.
 
-A rank first proves that it knows the secret (net/peer_auth.py). From then on each side sends one
-JSON object a line. core/restarts/attempts.py has the messages and the rules.
+A rank first proves that it knows the secret (net/peer_auth.py). From then on both sides send frames
+(net/frames.py). core/restarts/attempts.py has the messages and the rules.
 """
 
 import contextlib
+import functools
 import itertools
 import json
 import secrets
-import selectors
 import socket
 import subprocess
 import sys
@@ -23,6 +23,8 @@ from datetime import timedelta
 import msgspec
 
 from everstep.core.restarts.attempts import Attempts, FromRank, Over, Send, Terms, ToRank
+from everstep.net.frame_server import Connection, FrameServer
+from everstep.net.frames import frame, read_exactly, read_message
 from everstep.net.peer_auth import Badge, Call, Gate, complete, tune
 from everstep.settings.config import GroupSettings, is_loopback, job_token
 from everstep.settings.worker_environment import master_address
@@ -30,11 +32,13 @@ from everstep.settings.worker_environment import master_address
 PURPOSE = "restartable"
 # The server ends if no rank has connected after so long. The rank that starts it connects at once.
 FIRST_WITHIN_S = 60.0
-LINE_BYTES_MAX = 1 << 16
+FRAME_BYTES_MAX = 16 * 1024 * 1024
 _BACKLOG = 4096
 _LOOK_S = 1.0
 
 Hear = Callable[[ToRank], None]
+_to_rank: msgspec.msgpack.Decoder[ToRank] = msgspec.msgpack.Decoder(ToRank)
+_from_rank: msgspec.msgpack.Decoder[FromRank] = msgspec.msgpack.Decoder(FromRank)
 
 # This numbers the calls of restartable functions. It is the same on every rank.
 _calls = itertools.count()
@@ -74,7 +78,7 @@ class Link:
     def send(self, message: FromRank) -> None:
         # The listening thread reports a lost connection.
         with contextlib.suppress(OSError):
-            self._sock.sendall(msgspec.json.encode(message) + b"\n")
+            self._sock.sendall(frame(message))
 
     def close(self) -> None:
         with contextlib.suppress(OSError):
@@ -83,9 +87,10 @@ class Link:
         self._sock.close()
 
     def _listen(self) -> None:
-        with contextlib.suppress(OSError), self._sock.makefile("rb") as lines:
-            for line in lines:
-                self._hear(msgspec.json.decode(line, type=ToRank))
+        read = functools.partial(read_exactly, self._sock)
+        with contextlib.suppress(OSError):
+            while True:
+                self._hear(read_message(read, _to_rank, FRAME_BYTES_MAX))
         self._hear(Over("this rank has lost its connection to the others"))
 
 
@@ -169,72 +174,55 @@ def listen(address: str) -> socket.socket:
 
 
 class _Server:
-    """Passes the ranks' messages to the rules of attempts.py, and sends out their answers."""
+    """Passes the ranks' messages to the rules of attempts.py, and sends out their answers.
+
+    Each rank has said its number in the handshake, so that is its connection's `about`.
+    """
 
     def __init__(self, listener: socket.socket, terms: Terms, secret: str) -> None:
-        self._gate = Gate(
-            listener, Badge(secret=bytes.fromhex(secret), purpose=PURPOSE), bytes.isdigit
-        )
+        gate = Gate(listener, Badge(secret=bytes.fromhex(secret), purpose=PURPOSE), bytes.isdigit)
+        self._server = FrameServer(gate, self, _from_rank, FRAME_BYTES_MAX)
         self._attempts = Attempts(terms, time.monotonic())
-        self._ranks: dict[int, socket.socket] = {}
-        # For each rank that has ever connected, this holds the beginning of its next line.
-        self._heard: dict[int, bytes] = {}
-        self._selector = selectors.DefaultSelector()
-        self._selector.register(self._gate, selectors.EVENT_READ)
+        self._ranks: dict[int, Connection] = {}
+        # Until the first rank has come, the server waits up to this time even without ranks.
+        self._first_rank_by = time.monotonic() + FIRST_WITHIN_S
 
     def serve(self) -> None:
-        began_at = time.monotonic()
-        while self._ranks or (not self._heard and time.monotonic() < began_at + FIRST_WITHIN_S):
-            waits = [_LOOK_S]
-            if (gate_s := self._gate.next_s()) is not None:
-                waits.append(gate_s)
+        """Serve until the last rank has left."""
+        while self._ranks or time.monotonic() < self._first_rank_by:
+            wait_s = _LOOK_S
             if (deadline := self._attempts.next_deadline()) is not None:
-                waits.append(max(0.0, deadline - time.monotonic()))
-            for key, _ in self._selector.select(min(waits)):
-                if key.data is not None and self._ranks.get(key.data) is key.fileobj:
-                    self._hear(key.data)
-            for sock, about in self._gate.admit():
-                rank = int(about)
-                # The rank's process may have been started again before its end was seen here.
-                self._lose(rank)
-                tune(sock)
-                self._ranks[rank] = sock
-                self._heard[rank] = b""
-                self._selector.register(sock, selectors.EVENT_READ, rank)
+                wait_s = min(wait_s, max(0.0, deadline - time.monotonic()))
+            self._server.poll(wait_s)
             now = time.monotonic()
             self._send(self._attempts.tick(now))
             for rank in self._attempts.late(now):
-                self._lose(rank)
+                self._disconnect(rank)
 
-    def _hear(self, rank: int) -> None:
-        try:
-            more = self._ranks[rank].recv(LINE_BYTES_MAX)
-            *lines, self._heard[rank] = (self._heard[rank] + more).split(b"\n")
-            for line in lines:
-                self._send(
-                    self._attempts.receive(
-                        rank, msgspec.json.decode(line, type=FromRank), time.monotonic()
-                    )
-                )
-            if more and len(self._heard[rank]) < LINE_BYTES_MAX:
-                return
-        except BlockingIOError:
-            return
-        except (OSError, msgspec.MsgspecError):
-            pass
-        self._lose(rank)
+    def on_connect(self, connection: Connection) -> None:
+        rank = int(connection.about)
+        # The rank's process may have been started again before its end was seen here.
+        self._disconnect(rank)
+        tune(connection.sock)
+        self._ranks[rank] = connection
+        self._first_rank_by = 0.0
 
-    def _lose(self, rank: int) -> None:
-        if (sock := self._ranks.pop(rank, None)) is not None:
-            self._selector.unregister(sock)
-            sock.close()
-            self._send(self._attempts.lose(rank, time.monotonic()))
+    def on_message(self, connection: Connection, message: FromRank) -> None:
+        self._send(self._attempts.receive(int(connection.about), message, time.monotonic()))
+
+    def on_disconnect(self, connection: Connection) -> None:
+        rank = int(connection.about)
+        del self._ranks[rank]
+        self._send(self._attempts.lose(rank, time.monotonic()))
+
+    def _disconnect(self, rank: int) -> None:
+        if rank in self._ranks:
+            self._server.disconnect(self._ranks[rank])
 
     def _send(self, messages: list[Send]) -> None:
         for rank, message in messages:
-            # If the rank has gone, the end of its connection is read soon.
-            with contextlib.suppress(KeyError, OSError):
-                self._ranks[rank].send(msgspec.json.encode(message) + b"\n")
+            if rank in self._ranks:
+                self._server.send(self._ranks[rank], frame(message))
 
 
 if __name__ == "__main__":

@@ -2,8 +2,8 @@
 
 Each follower has one connection, which is never reopened. First both ends prove that they know the
 group's key (net/peer_auth.py). The key consists of the job token and a secret that the leader has
-published with its address. Then they send frames: a length (4 bytes, big endian) and a MessagePack
-value of core/member/replica_events.py.
+published with its address. Then they send the messages of core/member/replica_events.py in frames
+(net/frames.py). The leader does not use net/frame_server.py, since any thread may send here.
 
 When a connection ends, the rank at its other end has ended. This is reported once.
 """
@@ -12,7 +12,6 @@ import contextlib
 import select
 import selectors
 import socket
-import struct
 import threading
 import time
 from collections.abc import Callable
@@ -23,13 +22,12 @@ import msgspec
 from everstep import __version__
 from everstep.core.member.replica_events import RankBeat, ToFollower, ToLeader
 from everstep.net import fork_guard
+from everstep.net.frames import frame, read_exactly, read_message
 from everstep.net.peer_auth import HANDSHAKE_S, Badge, Call, Gate, complete
 
 FRAME_BYTES_MAX = 16 * 1024 * 1024
 PURPOSE = "replica group"
-_LENGTH = struct.Struct(">I")
 _MessageT = TypeVar("_MessageT")
-_encode = msgspec.msgpack.Encoder().encode
 RETRY_S = 0.05
 CLOSE_S = 5.0
 # A rank is cut off if it reads nothing for so long, or leaves a message half sent.
@@ -48,27 +46,9 @@ class Introduction(msgspec.Struct, frozen=True):
     release: str = ""
 
 
-def frame(message: object) -> bytes:
-    payload = _encode(message)
-    return _LENGTH.pack(len(payload)) + payload
-
-
 def _receive(sock: socket.socket, decoder: "msgspec.msgpack.Decoder[_MessageT]") -> _MessageT:
-    """Read the next message from a readable socket. Raise OSError or MsgspecError."""
-    (length,) = _LENGTH.unpack(_read(sock, _LENGTH.size))
-    if length > FRAME_BYTES_MAX:
-        raise ConnectionError(f"a frame of {length} bytes")
-    return decoder.decode(_read(sock, length))
-
-
-def _read(sock: socket.socket, size: int) -> bytes:
-    data = b""
-    while len(data) < size:
-        more = sock.recv(size - len(data))
-        if not more:
-            raise ConnectionResetError("its connection closed")
-        data += more
-    return data
+    """Read the next message from a readable socket. Raise OSError if there is no legal one."""
+    return read_message(lambda count: read_exactly(sock, count), decoder, FRAME_BYTES_MAX)
 
 
 def _send(sock: socket.socket, encoded: bytes) -> None:
@@ -199,7 +179,7 @@ class GroupClient(_Channel[ToLeader]):
                     self.send(beat)
                 if poll.poll(max(0.0, beat_at - now) * 1e3 + 1):
                     self._handler.on_leader(_receive(sock, _to_follower))
-        except (OSError, msgspec.MsgspecError) as error:
+        except OSError as error:
             detail = str(error)
         with self._lock:
             self._socks.pop(0).close()
@@ -278,7 +258,7 @@ class GroupServer(_Channel[ToFollower]):
         sock = self._socks[rank]
         try:
             message = _receive(sock, _to_leader)
-        except (OSError, msgspec.MsgspecError) as error:
+        except OSError as error:
             self._selector.unregister(sock)
             with self._lock:
                 self._socks.pop(rank).close()

@@ -1,1 +1,1 @@
-"""All private connections need these: a proof of the job token, and care for forked children."""
+"""What private connections need: authentication, frames, a server, and care for forks."""

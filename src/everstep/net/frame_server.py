@@ -1,0 +1,164 @@
+"""A server that exchanges frames (frames.py) with the callers that its gate has let in.
+
+One thread runs it, and it never waits for a single peer: what a peer has not read yet is queued.
+The server knows no protocol. Its handler gets each message, and decides what to send.
+"""
+
+import contextlib
+import selectors
+import socket
+from collections import deque
+from dataclasses import dataclass, field
+from typing import Generic, Protocol, TypeVar
+
+import msgspec
+
+from everstep.net.frames import IllegalFrame, take_message
+from everstep.net.peer_auth import Gate
+
+# This limits the incomplete frames of all peers together, and the queue for each single peer.
+BUFFERED_BYTES_MAX = 256 * 1024 * 1024
+_READ_BYTES = 64 * 1024
+# This marks the socket of `serve_until_readable` in the selector.
+_STOP = object()
+
+_MessageT = TypeVar("_MessageT")
+_MessageT_contra = TypeVar("_MessageT_contra", contravariant=True)
+
+
+@dataclass(eq=False)
+class Connection:
+    """The connection to one authenticated peer. `about` is what the peer said in its handshake."""
+
+    sock: socket.socket
+    about: bytes
+    received: bytearray = field(default_factory=bytearray)
+    # These are views, so all receivers of one frame share one copy of it.
+    unsent: deque[memoryview] = field(default_factory=deque)
+
+
+class Handler(Protocol[_MessageT_contra]):
+    """The protocol that a FrameServer serves. Its methods run on the server's thread."""
+
+    def on_connect(self, connection: Connection) -> None: ...
+
+    def on_message(self, connection: Connection, message: _MessageT_contra) -> None:
+        """Handle a message. Raise IllegalFrame to have its sender disconnected."""
+
+    def on_disconnect(self, connection: Connection) -> None:
+        """Take note that the connection is closed. This is called once, and never within `send`."""
+
+
+class FrameServer(Generic[_MessageT]):
+    """Serves the connections of one gate, which it owns. Call `poll` in a loop."""
+
+    def __init__(
+        self,
+        gate: Gate,
+        handler: Handler[_MessageT],
+        decoder: "msgspec.msgpack.Decoder[_MessageT]",
+        frame_bytes_max: int,
+    ) -> None:
+        self.connections: set[Connection] = set()
+        self._gate = gate
+        self._handler = handler
+        self._decoder = decoder
+        self._frame_bytes_max = frame_bytes_max
+        self._received_bytes = 0
+        self._is_stopped = False
+        self._selector = selectors.DefaultSelector()
+        self._selector.register(gate, selectors.EVENT_READ)
+
+    def serve_until_readable(self, stop: socket.socket) -> None:
+        """Serve until another thread writes to the other end of `stop`, or closes it."""
+        self._selector.register(stop, selectors.EVENT_READ, _STOP)
+        while not self._is_stopped:
+            self.poll(None)
+
+    def poll(self, timeout_s: float | None) -> None:
+        """Wait up to `timeout_s` for something to do, and do it. None means no limit."""
+        limits = [limit for limit in (timeout_s, self._gate.next_s()) if limit is not None]
+        for key, events in self._selector.select(min(limits, default=None)):
+            if key.data is _STOP:
+                self._is_stopped = True
+            elif key.data in self.connections:
+                self._attend(key.data, events)
+        for sock, about in self._gate.admit():
+            connection = Connection(sock, about)
+            self.connections.add(connection)
+            self._selector.register(sock, selectors.EVENT_READ, connection)
+            self._handler.on_connect(connection)
+
+    def send(self, connection: Connection, encoded: bytes) -> None:
+        """Send a frame, or queue it. If that fails, a later `poll` disconnects the peer."""
+        if connection not in self.connections:
+            return
+        connection.unsent.append(memoryview(encoded))
+        try:
+            if sum(map(len, connection.unsent)) > BUFFERED_BYTES_MAX:
+                raise ConnectionAbortedError("the peer does not read")
+            self._flush(connection)
+        except OSError:
+            connection.unsent.clear()
+            with contextlib.suppress(OSError):
+                connection.sock.shutdown(socket.SHUT_RDWR)
+
+    def disconnect(self, connection: Connection) -> None:
+        """Close the connection and tell the handler, unless that has been done already."""
+        if connection not in self.connections:
+            return
+        self.connections.remove(connection)
+        self._selector.unregister(connection.sock)
+        connection.sock.close()
+        self._received_bytes -= len(connection.received)
+        self._handler.on_disconnect(connection)
+
+    def fds(self) -> list[int]:
+        """List all sockets for the fork guard, without taking a lock."""
+        return self._gate.fds() + [each.sock.fileno() for each in tuple(self.connections)]
+
+    def close(self) -> None:
+        for connection in tuple(self.connections):
+            self.disconnect(connection)
+        self._gate.close()
+        self._selector.close()
+
+    def _attend(self, connection: Connection, events: int) -> None:
+        try:
+            if events & selectors.EVENT_WRITE:
+                self._flush(connection)
+            if events & selectors.EVENT_READ:
+                self._read(connection)
+        except BlockingIOError:
+            return
+        except OSError:  # includes IllegalFrame
+            self.disconnect(connection)
+
+    def _read(self, connection: Connection) -> None:
+        """Read what has come, and pass each complete message to the handler."""
+        data = connection.sock.recv(_READ_BYTES)
+        if not data:
+            raise ConnectionResetError("its connection closed")
+        if self._received_bytes + len(data) > BUFFERED_BYTES_MAX:
+            raise IllegalFrame("too many frames are incomplete")
+        connection.received += data
+        self._received_bytes += len(data)
+        while connection in self.connections:
+            length_before = len(connection.received)
+            message = take_message(connection.received, self._decoder, self._frame_bytes_max)
+            if message is None:
+                return
+            self._received_bytes -= length_before - len(connection.received)
+            self._handler.on_message(connection, message)
+
+    def _flush(self, connection: Connection) -> None:
+        """Send as much as the socket takes, and ask to be woken when it takes the rest."""
+        with contextlib.suppress(BlockingIOError):
+            while connection.unsent:
+                sent = connection.sock.send(connection.unsent[0])
+                rest = connection.unsent.popleft()[sent:]
+                if rest:
+                    connection.unsent.appendleft(rest)
+        wanted = selectors.EVENT_READ | (selectors.EVENT_WRITE if connection.unsent else 0)
+        if self._selector.get_key(connection.sock).events != wanted:
+            self._selector.modify(connection.sock, wanted, connection)

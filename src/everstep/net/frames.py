@@ -1,0 +1,79 @@
+"""The frame in which a job's private servers and their clients send each message.
+
+A frame is a length (4 bytes, big endian) and a MessagePack value of that length. A quorum's store,
+a replica group's channel and the ranks of a restartable function all use it, after the handshake of
+peer_auth.py.
+"""
+
+import socket
+import struct
+from collections.abc import Callable
+from typing import TypeVar
+
+import msgspec
+
+LENGTH = struct.Struct(">I")
+
+_MessageT = TypeVar("_MessageT")
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class IllegalFrame(ConnectionError):
+    """The other end has sent what the protocol does not allow, so the connection must end."""
+
+
+class FrameTooLong(IllegalFrame):
+    """A frame announces more bytes than its receiver accepts."""
+
+
+def frame(message: object) -> bytes:
+    """Return the bytes to send for a message."""
+    payload = _encode(message)
+    return LENGTH.pack(len(payload)) + payload
+
+
+def read_message(
+    read: Callable[[int], bytes], decoder: "msgspec.msgpack.Decoder[_MessageT]", bytes_max: int
+) -> _MessageT:
+    """Wait for the next message. `read(count)` must return exactly so many bytes, or raise."""
+    length = _checked_length(read(LENGTH.size), bytes_max)
+    return _decode(read(length), decoder)
+
+
+def read_exactly(sock: socket.socket, count: int) -> bytes:
+    """Read so many bytes from a blocking socket. Raise OSError if the connection ends first."""
+    data = b""
+    while len(data) < count:
+        more = sock.recv(count - len(data))
+        if not more:
+            raise ConnectionResetError("its connection closed")
+        data += more
+    return data
+
+
+def take_message(
+    received: bytearray, decoder: "msgspec.msgpack.Decoder[_MessageT]", bytes_max: int
+) -> _MessageT | None:
+    """Remove the first frame from `received` and return its message, or None if it is not whole."""
+    if len(received) < LENGTH.size:
+        return None
+    end = LENGTH.size + _checked_length(received, bytes_max)
+    if len(received) < end:
+        return None
+    message = _decode(bytes(received[LENGTH.size : end]), decoder)
+    del received[:end]
+    return message
+
+
+def _checked_length(head: bytes | bytearray, bytes_max: int) -> int:
+    length: int = LENGTH.unpack_from(head)[0]
+    if length > bytes_max:
+        raise FrameTooLong(f"a frame of {length} bytes")
+    return length
+
+
+def _decode(payload: bytes, decoder: "msgspec.msgpack.Decoder[_MessageT]") -> _MessageT:
+    try:
+        return decoder.decode(payload)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise IllegalFrame(str(error)) from None
