@@ -16,7 +16,7 @@ from everstep.collectives.torch_private import copy_each
 from everstep.core.types import Quorum
 from everstep.engine.header import ROW_NUMBERS, StepHeader
 from everstep.engine.upload import upload
-from everstep.recovery.layout import is_sharded
+from everstep.recovery.sharded import is_sharded
 
 # The first bucket is small, so that the first reduction starts early.
 FIRST_BUCKET_BYTES = 1 << 20

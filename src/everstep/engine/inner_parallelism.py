@@ -10,7 +10,7 @@ import sys
 import torch
 
 from everstep.collectives.torch_private import flat_shards
-from everstep.recovery.layout import is_sharded
+from everstep.recovery.sharded import is_sharded
 
 
 class FlatState:

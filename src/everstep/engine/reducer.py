@@ -34,7 +34,7 @@ from everstep.engine.inner_parallelism import (
 from everstep.engine.module_buffers import InitialValues, ModuleBuffers
 from everstep.engine.same_batches import SameBatches
 from everstep.errors import ConfigError
-from everstep.recovery.layout import is_sharded
+from everstep.recovery.sharded import is_sharded
 
 # So many backward passes within one step are worth a warning.
 PASSES_MANY = 100

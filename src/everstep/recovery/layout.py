@@ -33,8 +33,7 @@ from everstep.recovery.manifest import (
     dtype_name,
     pack,
 )
-from everstep.recovery.sharded import is_sharded as is_sharded
-from everstep.recovery.sharded import local_of, sharded_node
+from everstep.recovery.sharded import is_sharded, local_of, sharded_node
 
 # MessagePack has integers within these bounds.
 _INT64_MIN = -(1 << 63)
