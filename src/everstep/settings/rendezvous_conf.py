@@ -46,7 +46,7 @@ KINDS: dict[str, spelling.Kind[Any]] = {
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class RendezvousConf:
-    """The keys of `--rdzv-conf`, which docs/rendezvous.md explains.
+    """The keys of `--rdzv-conf`, which docs/command-line.md explains.
 
     Durations are in seconds. An empty text means that the key was not given.
     """
