@@ -1,8 +1,13 @@
-"""What can go wrong, sorted by who must react: the operator or the script, then the job's other processes.
+"""Everstep's exceptions, sorted by who must react.
 
-ReplicasDiffer is a SystemExit as well: the replica groups train different models, and to start again would not mend it.
-GroupDrained (a SystemExit, code 0) unwinds the script of a group that was asked to leave and has left.
-LocalProtocolError (our bug) and RemoteProtocolError (illegal bytes from the other side) stand apart, as in h11.
+Those for the operator or the script come first, and then those for the job's other processes.
+
+Two of them are a SystemExit. ReplicasDiffer means that the replica groups train different models,
+which a restart would not repair. GroupDrained unwinds the script of a group that was asked to leave
+and has left, with exit code 0.
+
+LocalProtocolError (a bug of ours) and RemoteProtocolError (illegal bytes from the other side) are
+not EverstepErrors. h11 makes the same split.
 """
 
 from everstep.core.types import LocalProtocolError as LocalProtocolError
@@ -12,19 +17,25 @@ from everstep.exit_codes import ExitCode
 
 
 class EverstepError(Exception):
-    """Everything that Everstep raises on purpose. `exit_code`: of a command that it ends."""
+    """The base of the errors that Everstep raises on purpose.
+
+    A command that such an error ends exits with its `exit_code`.
+    """
 
     exit_code = ExitCode.USER_CODE
 
 
 class ConfigError(EverstepError):
-    """An argument, a setting or the script is wrong. The message says what, and how to correct it."""
+    """An argument, a setting or the script is wrong. The message says how to correct it."""
 
     exit_code = ExitCode.CONFIGURATION
 
 
 class StateMismatch(ConfigError):
-    """A peer's live state has other names, shapes or dtypes than this member's. Nothing was applied."""
+    """A peer's live state has other names, shapes or dtypes than this member's.
+
+    Nothing was applied.
+    """
 
 
 class LighthouseRefused(EverstepError):
@@ -44,18 +55,25 @@ class LighthouseUnreachable(EverstepError):
 
 
 class GroupFailed(EverstepError):
-    """Another rank of this replica group ended, so the whole group has failed. Its agent starts it again."""
+    """Another rank of this replica group ended, so the whole group has failed.
+
+    Its agent starts it again.
+    """
 
 
 class NotRestarted(EverstepError):
-    """A restartable function failed and is not called again: no restart is left, or too few ranks are.
+    """A restartable function failed, and is not called again.
 
-    Raise it in the function yourself to take this rank out.
+    Either no restart is left, or too few ranks are. Raise it in the function yourself to take this
+    rank out.
     """
 
 
 class RendezvousEnded(EverstepError):
-    """A node closed the rendezvous for all. `was_spare`: this node waited beside a full round and was not needed."""
+    """A node closed the rendezvous for all nodes.
+
+    `was_spare` is true if this node waited beside a full round and was not needed.
+    """
 
     def __init__(self, message: str, was_spare: bool = False) -> None:
         super().__init__(message)
@@ -63,7 +81,10 @@ class RendezvousEnded(EverstepError):
 
 
 class RendezvousTimedOut(EverstepError):
-    """Too few nodes came in time. Every node that waited gets this, and trying again would not help."""
+    """Too few nodes came in time.
+
+    Every node that waited gets this, and trying again would not help.
+    """
 
 
 class NodeExcluded(EverstepError):
@@ -73,7 +94,7 @@ class NodeExcluded(EverstepError):
 
 
 class NodeEvicted(EverstepError):
-    """Nothing raises this since release 0.2.0: a node that was silent hears that its round is over."""
+    """Nothing raises this since release 0.2.0. A silent node now hears that its round is over."""
 
 
 class NodeNeededElsewhere(EverstepError):
@@ -89,7 +110,10 @@ class StepInterrupted(EverstepError):
 
 
 class PeerLost(StepInterrupted):
-    """A collective failed because of a peer. `peer` is its rank in the quorum, if the error names it."""
+    """A collective failed because of a peer.
+
+    `peer` is its rank in the quorum, if the error names it.
+    """
 
     def __init__(self, message: str, peer: int | None = None) -> None:
         super().__init__(message)
@@ -97,7 +121,11 @@ class PeerLost(StepInterrupted):
 
 
 class OperationsDiffer(StepInterrupted):
-    """Raised by all members together, before anything is sent. The message says what this one is about to do."""
+    """The members are about to reduce different things.
+
+    All members raise it together, before anything is sent. The message says what this member was
+    about to do.
+    """
 
 
 class RecoveryFailed(EverstepError):
@@ -107,7 +135,8 @@ class RecoveryFailed(EverstepError):
 class ReplicasDiffer(EverstepError, SystemExit):
     """The replica groups' weights differ, and no majority agrees. All groups end.
 
-    If it is not caught, the process ends with an exit code that tells its agent not to start it again.
+    If it is not caught, the process ends with an exit code that tells its agent not to start it
+    again.
     """
 
     def __init__(self, message: str) -> None:
@@ -116,11 +145,13 @@ class ReplicasDiffer(EverstepError, SystemExit):
 
 
 class GroupDrained(SystemExit):
-    """This group has left the job, as it was asked to (SIGTERM, `everstep drain`), or the others have finished the job.
+    """This group has left the job.
 
-    Raised where the group's next step would begin.
+    Either it was asked to (SIGTERM, `everstep drain`), or the others have finished the job. It is
+    raised where the group's next step would begin.
 
-    A SystemExit, so that the script ends with exit code 0 and its `finally` blocks run, without a change to its loop.
+    It is a SystemExit, so the script ends with exit code 0 and its `finally` blocks run, without a
+    change to its loop.
     """
 
     def __init__(self) -> None:

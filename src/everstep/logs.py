@@ -1,7 +1,8 @@
-"""How Everstep's log lines look: which job, group and step they speak of, as text or as one JSON object a line.
+"""Formats Everstep's log lines, as text or as one JSON object a line.
 
-The library logs to the loggers `everstep`, `everstep.link` and `everstep.lighthouse` and configures none of them;
-`configure_logging` does, for scripts that have no set-up of their own.
+A worker's line says which job, group and step it is about. The library logs to the loggers
+`everstep`, `everstep.link` and `everstep.lighthouse`, and configures none of them. A script that
+has no logging set-up of its own can call `configure_logging`.
 """
 
 import json
@@ -16,12 +17,14 @@ LogFormat = Literal["text", "json"]
 TEXT = "%(asctime)s %(levelname)s %(message)s"
 
 
-class JobLog(logging.LoggerAdapter):  # type: ignore[type-arg]  # generic only in the stubs before Python 3.11
-    """Puts `[job group/rank - step n]` before every line, and the same into the record for JSON."""
+# Before Python 3.11, LoggerAdapter is generic only in the type stubs.
+class JobLog(logging.LoggerAdapter):  # type: ignore[type-arg]
+    """Puts `[job group/rank - step n]` before every line, and keeps those values for JSON."""
 
     def __init__(
         self, logger: logging.Logger, where: Callable[[], tuple[str, str, int, int]]
     ) -> None:
+        """Take a function that returns the job's id, the group, the group rank and the step."""
         super().__init__(logger, {})
         self._where = where
 
@@ -36,7 +39,10 @@ class JobLog(logging.LoggerAdapter):  # type: ignore[type-arg]  # generic only i
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line: time (Unix), level, logger, message, and what the record says of itself."""
+    """Writes a record as one JSON object on one line.
+
+    The object has the Unix time, the level, the logger, the message, and the record's own fields.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, object] = {
@@ -45,25 +51,32 @@ class JsonFormatter(logging.Formatter):
             "logger": record.name,
         }
         line |= getattr(record, "everstep", {})
+        # JobLog keeps the message without its prefix, since the fields above say the same.
         text = getattr(record, "everstep_text", None)
-        line["message"] = (
-            record.getMessage() if text is None else text % record.args if record.args else text
-        )
+        if text is None:
+            text = record.getMessage()
+        elif record.args:
+            text = text % record.args
+        line["message"] = text
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
         return json.dumps(line, default=str)
 
 
 def configure_logging(log_format: LogFormat = "text", level: int | str = logging.INFO) -> None:
-    """Show Everstep's lines on stderr. Calling it again replaces what it set; other loggers stay as they are."""
+    """Show Everstep's log lines on stderr.
+
+    A second call replaces what the first one set. Other loggers stay as they are.
+    """
     if log_format not in ("text", "json"):
         raise ConfigError(f"log format {log_format!r} is unknown; use text or json")
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonFormatter() if log_format == "json" else logging.Formatter(TEXT))
     handler.set_name("everstep")
     logger = logging.getLogger("everstep")
-    for old in [h for h in logger.handlers if h.get_name() == "everstep"]:
-        logger.removeHandler(old)
+    for old in list(logger.handlers):
+        if old.get_name() == "everstep":
+            logger.removeHandler(old)
     logger.addHandler(handler)
     logger.setLevel(level)
     logger.propagate = False

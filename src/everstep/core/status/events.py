@@ -1,8 +1,9 @@
-"""What happens in a job, for whoever wants to know: a bounded, numbered log, and where a reader stands in it.
+"""The events of a job, and the bounded, numbered log from which readers get them.
 
-A reader gets every event once and in order. Its cursor names the stream and the last number that it has; a cursor that
-the log cannot continue (it fell behind, or the lighthouse restarted) is told so, with the state as it is now, instead
-of being given a silent gap. Events are information: only a round's Notice freezes a member.
+A reader gets every event once and in order. Its cursor names the stream, and the number of the last
+event that it has. The log cannot continue a cursor if the reader fell too far behind, or if the
+lighthouse restarted. The reader is then told so and gets the current state, so that there is never
+a silent gap. Events are only information: nothing but a round's Notice freezes a member.
 """
 
 import collections
@@ -16,6 +17,7 @@ import msgspec
 from everstep.core.messages import Cause, Log, Publish
 from everstep.core.types import NAMES_MAX, FailureRound, MemberId, Quorum
 
+# `JobEvent.line` leaves these fields out.
 _NOT_LOGGED = (
     "kind",
     "job_id",
@@ -27,54 +29,76 @@ _NOT_LOGGED = (
     "stacks",
     "snapshot",
 )
+# A cursor is written as STREAM-NUMBER.
 _CURSOR = re.compile(r"([0-9a-zA-Z_.-]{1,80})-(\d{1,18})")
 
 
 class EventKind(str, enum.Enum):
     """What an event says."""
 
-    # the reader's past is not here: this is the state now (`snapshot`), and why (`evidence`)
+    # The log cannot continue the reader's cursor. `evidence` says why, and `snapshot` has the
+    # current state.
     RESYNC = "resync"
     LIGHTHOUSE_STARTED = "lighthouse-started"
-    MEMBER_WAITING = "member-waiting"  # a group said Hello and waits to be let in
-    JOB_FOUNDED = "job-founded"  # the first quorum of a new history
-    QUORUM_PROPOSED = "quorum-proposed"  # who comes and who goes at the next step boundary
-    QUORUM_CHANGED = "quorum-changed"  # another membership trains from here on
-    ROUND_OPENED = "round-opened"  # the members freeze and say how far they are
-    # evidence against a member; a later quorum-changed without it makes it final
+    # A group said Hello, and waits to be let in.
+    MEMBER_WAITING = "member-waiting"
+    # The first quorum of a new history was formed.
+    JOB_FOUNDED = "job-founded"
+    # The event says who comes and who goes at the next step boundary.
+    QUORUM_PROPOSED = "quorum-proposed"
+    # Another membership trains from here on.
+    QUORUM_CHANGED = "quorum-changed"
+    # The members freeze, and say how far they are.
+    ROUND_OPENED = "round-opened"
+    # There is evidence against a member. A later QUORUM_CHANGED without the member makes it final.
     MEMBER_FAILED = "member-failed"
-    MEMBER_CLEARED = "member-cleared"  # it answered after all
-    MEMBER_EVICTED = "member-evicted"  # left out for good, under this incarnation
-    # their weights are not equal; `evidence` says where, since when and why
+    # A suspected member has answered after all.
+    MEMBER_CLEARED = "member-cleared"
+    # This incarnation of the group is left out for good.
+    MEMBER_EVICTED = "member-evicted"
+    # The members' weights differ. `evidence` says where, since when and why.
     REPLICAS_DIFFER = "replicas-differ"
-    GROUP_SLOW = "group-slow"  # it computes longer than the others, who wait for it in every step
-    DRAIN_ASKED = "drain-asked"  # a member is going to leave at a step boundary
-    GROUP_FAILED = "group-failed"  # its agent says what of, and what it does about it (`action`)
-    MEMBER_LEFT = "member-left"  # on purpose; nobody aborts anything
-    HISTORY_LOST = "history-lost"  # nobody holds the state any more
-    JOB_ENDED = "job-ended"  # every member left
-    # the nodes of `group` agree on ranks; `members`, in rank order
+    # A group computes for longer than the others, which wait for it in every step.
+    GROUP_SLOW = "group-slow"
+    # A member is going to leave at a step boundary.
+    DRAIN_ASKED = "drain-asked"
+    # A group's agent reports why the group failed, and in `action` what it does about that.
+    GROUP_FAILED = "group-failed"
+    # A member has left on purpose, and no step is aborted for it.
+    MEMBER_LEFT = "member-left"
+    # Nobody holds the state any more.
+    HISTORY_LOST = "history-lost"
+    # Every member has left.
+    JOB_ENDED = "job-ended"
+    # The nodes of `group` have agreed on their ranks. `members` lists them in rank order.
     RENDEZVOUS_COMPLETED = "rendezvous-completed"
-    RENDEZVOUS_DISSOLVED = "rendezvous-dissolved"  # that round is over, and why
-    RENDEZVOUS_FAILED = "rendezvous-failed"  # too few nodes came in time
-    RENDEZVOUS_CLOSED = "rendezvous-closed"  # a node closed it for all
-    # `node` was silent in a complete round; it is told when it is heard of again
+    # A rendezvous round is over, and the event says why.
+    RENDEZVOUS_DISSOLVED = "rendezvous-dissolved"
+    # Too few nodes came in time.
+    RENDEZVOUS_FAILED = "rendezvous-failed"
+    # A node has closed the rendezvous for all nodes.
+    RENDEZVOUS_CLOSED = "rendezvous-closed"
+    # `node` was silent in a complete round. It is told so when it is heard of again.
     NODE_EVICTED = "node-evicted"
-
-    # a script on `node` asked for it: it stays out until the operator admits it
+    # A script on `node` asked to exclude it. The node stays out until the operator admits it.
     NODE_EXCLUDED = "node-excluded"
-    NODE_ADMITTED = "node-admitted"  # the operator did
-    RECOVERY_STARTED = "recovery-started"  # a member fetches the live state of `step` from `donors`
-    # connections failed: at the first, and each time that `retries` has doubled
+    # The operator has admitted an excluded node.
+    NODE_ADMITTED = "node-admitted"
+
+    # A member fetches the live state of `step` from `donors`.
+    RECOVERY_STARTED = "recovery-started"
+    # Connections of a recovery failed. It is sent for the first, and whenever `retries` doubles.
     RECOVERY_RETRIED = "recovery-retried"
-    # something arrived damaged, and is fetched again; told likewise
+    # A part arrived damaged, and is fetched again. It is sent whenever `digest_errors` doubles.
     RECOVERY_DIGEST_ERROR = "recovery-digest-error"
-    # `outcome`: done, failed or cut-short; and how much, how long, how often
+    # A recovery has ended, and `outcome` is done, failed or cut-short. The event has its totals.
     RECOVERY_ENDED = "recovery-ended"
 
-    RANK_SUSPECTED = "rank-suspected"  # `rank` of `node` is past its soft deadline
-    RANK_CLEARED = "rank-cleared"  # it moves on
-    # it is past its hard deadline, and is being ended; `culprit`: whom the others wait for
+    # `rank` of `node` is past its soft deadline.
+    RANK_SUSPECTED = "rank-suspected"
+    # A suspected rank has moved on.
+    RANK_CLEARED = "rank-cleared"
+    # A rank is past its hard deadline, and is being ended. The others wait for `culprit`.
     RANK_HUNG = "rank-hung"
 
     # Only a lighthouse of release 0.1.0 sends these two. Programs may still ask for them.
@@ -83,10 +107,10 @@ class EventKind(str, enum.Enum):
 
 
 class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One entry of a job's event log; what a field does not apply to is left at its default.
+    """One entry of a job's event log. A field that does not apply to the event keeps its default.
 
-    `cursor` continues a subscription after this event; `at` is Unix time on the lighthouse's clock, for people;
-    `cause` and `evidence` say why a member is held to have failed.
+    `cursor` continues a subscription after this event. `at` is the Unix time on the lighthouse's
+    clock, and is meant for people. `cause` and `evidence` say why a member is held to have failed.
     """
 
     kind: EventKind
@@ -99,34 +123,47 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     round: str = ""
     cause: Cause | None = None
     evidence: str = ""
-    member_count: int = 0  # of the quorum
-    # of the quorum, as `replica_id#incarnation`, in rank order; the first NAMES_MAX
+    # The quorum has so many members.
+    member_count: int = 0
+    # The quorum's members in rank order, as `replica_id#incarnation`. This list, `joined` and
+    # `left` are cut after NAMES_MAX names.
     members: tuple[str, ...] = ()
-    joined: tuple[str, ...] = ()  # the first NAMES_MAX
-    left: tuple[str, ...] = ()  # the first NAMES_MAX
+    joined: tuple[str, ...] = ()
+    left: tuple[str, ...] = ()
     step: int | None = None
     action: str = ""
     snapshot: dict[str, object] | None = None
-    group: str = ""  # of a rendezvous
-    node: str = ""  # whom a rendezvous event is about
-    rank: str = ""  # as in `rank 3`, or `rank 3 of group g`
-    section: str = ""  # of the rank, that is open for too long
-    age_s: float = 0.0  # for how long
-    culprit: str = ""  # the rank of the node that the others wait for, where it can be told
-    waiting: tuple[str, ...] = ()  # ranks that wait for it
-    stacks: str = ""  # of the rank, cut to a bound
-    donors: tuple[str, ...] = ()  # of a recovery, those that still serve it
+    # An event of a rendezvous is about this group and this node.
+    group: str = ""
+    node: str = ""
+    # The rank is written as `rank 3`, or as `rank 3 of group g`.
+    rank: str = ""
+    # This section of the rank has been open for too long, namely for `age_s`.
+    section: str = ""
+    age_s: float = 0.0
+    # The node's other ranks wait for this one. It is "" if that cannot be told.
+    culprit: str = ""
+    # These ranks wait for the culprit.
+    waiting: tuple[str, ...] = ()
+    # The rank's stacks, or in GROUP_FAILED the worker's last words. Long texts are cut.
+    stacks: str = ""
+    # The fields from here to `outcome` describe a recovery. These donors still serve it.
+    donors: tuple[str, ...] = ()
     done_bytes: int = 0
     total_bytes: int = 0
-    seconds: float = 0.0  # since the recovery began
+    # This much time has passed since the recovery began.
+    seconds: float = 0.0
     retries: int = 0
     digest_errors: int = 0
     transport: str = ""
     outcome: str = ""
-    is_restarted: bool = False  # a group that failed: by its agent, soon
-    restarts: int = 0  # of the group's agent, that count against `restarts_max`
+    # The agent of the failed group starts it again soon.
+    is_restarted: bool = False
+    # So many restarts by the group's agent count against `restarts_max`.
+    restarts: int = 0
     restarts_max: int = 0
-    log: str = ""  # file on `node` that the group's failed worker wrote to
+    # The group's failed worker wrote to this file on `node`.
+    log: str = ""
 
     @property
     def member(self) -> str:
@@ -135,19 +172,13 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def line(self) -> Log:
         """The event as a line of the lighthouse's log."""
-        fields = {
-            name: value
-            for name, value in msgspec.to_builtins(self).items()
-            if name not in _NOT_LOGGED
-        }
-        words = {
-            name: ",".join(value) if isinstance(value, tuple) else value
-            for name, value in fields.items()
-        }
-        return Log(
-            self.kind.value.replace("-", " "),
-            {"member": self.member, **words} if self.replica_id else words,
-        )
+        fields: dict[str, object] = {}
+        if self.replica_id:
+            fields["member"] = self.member
+        for name, value in msgspec.to_builtins(self).items():
+            if name not in _NOT_LOGGED:
+                fields[name] = ",".join(value) if isinstance(value, tuple) else value
+        return Log(self.kind.value.replace("-", " "), fields)
 
 
 def of_member(
@@ -158,6 +189,7 @@ def of_member(
     cause: Cause | None = None,
     evidence: str = "",
 ) -> Publish:
+    """Return the effect that publishes an event about one member."""
     event = JobEvent(
         kind=kind,
         replica_id=member.replica_id,
@@ -179,13 +211,10 @@ def of_quorum(
     action: str = "",
     evidence: str = "",
 ) -> Publish:
-    """`quorum`, and how it differs from the one before."""
+    """Return the effect that publishes an event about `quorum` and how it differs from `before`."""
     joined = (m for m in quorum.member_ids if before is None or not before.is_member(m))
-    left = (
-        (m for m in before.member_ids if not quorum.is_member(m))
-        if before is not None
-        else iter(())
-    )
+    old_members = before.member_ids if before is not None else ()
+    left = (m for m in old_members if not quorum.is_member(m))
     event = JobEvent(
         kind=kind,
         quorum_id=str(quorum.id),
@@ -206,7 +235,10 @@ def _names(members: Iterable[MemberId]) -> tuple[str, ...]:
 
 
 class EventLog:
-    """The newest `kept_max` events of one life of a job at its lighthouse. `stream` names that life."""
+    """Keeps the newest `kept_max` events of a job.
+
+    `stream` names this life of the job at its lighthouse, so that no cursor of an earlier one fits.
+    """
 
     def __init__(self, job_id: str, stream: str, kept_max: int) -> None:
         self._job_id = job_id
@@ -216,12 +248,12 @@ class EventLog:
 
     @property
     def cursor(self) -> str:
-        """Where a reader stands that has read everything."""
+        """The cursor of a reader that has read everything."""
         return f"{self._stream}-{self._last}"
 
     @property
     def oldest_cursor(self) -> str:
-        """Where a reader stands that has still to read everything that is kept."""
+        """The cursor of a reader that has read none of the events that are kept."""
         return f"{self._stream}-{self._last - len(self._events)}"
 
     def append(self, event: JobEvent, at: float) -> JobEvent:
@@ -233,7 +265,7 @@ class EventLog:
         return entry
 
     def after(self, cursor: str, count_max: int) -> list[JobEvent] | None:
-        """The next events after `cursor`, oldest first; None when the log cannot continue it."""
+        """Return the events after `cursor`, oldest first, or None if the log cannot continue it."""
         match = _CURSOR.fullmatch(cursor)
         if match is None or match[1] != self._stream:
             return None
@@ -244,7 +276,10 @@ class EventLog:
         return list(itertools.islice(self._events, start, start + count_max))
 
     def resync(self, why: str, snapshot: dict[str, object], at: float) -> JobEvent:
-        """For a reader that cannot continue: the state now, under the cursor to go on from. Not kept."""
+        """Return the event for a reader whose cursor cannot be continued. The log does not keep it.
+
+        It has the current state, and the cursor from which the reader goes on.
+        """
         return JobEvent(
             kind=EventKind.RESYNC,
             job_id=self._job_id,
