@@ -1,20 +1,27 @@
 """The lighthouse server: one aiohttp app on one port, many jobs.
 
-    /link             members' WebSocket links
-    /api/v1/status    JSON: every job's quorum, round and members (with the job token where one is set)
-    /api/v1/events    a job's event log, as server-sent events (the same)
-    /api/v1/drain     POST ?job=&group=: let a group leave at a step boundary (the same)
-    /api/v1/new-history   POST ?job=: give up the state that the job's members hold (the same)
-    /api/v1/keep      POST ?job=&group=: of rival states, keep that group's (the same)
-    /api/v1/stop      POST ?job=: let every group leave at one step boundary (the same)
-    /api/v1/watch     summaries for the web page, as server-sent events (the same)
-    /api/v1/log       ?job=&group=: the last words of a group that failed (the same); with &now=1 the end of what its
-                      workers have written until now (with the job token, or a key to operate)
-    /, /jobs/NAME     the web page (lighthouse/site.py)
-    /metrics          the jobs' figures for Prometheus (with the job token, or a key to read, where one is set)
-    /healthz          "ok" to anybody
+    /link                 the WebSocket links of members and nodes
+    /api/v1/status        JSON with every job's quorum, round and members
+    /api/v1/events        a job's event log, as server-sent events
+    /api/v1/watch         summaries for the web page, as server-sent events
+    /api/v1/report        ?job=: the job's web page in one file
+    /api/v1/log           ?job=&group=: the last words of a group that failed, or with &now=1 the
+                          end of what its workers have written until now
+    /api/v1/drain         POST ?job=&group=: let a group leave at a step boundary
+    /api/v1/stop          POST ?job=: let every group leave at one step boundary
+    /api/v1/keep          POST ?job=&group=: among rival states, keep that group's
+    /api/v1/admit-node    POST ?job=&node=: let an excluded node join again
+    /api/v1/new-history   POST ?job=: give up the state that the job's members hold
+    /metrics              the jobs' figures for Prometheus
+    /, /jobs/NAME         the web page (lighthouse/site.py)
+    /healthz              "ok" to anybody
 
-Embedded in a process with an event loop it is an async context manager; `in_thread` runs it on a thread of its own.
+If a job token is set, /api and /metrics need the token or a key made from it (link/auth.py). A key
+to read is not enough for a POST, or for a log with &now=1. With the setting `own_user_reads`, this
+user's processes on this machine may read without a key (same_user.py).
+
+In a process that has an event loop, use `Lighthouse` as an async context manager. Otherwise
+`Lighthouse.in_thread` runs it on a thread of its own.
 """
 
 import asyncio
@@ -79,12 +86,12 @@ class Lighthouse:
 
     @property
     def links(self) -> int:
-        """The number of connected members and nodes. Any thread."""
+        """The number of connected members and nodes. Any thread may read it."""
         return self._server.links if self._server is not None else 0
 
     @property
     def own_hosts(self) -> list[str]:
-        """The addresses of this machine at which members and nodes have arrived. Any thread."""
+        """This machine's addresses at which members and nodes arrived. Any thread may read them."""
         return self._server.own_hosts if self._server is not None else []
 
     @property
@@ -129,7 +136,8 @@ class Lighthouse:
             try:
                 run_until_complete(serve)
             except BaseException as error:
-                # Thread boundary: whoever waits for the start gets it; later than that it is a bug, and is printed.
+                # An error during the start goes to the thread that waits for it. A later one is a
+                # bug, and is printed.
                 if ready.done():
                     raise
                 ready.set_exception(error)
@@ -145,8 +153,14 @@ class Lighthouse:
             thread.join(STOP_S)
 
     async def _serve(self, listener: socket.socket, tls: ssl.SSLContext | None) -> None:
-        """What is closed does not tell the jobs: for their state machines it is a sudden end."""
-        token, state, closing = self._settings.token, self._state, self._closing
+        """Put the server together, and listen.
+
+        The jobs are not told of the links that are cut at the end. For their state machines,
+        closing is a sudden end.
+        """
+        token = self._settings.token
+        state = self._state
+        closing = self._closing
         # A forked child that kept listening would take this port's connections and answer none.
         closing.callback(
             fork_guard.guard(lambda: [listener.fileno()] if listener.fileno() >= 0 else [])
@@ -187,16 +201,15 @@ class Lighthouse:
         return f"https://{address}" if self._settings.tls_cert else address
 
     async def deposed(self) -> str:
-        """Wait until another lighthouse may lead; this one sends nothing more. Returns the reason."""
-        return await (
-            self._state.deposed()
-            if self._state is not None
-            else asyncio.get_running_loop().create_future()
-        )
+        """Wait until another lighthouse may lead, and return why. This one then sends nothing."""
+        if self._state is not None:
+            return await self._state.deposed()
+        never: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        return await never
 
 
 class _Pages:
-    """What is answered over HTTP, but for links and the web page itself."""
+    """Answers all HTTP requests except those for links and for the web page itself."""
 
     def __init__(self, settings: LighthouseSettings, jobs: Jobs, site: Site) -> None:
         self._token = settings.token
@@ -248,7 +261,8 @@ class _Pages:
         return await self._site.watch(request, may_operate=self._is_admitted(request, "operate"))
 
     async def _log(self, request: web.Request) -> web.Response:
-        is_now, group = "now" in request.query, request.query.get("group", "")
+        is_now = "now" in request.query
+        group = request.query.get("group", "")
         self._check(request, "operate" if is_now else "read")
         with _errors_told():
             if is_now:
@@ -295,6 +309,7 @@ def _job(request: web.Request) -> str:
 
 @contextlib.contextmanager
 def _errors_told() -> Iterator[None]:
+    """Turn the errors of an operator's request into HTTP responses that carry their text."""
     try:
         yield
     except LookupError as error:
@@ -304,24 +319,23 @@ def _errors_told() -> Iterator[None]:
 
 
 def serve(settings: LighthouseSettings, on_ready: Callable[[Lighthouse], None]) -> None:
-    """Serve until SIGTERM or SIGINT; `on_ready` is called when it listens. For the main thread of a process.
+    """Serve until SIGTERM or SIGINT. Call this on the main thread of a process.
 
-    Where it shares its state with others, it stands by first, and again when it is deposed.
+    `on_ready` is called when the lighthouse listens. A lighthouse that shares its state with others
+    stands by until it leads, and again when it is deposed.
 
-    A SIGTERM that is ignored stays so: a scheduler sends it to all processes of a job, and its groups need the
-    lighthouse to leave.
+    If the process ignores SIGTERM, it goes on doing so. A scheduler sends that signal to all
+    processes of a job, and the groups need the lighthouse in order to leave.
     """
-    is_deaf = signal.getsignal(signal.SIGTERM) is signal.SIG_IGN
+    ignores_sigterm = signal.getsignal(signal.SIGTERM) is signal.SIG_IGN
 
     async def until_signalled() -> None:
         stop = asyncio.Event()
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGINT,) if is_deaf else (signal.SIGTERM, signal.SIGINT):
+        for number in (signal.SIGINT,) if ignores_sigterm else (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop.set)
-        stopped, serving = (
-            loop.create_task(stop.wait()),
-            loop.create_task(_serve_again_and_again(settings, on_ready)),
-        )
+        stopped = loop.create_task(stop.wait())
+        serving = loop.create_task(_serve_again_and_again(settings, on_ready))
         await asyncio.wait({stopped, serving}, return_when=asyncio.FIRST_COMPLETED)
         for task in (stopped, serving):
             task.cancel()
@@ -360,7 +374,7 @@ def run_until_complete(main: Callable[[], Coroutine[None, None, None]]) -> None:
 
 
 def _bound(settings: LighthouseSettings) -> socket.socket:
-    """A socket that is bound but refuses connections until it listens."""
+    """Return a socket that is bound, but refuses connections until it listens."""
     family = socket.AF_INET6 if ":" in settings.bind else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
@@ -404,7 +418,7 @@ def _tls(settings: LighthouseSettings) -> ssl.SSLContext | None:
     return context
 
 
-# ---- /metrics; labels are the job, and the group where a figure is a group's own
+# ---- /metrics. Each figure is labelled with its job, and a group's own figure also with the group.
 
 METRICS = {
     "groups_training": ("gauge", "Replica groups that train."),
@@ -432,7 +446,7 @@ METRICS = {
 
 
 def _exposition(jobs: Mapping[str, Mapping[str, Any]]) -> str:
-    """`jobs`, as in /api/v1/status, in Prometheus' text format."""
+    """Return the figures in Prometheus' text format. `jobs` is as in /api/v1/status."""
     samples: dict[str, list[str]] = {name: [] for name in METRICS}
     for job_id, job in jobs.items():
         for name, labels, value in _samples(job_id, job):
@@ -450,7 +464,9 @@ def _exposition(jobs: Mapping[str, Mapping[str, Any]]) -> str:
 
 
 def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, str], Any]]:
-    summary, of_job = job["summary"], {"job": job_id}
+    """Yield the name, labels and value of each figure of one job."""
+    summary = job["summary"]
+    of_job = {"job": job_id}
     yield "groups_training", of_job, summary["training"]
     yield "groups_wanted", of_job, summary["wanted"]
     yield "step", of_job, summary["step"]
