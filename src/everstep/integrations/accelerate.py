@@ -1,4 +1,4 @@
-"""A loop of your own on Hugging Face's Accelerator, over replica groups that may fail:
+"""Runs a loop of your own on Hugging Face's Accelerator, over replica groups that may fail.
 
     accelerator = Accelerator()
     prepare(accelerator)
@@ -6,8 +6,9 @@
     for epoch in loader.epochs(3):
         for batch in loader:
 
-The Accelerator believes that it trains alone, in one process. What it would get wrong then is done here: which samples
-are this group's, the average of the gradients, what a returning group copies from the others, and who saves and logs.
+The Accelerator believes that it trains alone, in one process. This module does what it would get
+wrong then: it picks this group's samples, averages the gradients, names the state that a joiner
+takes over, and decides who saves and logs.
 """
 
 import contextlib
@@ -26,14 +27,18 @@ from everstep.train.ddp import DistributedDataParallel
 from everstep.train.manager import Manager
 from everstep.train.optimizer import Optimizer
 
-PLACE_FILE = "everstep.json"  # in a checkpoint: the step, and the position in the data
+# This file in a checkpoint's folder holds the job's step and its position in the data.
+PLACE_FILE = "everstep.json"
 
 
 def prepare(accelerator: Any, **manager: Any) -> Manager:
-    """Let this `accelerate.Accelerator` train as one replica group of the job. Before `accelerator.prepare(...)`.
+    """Let this `accelerate.Accelerator` train as one replica group of the job.
 
-    The first loader that it prepares is the training data; each group reads the others as a whole. `manager`: arguments
-    of `es.Manager`. This one joins the job when `loader.epochs(n)` begins, and leaves it as the script ends.
+    Call this before `accelerator.prepare(...)`. The first loader that the accelerator prepares is
+    the training data. Each group reads all other loaders in full.
+
+    `manager` holds arguments of `es.Manager`. The Manager that is returned joins the job when
+    `loader.epochs(n)` begins, and leaves it when the script ends.
 
     Raises ConfigError for FSDP, DeepSpeed and `split_batches`.
     """
@@ -49,14 +54,21 @@ def prepare(accelerator: Any, **manager: Any) -> Manager:
 
 
 class Accelerated:
-    """Stands before methods of an accelerator. Each takes the accelerator's own first, then what that one takes."""
+    """Replaces the methods of an Accelerator that prepare models and optimizers.
+
+    Each replacement gets the accelerator's original method as `own`, followed by the arguments of
+    the call. Hugging Face's Trainer has an Accelerator too, so huggingface.py also builds on this.
+    """
 
     def __init__(self, accelerator: Any, manager: Manager) -> None:
         self.manager = manager
         self._accelerator = accelerator
+        # Each trained model has a wrapper that averages its gradients.
         self._averaged: dict[torch.nn.Module, DistributedDataParallel] = {}
-        self.is_first = False  # of the groups that made the last step: it saves and logs for all
-        # accelerate has found LOCAL_RANK, and would average and share out among this group's ranks.
+        # The first of the groups that made the last step saves and logs for all.
+        self.is_first = False
+        # accelerate has found LOCAL_RANK, so it would average gradients and share out samples among
+        # this group's ranks by itself. Make it believe that there is only one process.
         self._states = (importlib.import_module("accelerate").PartialState(), accelerator.state)
         for state in self._states:
             state.distributed_type = type(state.distributed_type)("NO")
@@ -65,7 +77,10 @@ class Accelerated:
         manager.register_state_dict_fn("scaler", self._load_scaler, self._scaler_state)
 
     def note_first(self, is_first: bool) -> None:
-        """The main process saves and logs. Until the job begins each group takes itself for it."""
+        """Tell accelerate whether this is the main process, the one that saves and logs.
+
+        Until the job begins, every group takes itself for the main process.
+        """
         self.is_first = is_first
         for state in self._states:
             state.process_index = state.local_process_index = 0 if is_first else 1
@@ -77,7 +92,10 @@ class Accelerated:
         device_placement: bool | None = None,
         evaluation_mode: bool = False,
     ) -> Any:
-        """Hooks of the model's do it all: the script goes on calling the model itself."""
+        """Prepare the model, and have its gradients averaged if it is trained.
+
+        The wrapper works by hooks on the model, so the script goes on calling the model itself.
+        """
         model = own(model, device_placement, evaluation_mode)
         is_trained = not evaluation_mode and any(
             parameter.requires_grad for parameter in model.parameters()
@@ -107,22 +125,22 @@ class Accelerated:
 
 
 class _ReplicaGroup(Accelerated):
-    """For a loop of the script's own."""
+    """Adds what a script's own loop needs: the training loader, checkpoints and trackers."""
 
     def __init__(self, accelerator: Any, manager: Manager) -> None:
         super().__init__(accelerator, manager)
         self._loader: _TrainingLoader | None = None
+        # The script's call of `init_trackers` waits here until this group is the first.
         self._open_trackers: Callable[[], object] | None = None
         self._count_processes(announced_workers(manager))
         put_before(
             accelerator,
-            *(
-                self.prepare_data_loader,
-                self.save_state,
-                self.skip_first_batches,
-                self.split_between_processes,
-            ),
-            *(self.init_trackers, self.end_training),
+            self.prepare_data_loader,
+            self.save_state,
+            self.skip_first_batches,
+            self.split_between_processes,
+            self.init_trackers,
+            self.end_training,
         )
         accelerator.register_load_state_pre_hook(self._load_place)
         manager.register_state_dict_fn(
@@ -131,23 +149,30 @@ class _ReplicaGroup(Accelerated):
 
     @property
     def _saves(self) -> Any:
+        """accelerate's project configuration. Its `iteration` counts the saved checkpoints."""
         return self._accelerator.project_configuration
 
     def _load_saves(self, state: dict[str, Any]) -> None:
         self._saves.iteration = state["saves"]
 
     def _count_processes(self, count: int) -> None:
-        """Schedules are made for one process, and move so many times in each step."""
+        """Set the number of processes that accelerate believes in.
+
+        A script makes its schedule for one process, and accelerate advances it `count` times in
+        each step.
+        """
         for state in self._states:
             state.num_processes = count
 
     def look_who_is_first(self, *_: object) -> None:
+        """Ask the Manager whether this is the main process, and if so open waiting trackers."""
         self.note_first(bool(self.manager.is_main))
         if self.is_first and self._open_trackers is not None:
-            open_trackers, self._open_trackers = self._open_trackers, None
+            open_trackers = self._open_trackers
+            self._open_trackers = None
             open_trackers()
 
-    # ---- the accelerator's methods
+    # ---- replacements of the accelerator's methods
 
     def prepare_optimizer(
         self, own: Callable[..., Any], optimizer: torch.optim.Optimizer, **more: Any
@@ -156,19 +181,21 @@ class _ReplicaGroup(Accelerated):
         return super().prepare_optimizer(own, optimizer, **more)
 
     def prepare_data_loader(self, own: Callable[..., Any], loader: Any, **more: Any) -> Any:
+        """Share the first loader out among the groups. Each group reads later ones in full."""
         if self._loader is None:
             self._loader = _TrainingLoader(self, self._accelerator, loader)
             return self._loader
-        groups = self._accelerator.num_processes
+        processes = self._accelerator.num_processes
         self._count_processes(1)
         try:
             return own(loader, **more)
         finally:
-            self._count_processes(groups)
+            self._count_processes(processes)
 
     def save_state(self, own: Callable[..., Any], *args: Any, **more: Any) -> Any:
-        """Only in the main process. Returns the folder there, else None."""
+        """Save a checkpoint and return its folder in the main process. Elsewhere return None."""
         if not self.is_first:
+            # Count along, so that this group continues the numbering if it becomes the first.
             self._saves.iteration += 1
             return None
         assert self._loader is not None
@@ -182,6 +209,7 @@ class _ReplicaGroup(Accelerated):
         return folder
 
     def _load_place(self, _: object, folder: str) -> None:
+        """Restore the job's step and its position in the data, if the checkpoint has them."""
         file = Path(folder, PLACE_FILE)
         if file.exists():
             assert self._loader is not None
@@ -191,14 +219,15 @@ class _ReplicaGroup(Accelerated):
             self._loader.go_on(place["samples"])
 
     def skip_first_batches(self, own: Callable[..., Any], loader: Any, num_batches: int = 0) -> Any:
-        """The training data goes on where the checkpoint says."""
+        """Skip nothing of the training data, which continues where the checkpoint says."""
         return loader if loader is self._loader else own(loader, num_batches)
 
     def split_between_processes(self, _: object, inputs: Any, **__: Any) -> Any:
-        """Nobody would gather the results."""
+        """Give every process all inputs, since nobody would gather the results of the parts."""
         return contextlib.nullcontext(inputs)
 
     def init_trackers(self, own: Callable[..., Any], *args: Any, **more: Any) -> None:
+        """Open the trackers as soon as this group is the first, which may be now or never."""
         self._open_trackers = functools.partial(own, *args, **more)
         if self.is_first:
             self.look_who_is_first()
@@ -209,16 +238,21 @@ class _ReplicaGroup(Accelerated):
 
 
 class _TrainingLoader(SharedLoader):
-    remainder = 0  # samples that accelerate has added
+    """The training data, as `accelerator.prepare(...)` returns it to the script."""
+
+    # accelerate reads this to drop the samples that it has added to a last batch. We add none.
+    remainder = 0
 
     def __init__(self, group: _ReplicaGroup, accelerator: Any, loader: Any) -> None:
         super().__init__(group.manager, loader, seed=accelerator.dataloader_config.data_seed or 0)
         self._group = group
         self._accelerator = accelerator
-        self._is_in_epoch = self.end_of_dataloader = False
+        self._is_in_epoch = False
+        # accelerate reads this to learn that a batch is the last of its epoch.
+        self.end_of_dataloader = False
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Of epochs 0 to `count - 1` those that the job has still to train."""
+        """Join the job, and yield those of the epochs 0 to `count - 1` that are still to train."""
         if not self._group.manager.is_running:
             self._group.manager.start().leave_with_script()
         for epoch in self._sampler.epochs(count):
@@ -228,23 +262,24 @@ class _TrainingLoader(SharedLoader):
             self._is_in_epoch = False
 
     def __iter__(self) -> Iterator[Any]:
-        """accelerate steps with the last batch, however many it was to accumulate."""
+        """Yield this group's batches of the epoch, and tell accelerate which is the last.
+
+        accelerate steps after the last batch, even if it has accumulated fewer than usual.
+        """
         if not self._is_in_epoch:
             raise ConfigError(
-                "write `for epoch in loader.epochs(n):` around the loop over the prepared loader: a group that returns "
-                "begins with the epoch that the others are in"
+                "write `for epoch in loader.epochs(n):` around the loop over the prepared loader: "
+                "a group that returns begins with the epoch that the others are in"
             )
         accelerator = self._accelerator
-        place = (
-            importlib.import_module("accelerate.utils").send_to_device
-            if accelerator.device_placement
-            else None
-        )
+        to_device = None
+        if accelerator.device_placement:
+            to_device = importlib.import_module("accelerate.utils").send_to_device
         accelerator.gradient_state._add_dataloader(self)
         try:
             for batch in self._sampler.batches(self._batches):
                 self.end_of_dataloader = self.is_at_end
-                yield batch if place is None else place(batch, accelerator.device)
+                yield batch if to_device is None else to_device(batch, accelerator.device)
         finally:
             self.end_of_dataloader = False
             accelerator.gradient_state._remove_dataloader(self)

@@ -1,4 +1,8 @@
-"""What all trainers need that believe to train alone: this group's batches, and one group that writes for all."""
+"""What the integrations of Hugging Face, accelerate and Lightning have in common.
+
+Each of these trainers believes that it trains alone. So it needs a loader that yields only this
+replica group's batches, and a way to let one group write checkpoints for all.
+"""
 
 import functools
 import math
@@ -16,29 +20,38 @@ from everstep.train import formats
 from everstep.train.manager import Manager, engine_of
 from everstep.train.sampler import DistributedSampler
 
+# The trainer decides when the training ends, so the sampler must never run out of epochs.
+_ENDLESS_EPOCHS = 1 << 40
+
 
 def put_before(owner: Any, *methods: Callable[..., Any]) -> None:
-    """`owner.NAME(...)` calls the method of that name as `method(own, ...)`, where `own` is what it was."""
+    """Replace each method of `owner` by the one in `methods` that has the same name.
+
+    Afterwards `owner.NAME(...)` calls `method(own, ...)`, where `own` is the owner's original
+    method. Raises ConfigError if the installed version of the library lacks one of the methods.
+    """
     for method in methods:
         name = method.__name__
         own = getattr(owner, name, None)
         if own is None:
             library = type(owner).__module__.partition(".")[0]
             raise ConfigError(
-                f"this version of {library} has no {type(owner).__name__}.{name}: `everstep help trainers` says which"
+                f"this version of {library} has no {type(owner).__name__}.{name}: "
+                "`everstep help trainers` says which"
             )
         setattr(owner, name, functools.partial(method, own))
 
 
 def make_manager(device: torch.device, arguments: Mapping[str, Any]) -> Manager:
-    """Return the Manager of a trainer on this device. `arguments` are the script's own.
+    """Return the Manager of a trainer on this device. `arguments` come from the script.
 
-    A trainer's ranks hold copies of the model. So where they were started as one world, their agent
+    A trainer's ranks hold copies of the model. So if they were started as one world, their agent
     starts them again as replica groups, and this call does not return.
     """
     if not any(arguments.get(name) is not None for name in PLACE_ARGUMENTS):
         start_again_as_groups()
-    return Manager(**{"backend": "nccl" if device.type == "cuda" else "gloo", **arguments})
+    default_backend = "nccl" if device.type == "cuda" else "gloo"
+    return Manager(**{"backend": default_backend, **arguments})
 
 
 def announced_workers(manager: Manager) -> int:
@@ -49,7 +62,11 @@ def announced_workers(manager: Manager) -> int:
 def let_first_write(
     manager: Manager, note_first: Callable[[bool], object], write: Callable[[], object]
 ) -> None:
-    """Returns when the first group has written. If that one dies, the next one does it. All call it together."""
+    """Call `write` in the first replica group, and return in every group when it has written.
+
+    All groups call this together. If the first group dies meanwhile, the next one writes.
+    `note_first` is told before `write` whether this group is the first by then.
+    """
 
     def write_if_first(_: object) -> float:
         is_first = manager.participating_rank() == 0
@@ -59,24 +76,28 @@ def let_first_write(
                 write()
         return 0.0
 
+    # An evaluation of a single batch does just that: the first living group gets the batch, and
+    # all others wait for its result.
     manager.evaluate([None], write_if_first)
 
 
 class SharedLoader:
-    """In place of a trainer's DataLoader: this group's batches of it. Each iteration is what is left of an epoch."""
+    """Replaces a trainer's DataLoader, and yields only this replica group's batches.
+
+    Each loop over it covers what is left of the current epoch.
+    """
 
     def __init__(self, manager: Manager, loader: Any, *, seed: int) -> None:
         batches: Any = getattr(loader, "batch_sampler", None)
         order = getattr(batches, "sampler", None)
         is_random = isinstance(order, RandomSampler) and not order.replacement
-        is_known = type(batches) is BatchSampler and (
-            is_random or isinstance(order, SequentialSampler)
-        )
+        is_sequential = isinstance(order, SequentialSampler)
+        is_known = type(batches) is BatchSampler and (is_random or is_sequential)
         if not is_known or isinstance(loader.dataset, IterableDataset):
             raise ConfigError(
-                "Everstep shares out samples over the replica groups, at random or in their order: give the Trainer "
-                "a dataset with a length, and no sampler of your own (for Hugging Face's: train_sampling_strategy="
-                "'random' or 'sequential')"
+                "Everstep shares out samples over the replica groups, at random or in their order: "
+                "give the Trainer a dataset with a length, and no sampler of your own "
+                "(for Hugging Face's: train_sampling_strategy='random' or 'sequential')"
             )
         self.dataset = loader.dataset
         self.batch_size: int = batches.batch_size
@@ -85,10 +106,11 @@ class SharedLoader:
         )
         self._seed = seed
         self._workers = announced_workers(manager)
-        self._epochs = self._sampler.epochs(1 << 40)
+        self._epochs = self._sampler.epochs(_ENDLESS_EPOCHS)
         self._batches = like(loader, self._sampler)
 
     def __iter__(self) -> Iterator[Any]:
+        """Yield the rest of the current epoch, or the next epoch if nothing is left of it."""
         for _ in self._epochs:
             is_empty = True
             for batch in self._sampler.batches(self._batches):
@@ -98,20 +120,30 @@ class SharedLoader:
                 return
 
     def __len__(self) -> int:
-        """Of an epoch, when all groups are there."""
+        """Return how many batches this process gets in an epoch when all groups are there."""
         return math.ceil(len(self.dataset) / (self.batch_size * self._workers))
 
     def position(self) -> dict[str, Any]:
-        """For a checkpoint: others will draw the samples."""
+        """Return the job's position in the data, for a checkpoint.
+
+        It names no contributors, since other groups will draw the samples after a resume.
+        """
         return self._sampler.state_dict() | {"contributors": []}
 
-    state_dict = position  # Lightning puts it into its checkpoints
+    # Lightning puts a loader's `state_dict()` into its checkpoints.
+    state_dict = position
 
     def load_state_dict(self, _: object) -> None:
-        """Lightning would do it after this group has joined the job, which may be elsewhere by then."""
+        """Do nothing. The position is restored by `go_on`, before this group joins the job.
+
+        Lightning calls this after the join, when the job may be further than the checkpoint.
+        """
 
     def go_on(self, position: dict[str, Any]) -> None:
-        """From a checkpoint of this job, or of a Trainer without Everstep, which has only the epoch."""
+        """Continue at a position from a checkpoint.
+
+        A Trainer without Everstep has saved only the epoch. Then `position` is `{"epoch": n}`.
+        """
         if not is_position(position):
             cursor = round(position["epoch"] * len(self.dataset))
             position = {"seed": self._seed, "cursor": cursor, "holes": [], "contributors": []}
@@ -119,23 +151,29 @@ class SharedLoader:
 
     @property
     def epoch(self) -> float:
+        """The epochs that the job has trained, with the fraction of the current one."""
         position = self.position()
-        return float((position["cursor"] - len(position["holes"])) / len(self.dataset))
+        # Holes are samples before the cursor that no committed step has used yet.
+        used_samples = position["cursor"] - len(position["holes"])
+        return float(used_samples / len(self.dataset))
 
     def left(self, epochs: float) -> int:
-        """Samples until so many epochs are over."""
+        """Return how many samples lie between the first unused one and the end of `epochs`."""
         position = self.position()
-        first = int(min([position["cursor"], *position["holes"]]))
-        return max(0, math.ceil(epochs * len(self.dataset)) - first)
+        first_unused = int(min([position["cursor"], *position["holes"]]))
+        return max(0, math.ceil(epochs * len(self.dataset)) - first_unused)
 
     @property
     def batches_left(self) -> int:
-        """After those of the step at hand until the epoch ends, if the groups stay the same."""
+        """How many batches of the epoch this process has yet to draw, if the groups stay."""
         return 0 if self.is_at_end else max(1, len(self._sampler) - self._sampler.batches_drawn)
 
     @property
     def is_at_end(self) -> bool:
-        """The step at hand takes the last batches of the epoch; after it: the epoch is over."""
+        """Whether the current step has drawn the last batches of the epoch.
+
+        Once that step has committed, this means that the epoch is over.
+        """
         return self._sampler.is_at_end
 
 
