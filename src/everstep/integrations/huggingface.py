@@ -1,10 +1,11 @@
-"""Hugging Face's Trainer over replica groups that may fail. One line between making the trainer and training:
+"""Runs Hugging Face's Trainer over replica groups that may fail. The script needs one more line:
 
     prepare(trainer)
     trainer.train()
 
-The Trainer believes that it trains alone, in one process. What it would get wrong then is done here: which samples are
-this group's, the average of the gradients, what a returning group copies from the others, and who writes and logs.
+The Trainer believes that it trains alone, in one process. This module does what it would get wrong
+then: it picks this group's samples, averages the gradients, names the state that a joiner takes
+over, and decides who writes and logs.
 """
 
 import json
@@ -31,19 +32,23 @@ from everstep.integrations.trainer import (
 from everstep.train.checkpoints.storage import RETRY_S, Storage
 from everstep.train.manager import Manager, engine_of
 
-# the Trainer writes it last, so a checkpoint that has it is complete
+# The Trainer writes this file last, so a checkpoint that has it is complete.
 STATE_FILE = "trainer_state.json"
-SAMPLES = "everstep"  # where the position in the data stands in it
+# In that file, the position in the data has this key among the "stateful_callbacks".
+SAMPLES = "everstep"
+# A joiner does not take these fields of the TrainerState over from another group.
 OWN_TO_EACH_GROUP = ("is_local_process_zero", "is_world_process_zero")
 
 
 def prepare(trainer: Any, **manager: Any) -> None:
-    """Let this `transformers.Trainer`, or a subclass, train as one replica group of the job. Before `trainer.train()`.
+    """Let this `transformers.Trainer`, or a subclass, train as one replica group of the job.
 
-    `manager`: arguments of `es.Manager`. By default it has the backend that the trainer's device needs.
+    Call this before `trainer.train()`. `manager` holds arguments of `es.Manager`. The default
+    backend is the one that the trainer's device needs.
 
-    Raises ConfigError for what would not work: several GPUs in one process, FSDP, DeepSpeed,
-    `auto_find_batch_size`; in `train()` also for a dataset without a length, and for samplers of your own.
+    Raises ConfigError for what would not work: several GPUs in one process, FSDP, DeepSpeed and
+    `auto_find_batch_size`. `train()` raises it for a dataset without a length, and for a sampler of
+    your own.
     """
     args = trainer.args
     if args.n_gpu > 1:
@@ -52,11 +57,12 @@ def prepare(trainer: Any, **manager: Any) -> None:
             f"this Trainer would use {args.n_gpu} GPUs from one process: start a process for each, "
             f"by `{command}`"
         )
-    for name, is_used in {
+    unsupported = {
         "FSDP": trainer.is_fsdp_enabled,
         "DeepSpeed": trainer.is_deepspeed_enabled,
         "auto_find_batch_size": args.auto_find_batch_size,
-    }.items():
+    }
+    for name, is_used in unsupported.items():
         if is_used:
             raise ConfigError(
                 f"everstep.integrations.huggingface does not work with {name}: switch it off"
@@ -65,33 +71,35 @@ def prepare(trainer: Any, **manager: Any) -> None:
 
 
 class _ReplicaGroup(Accelerated, Checkpoints):
-    """Stands before methods of a trainer, too."""
+    """Replaces methods of a Trainer and of its callback handler, besides those of its Accelerator.
+
+    Each replacement gets the original method as `own`, followed by the arguments of the call.
+    """
 
     def __init__(self, trainer: Any, manager: Manager) -> None:
         super().__init__(trainer.accelerator, manager)
         self._trainer = trainer
         self._loader: SharedLoader | None = None
-        self._samples: dict[str, Any] | None = None  # of the checkpoint that the job goes on from
+        # The position in the data, from the checkpoint that the job resumes from.
+        self._samples: dict[str, Any] | None = None
         self._has_opened_loggers = False
         self._saved_step = 0
         # This is rank 0 of its replica group.
         self._is_leader = True
+        # The training has reached its regular end.
         self._is_done = False
+        # This is the trainer's original method, which writes without waiting for other groups.
         self._save = trainer._save_checkpoint
         put_before(
             trainer,
-            *(
-                self.train,
-                self.get_train_dataloader,
-                self.get_resumed_dataloader,
-                self.set_initial_training_values,
-            ),
-            *(
-                self.create_scheduler,
-                self.get_batch_samples,
-                self.evaluation_loop,
-                self._save_checkpoint,
-            ),
+            self.train,
+            self.get_train_dataloader,
+            self.get_resumed_dataloader,
+            self.set_initial_training_values,
+            self.create_scheduler,
+            self.get_batch_samples,
+            self.evaluation_loop,
+            self._save_checkpoint,
         )
         put_before(
             trainer.callback_handler,
@@ -103,12 +111,15 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         engine_of(manager).set_checkpoints(self)
         manager.register_state_dict_fn("trainer", self._load_state, self._state)
 
-    # ---- the trainer's methods
+    # ---- replacements of the trainer's methods
 
     def train(
         self, own: Callable[..., Any], resume_from_checkpoint: str | bool | None = None, **more: Any
     ) -> Any:
-        """With `resume_from_checkpoint=True` the job goes on from the newest complete checkpoint, if there is one."""
+        """Train as a member of the job, and leave the job afterwards.
+
+        `resume_from_checkpoint=True` resumes from the newest complete checkpoint, if there is one.
+        """
         if self._loader is not None:
             raise ConfigError("train() was called before: make another Trainer, and prepare it")
         if resume_from_checkpoint is True:
@@ -134,28 +145,40 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return self._loader
 
     def get_resumed_dataloader(self, _: object, loader: Any, __: int) -> Any:
-        """It goes on where the checkpoint says."""
+        """Skip no batches, since the loader already continues where the checkpoint says."""
         return loader
 
     def set_initial_training_values(
         self, own: Callable[..., Any], args: Any, loader: SharedLoader
     ) -> tuple[Any, ...]:
-        """Only samples and steps end an epoch and the training: how many steps that takes depends on who is there."""
+        """Return the trainer's plan for the run, with no limit on the length of an epoch.
+
+        An epoch ends when its samples are used up. How many steps that takes depends on which
+        groups are there.
+        """
         epochs, _, examples, samples, batch_size, _, max_steps = own(args, loader)
         batch_size *= announced_workers(self.manager)
         if args.max_steps > 0:
             epochs = math.ceil(max_steps * batch_size / len(loader.dataset))
-        return epochs, sys.maxsize, examples, samples, batch_size, sys.maxsize, max_steps
+        steps_per_epoch = batches_per_epoch = sys.maxsize
+        return epochs, steps_per_epoch, examples, samples, batch_size, batches_per_epoch, max_steps
 
     def create_scheduler(
         self, own: Callable[..., Any], num_training_steps: int, optimizer: Any = None
     ) -> Any:
-        """For the optimizer that takes back what follows an aborted step: accelerate has wrapped it."""
+        """Make the scheduler for Everstep's optimizer, and not for accelerate's wrapper of it.
+
+        Everstep's optimizer takes back the scheduler's move after an aborted step.
+        """
         return own(num_training_steps, optimizer or self._trainer.optimizer.optimizer)
 
     def get_batch_samples(self, own: Callable[..., Any], *args: Any) -> tuple[list[Any], Any]:
-        """The batches of a step, and what its loss is divided by: the tokens of an average group."""
-        if self._max_steps() <= self._trainer.state.global_step:  # it went on from the end
+        """Return the batches of a step, and the number of tokens that its loss is divided by.
+
+        With `average_tokens_across_devices`, that number is the average over the groups.
+        """
+        if self._max_steps() <= self._trainer.state.global_step:
+            # This group has resumed or joined after the last step, so nothing is left to train.
             self._trainer.control.should_training_stop = True
             return [], None
         batches, items = own(*args)
@@ -165,12 +188,18 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return batches, items
 
     def evaluation_loop(self, own: Callable[..., Any], *args: Any, **more: Any) -> Any:
-        """Every group evaluates everything. The first one's numbers count for all, who decide by them."""
+        """Evaluate everything in every group, and return the first group's numbers in all.
+
+        The groups decide by these numbers, for example to stop early, and must decide alike.
+        """
         output = own(*args, **more)
         numbers = {
-            name: it for name, it in sorted(output.metrics.items()) if isinstance(it, (int, float))
+            name: value
+            for name, value in sorted(output.metrics.items())
+            if isinstance(value, (int, float))
         }
         if self._trainer.is_in_train and numbers:
+            # The first group gets the only batch of this evaluation, so all receive its numbers.
             shared = self.manager.evaluate(
                 [None],
                 lambda _: torch.tensor([*numbers.values()], dtype=torch.float64, device="cpu"),
@@ -180,8 +209,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return output
 
     def _save_checkpoint(self, own: Callable[..., Any], *args: Any, **more: Any) -> None:
-        """Returns when the first group has written it. If that one dies, the next one does it."""
-        trainer, state = self._trainer, self._trainer.state
+        """Return when the first group has written the checkpoint. If it dies, the next writes."""
+        trainer = self._trainer
+        state = self._trainer.state
 
         def write() -> None:
             own(*args, **more)
@@ -194,27 +224,29 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             )
         self._saved_step = state.global_step
 
-    # ---- its events
+    # ---- replacements of the callback handler's methods
 
     def on_train_begin(self, own: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
-        """Join the job: from here on a group that returns is where the others are."""
-        began = state.global_step
+        """Join the job. After `start_step`, a joiner has the state and the step of the others."""
+        step_before_join = state.global_step
         self.manager.start_step()
-        # else the others did, and count what they evaluate
-        args.eval_on_start &= state.global_step == began
-        self._trainer._globalstep_last_logged = self._trainer._initial_global_step = (
-            state.global_step
-        )
+        if state.global_step != step_before_join:
+            # The others have evaluated at their start. The groups count their evaluations, so this
+            # one must not make an extra one.
+            args.eval_on_start = False
+        self._trainer._globalstep_last_logged = state.global_step
+        self._trainer._initial_global_step = state.global_step
         self._has_opened_loggers = bool(self.manager.is_main)
         self._show_who_is_first(self._has_opened_loggers)
         return own(args, state, control)
 
     def on_optimizer_step(self, own: Callable[..., Any], *args: Any) -> Any:
-        engine_of(self.manager).skip_open_step()  # a GradScaler has skipped it
+        # The step is still open here if a GradScaler has skipped the optimizer.
+        engine_of(self.manager).skip_open_step()
         return own(*args)
 
     def on_step_end(self, own: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
-        """The trainer has counted a step, whether or not it was committed."""
+        """Correct the trainer's progress, since it counts a step even if that step aborted."""
         assert self._loader is not None
         is_committed = self.manager.current_step() == state.global_step
         state.global_step = self.manager.current_step()
@@ -225,67 +257,76 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self._show_who_is_first(self.is_first)
         control = own(args, state, control)
         control.should_epoch_stop |= self._loader.is_at_end
-        if not is_committed:  # what is done every so many steps was done after the last one
+        if not is_committed:
+            # The step's number has not changed. What is due at this number was done already.
             control.should_log = control.should_evaluate = control.should_save = False
         return control
 
     def on_log(
         self, own: Callable[..., Any], args: Any, state: Any, control: Any, logs: dict[str, Any]
     ) -> Any:
+        """Report the loss to the lighthouse, and add the job's metrics to the trainer's logs."""
         control = own(args, state, control, logs)
         if "loss" in logs:
-            found = self.manager.metrics(loss=logs["loss"])
-            del found["loss"]
+            job_metrics = self.manager.metrics(loss=logs["loss"])
+            del job_metrics["loss"]
             for callback in self._trainer.callback_handler.callbacks:
-                # W&B and the like, no terminal
+                # Only W&B, TensorBoard and the like get them. The terminal does not.
                 if type(callback).__module__.startswith("transformers.integrations"):
-                    callback.on_log(args, state, control, logs=dict(found))
+                    callback.on_log(args, state, control, logs=dict(job_metrics))
         return control
 
     def _max_steps(self) -> int:
-        """After which the training ends. Where epochs are given it is over with their samples: this is an estimate."""
+        """Return the step after which the training ends.
+
+        If the script gives epochs, this is an estimate: the training ends with their last sample.
+        """
         assert self._loader is not None
         args = self._trainer.args
         if args.max_steps > 0:
             return int(args.max_steps)
-        samples: int = (
+        samples_per_step: int = (
             self._loader.batch_size
             * args.gradient_accumulation_steps
             * max(1, self.manager.num_participants())
             * engine_of(self.manager).announced_ranks
         )
-        return self.manager.current_step() + math.ceil(
-            self._loader.left(args.num_train_epochs) / samples
-        )
+        samples_left = self._loader.left(args.num_train_epochs)
+        return self.manager.current_step() + math.ceil(samples_left / samples_per_step)
 
     def _open_loggers(self) -> None:
-        """Progress bar, TensorBoard, W&B: the trainer's own open as it begins, and only in the main process."""
+        """Open the progress bar, TensorBoard and W&B in a group that has become the first.
+
+        The trainer's own callbacks open them only in `on_train_begin`, and only in the main
+        process. So that event is sent to them again.
+        """
         self._has_opened_loggers = True
         trainer = self._trainer
-        places = trainer.args, trainer.state, trainer.control
+        event_arguments = trainer.args, trainer.state, trainer.control
         for callback in trainer.callback_handler.callbacks:
             if type(callback).on_train_begin.__module__.startswith("transformers."):
                 if hasattr(callback, "_initialized"):
                     callback._initialized = False
                 callback.on_train_begin(
-                    *places, model=trainer.model, processing_class=trainer.processing_class
+                    *event_arguments, model=trainer.model, processing_class=trainer.processing_class
                 )
 
     def _show_who_is_first(self, is_first: bool) -> None:
-        """To the trainer and its callbacks, too."""
+        """Tell accelerate, the trainer and its callbacks whether this is the main process."""
         self.note_first(is_first)
-        self._trainer.state.is_world_process_zero = self._trainer.state.is_local_process_zero = (
-            is_first
-        )
+        self._trainer.state.is_world_process_zero = is_first
+        self._trainer.state.is_local_process_zero = is_first
         if is_first and not self._has_opened_loggers:
             self._open_loggers()
 
-    # ---- what a group that returns copies, beside the model, the optimizer and the sampler
+    # ---- what a joiner takes over, besides the model, the optimizer and the sampler
 
     def _state(self) -> Mapping[str, object]:
         trainer = self._trainer
         state = {
-            name: it for name, it in vars(trainer.state).items() if name not in OWN_TO_EACH_GROUP
+            name: value
+            for name, value in vars(trainer.state).items()
+            if name not in OWN_TO_EACH_GROUP
         }
         callbacks = [callback.state()["attributes"] for callback in self._stateful_callbacks()]
         return {"state": json.dumps(state), "callbacks": json.dumps(callbacks)}
@@ -300,10 +341,11 @@ class _ReplicaGroup(Accelerated, Checkpoints):
                 setattr(callback, name, value)
 
     def _stateful_callbacks(self) -> list[Any]:
-        """Such as one that stops early: it must count the same on every group."""
-        return [it for it in self._trainer.callback_handler.callbacks if hasattr(it, "from_state")]
+        """Return the callbacks whose state all groups must share, such as early stopping."""
+        callbacks = self._trainer.callback_handler.callbacks
+        return [callback for callback in callbacks if hasattr(callback, "from_state")]
 
-    # ---- Checkpoints: the trainer says when, this says who
+    # ---- the methods of Checkpoints, which the engine calls
 
     def open(self, rank: int, ranks: int) -> None:  # noqa: ARG002
         self._is_leader = rank == 0
@@ -312,18 +354,25 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self.is_first = is_first and self._is_leader
 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
-        """The whole job was asked to leave, by a SIGTERM say: the trainer would write nothing."""
+        """Write a last checkpoint if the whole job was asked to leave, for example by SIGTERM.
+
+        The trainer itself would write nothing then.
+        """
         is_wanted = (
             self._trainer.args.save_strategy != "no"
             and self._trainer.state.global_step > self._saved_step
         )
         if state is not None and self.is_first and is_wanted and not self._is_done:
-            state()  # takes the schedule back to the last committed step
+            # Asking for the state takes the schedule back to the last committed step.
+            state()
             self._save(self._trainer.model, None)
 
 
 def _newest_checkpoint(folder: str) -> str | None:
-    """Return the newest complete one. `glob` would take a folder that it cannot read for empty."""
+    """Return the path of the newest complete checkpoint, or None if there is none.
+
+    This does not use `glob`, which would take a folder that it cannot read for an empty one.
+    """
     storage = Storage(Path(folder), retry_s=RETRY_S)
     storage.open()
     numbers = (name.removeprefix("checkpoint-") for name in storage.list())
