@@ -1,9 +1,10 @@
-"""Lightning's Trainer over replica groups that may fail, and a callback that finds its hangs.
+"""Runs Lightning's Trainer over replica groups that may fail, and finds its hangs.
 
     Trainer(strategy=EverstepStrategy(), callbacks=[FaultToleranceCallback()])
 
-The Trainer believes that it trains alone, on one device. A group that returns is to it a run that goes on from a
-checkpoint in the middle of an epoch: the others' progress is loaded into its loops.
+The Trainer believes that it trains alone, on one device. In a joiner, the progress of the other
+groups is loaded into the Trainer's loops. To the Trainer that looks like a run that resumes from a
+checkpoint in the middle of an epoch.
 """
 
 import contextlib
@@ -30,26 +31,43 @@ from everstep.train.ddp import DistributedDataParallel
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
 
-SETUP, STEP, VALIDATION, CHECKPOINT = "setup", "step", "validation", "checkpoint"
+# FaultToleranceCallback opens sections with these names.
+SETUP = "setup"
+STEP = "step"
+VALIDATION = "validation"
+CHECKPOINT = "checkpoint"
 
 
 def import_lightning(name: str = "") -> Any:
-    """A module of Lightning, which has two names: the one that the script has imported, else one that is installed."""
+    """Import Lightning's module `name`. Lightning comes as two packages with different names.
+
+    The package that the script has imported wins. Otherwise any that is installed will do.
+    """
     packages = {"lightning": "lightning.pytorch", "pytorch_lightning": "pytorch_lightning"}
-    for package in sorted(packages, key=lambda it: it not in sys.modules):
+    imported_first = sorted(packages, key=lambda package: package not in sys.modules)
+    for package in imported_first:
         if importlib.util.find_spec(package) is not None:
             return importlib.import_module(f"{packages[package]}.{name}".rstrip("."))
     raise ConfigError(
-        "everstep.integrations.lightning needs Lightning: pip install lightning, or pytorch-lightning"
+        "everstep.integrations.lightning needs Lightning: "
+        "pip install lightning, or pytorch-lightning"
     )
 
 
-class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Checkpoints):  # type: ignore[misc]  # known when imported
-    """This process is a rank of a replica group. `manager`: arguments of `es.Manager`.
+# Which package these base classes come from is known only at run time, so mypy cannot check them.
+_SingleDeviceStrategy: Any = import_lightning("strategies").SingleDeviceStrategy
+_ExperimentWriter: Any = import_lightning("loggers.csv_logs").ExperimentWriter
+_Callback: Any = import_lightning("callbacks").Callback
 
-    `seed` shuffles the training data; the same in every group. Only `fit` joins the job, once in a process. It raises
-    ConfigError for several devices in one process, several training loaders, and loaders whose order
-    Everstep does not know.
+
+class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc]  # untyped base
+    """Makes this process a rank of a replica group. Only `fit` joins the job, once per process.
+
+    `manager` holds arguments of `es.Manager`. `seed` shuffles the training data, and must be the
+    same in every group.
+
+    `fit` raises ConfigError for several devices in one process, for several training loaders, and
+    for a loader whose order Everstep does not know.
     """
 
     optimizers: list[torch.optim.Optimizer]
@@ -63,7 +81,8 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
         self._trainer: Any = None
         self._module: DistributedDataParallel | None = None
         self._loader: SharedLoader | None = None
-        self._checkpoint: dict[str, Any] = {}  # that the job goes on from
+        # The checkpoint that the job resumes from. It is dropped once the loader has its position.
+        self._checkpoint: dict[str, Any] = {}
         self._has_joined = False
         # This is rank 0 of its replica group.
         self._is_leader = True
@@ -73,7 +92,8 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
     @property
     def root_device(self) -> torch.device:
         """The device of this process, by its LOCAL_RANK, whatever number the Trainer was given."""
-        devices, place = self.parallel_devices, local_rank()
+        devices = self.parallel_devices
+        place = local_rank()
         if place < len(devices):
             return devices[place]
         if devices[0].type == "cuda" and place < torch.cuda.device_count():
@@ -82,22 +102,25 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
 
     @property
     def is_global_zero(self) -> bool:
-        """Of the groups that made the last step this is the first: it writes and logs for all."""
+        """Whether this process writes and logs for the whole job.
+
+        That is rank 0 of the first of the groups that made the last step.
+        """
         return bool(self.global_rank == 0)
 
     def _note_first(self, is_first: bool) -> None:
+        """Tell Lightning whether this process writes and logs, and hand the logs over."""
         has_changed = self._has_joined and is_first != self.is_global_zero
         if has_changed and not is_first:
+            # Write what the loggers still hold back. Lightning allows that only on global rank 0.
             for logger in self._trainer.loggers:
-                logger.save()  # what it still holds back; Lightning lets only the first one write
+                logger.save()
         self.global_rank = 0 if is_first else 1
         import_lightning("utilities").rank_zero_only.rank = self.global_rank
         if has_changed and is_first:
             for logger in self._trainer.loggers:
-                if (
-                    isinstance(logger, import_lightning("loggers").CSVLogger)
-                    and logger._experiment is None
-                ):
+                is_csv = isinstance(logger, import_lightning("loggers").CSVLogger)
+                if is_csv and logger._experiment is None:
                     logger._experiment = _SharedCsv(logger.log_dir)
             import_lightning("loggers.utilities")._log_hyperparams(self._trainer)
 
@@ -109,7 +132,9 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
 
     def setup_environment(self) -> None:
         if self.lightning_module.trainer.state.fn == "fit":
-            self._note_first(False)  # nobody knows yet who is, and each would open a log of its own
+            # Nobody knows yet which group is the first. If each took itself for the first, each
+            # would open a log of its own.
+            self._note_first(False)
         super().setup_environment()
 
     def setup(self, trainer: Any) -> None:
@@ -120,7 +145,8 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
                 )
             if getattr(trainer, "_val_check_time_interval", None) is not None:
                 raise ConfigError(
-                    "val_check_interval counts batches here: a time would come to each group elsewhere"
+                    "val_check_interval counts batches here: "
+                    "a time would come to each group elsewhere"
                 )
             self._trainer = trainer
             self._manager = make_manager(self.root_device, self._arguments)
@@ -135,7 +161,7 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
         super().setup(trainer)
 
     def _check_devices(self, manager: Manager) -> None:
-        """Several devices are right only where a launcher has started a process for each."""
+        """Raise ConfigError for several devices, unless a process was started for each."""
         count = len(self.parallel_devices)
         if (
             count > 1
@@ -163,7 +189,10 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
         ]
 
     def process_dataloader(self, dataloader: Any) -> Any:
-        """The training data is the last that the Trainer sets up before it trains: join the job."""
+        """Replace the training loader by one that the groups share, and join the job.
+
+        This is the place to join, since the loader is the last thing that the Trainer sets up.
+        """
         if self._manager is None or not self._trainer.training:
             return dataloader
         if self._loader is not None:
@@ -172,12 +201,15 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
             )
         self._loader = SharedLoader(self._manager, dataloader, seed=self._seed)
         if self._checkpoint:
-            places = self._checkpoint["loops"]["fit_loop"]["state_dict"].get("combined_loader")
+            loader_states = self._checkpoint["loops"]["fit_loop"]["state_dict"].get(
+                "combined_loader"
+            )
             epochs = self._trainer.fit_loop.epoch_progress.current.processed
-            has_position = bool(places) and is_position(places[0])
-            self._loader.go_on(places[0] if has_position else {"epoch": epochs})
+            has_position = bool(loader_states) and is_position(loader_states[0])
+            self._loader.go_on(loader_states[0] if has_position else {"epoch": epochs})
             self._checkpoint = {}
-        if callable(self._sigterm):  # Lightning's own handler ends each group after another step
+        if callable(self._sigterm):
+            # Put Everstep's handler back. Lightning's would end each group after a different step.
             signal.signal(signal.SIGTERM, self._sigterm)
         self._manager.start_step()
         self._has_joined = True
@@ -192,15 +224,17 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
         self._note_end_of_epoch()
 
     def training_step(self, *args: Any, **more: Any) -> Any:
-        """The lighthouse shows the loss, as often as the Trainer logs."""
+        """Run the module's step, and report its loss to the lighthouse when the Trainer logs."""
         assert self._manager is not None
         output = super().training_step(*args, **more)
         loss = output.get("loss") if isinstance(output, Mapping) else output
         if loss is not None and self._manager.current_step() % self._trainer.log_every_n_steps == 0:
-            found = self._manager.metrics(loss=loss)
-            del found["loss"]  # the script logs it, if it wants to
-            for logger in self._trainer.loggers if self.is_global_zero else ():
-                logger.log_metrics(found, self._manager.current_step())
+            job_metrics = self._manager.metrics(loss=loss)
+            # The loggers get the job's other metrics. The script logs the loss, if it wants to.
+            del job_metrics["loss"]
+            if self.is_global_zero:
+                for logger in self._trainer.loggers:
+                    logger.log_metrics(job_metrics, self._manager.current_step())
         return output
 
     def backward(self, *args: Any, **more: Any) -> Any:
@@ -210,64 +244,86 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
             return super().backward(*args, **more)
 
     def optimizer_step(self, *args: Any, **more: Any) -> Any:
-        """The Trainer counts a step then, whether or not it was committed."""
+        """Step, and correct the Trainer's counters, since it counts aborted steps too."""
         assert self._manager is not None
         result = super().optimizer_step(*args, **more)
-        engine_of(self._manager).skip_open_step()  # a GradScaler has skipped it
-        step, loop = self._manager.current_step(), self._trainer.fit_loop.epoch_loop
+        # The step is still open here if a GradScaler has skipped the optimizer.
+        engine_of(self._manager).skip_open_step()
+        step = self._manager.current_step()
+        loop = self._trainer.fit_loop.epoch_loop
         if self.lightning_module.automatic_optimization:
             counted = loop.automatic_optimization.optim_progress.optimizer.step
-            loop._batches_that_stepped = step - 1  # for loggers
+            # The loggers number their entries by this counter.
+            loop._batches_that_stepped = step - 1
         else:
             counted = loop.manual_optimization.optim_step_progress
-        counted.total.ready, counted.total.completed = step, step - 1
+        counted.total.ready = step
+        # The Trainer adds one to `completed` after this call.
+        counted.total.completed = step - 1
         if loop.batch_progress.current.ready % self._trainer.accumulate_grad_batches:
-            # the epoch's last step came early; if a group died in it more follow
+            # The epoch's last step came before the accumulation was complete. If a group died in
+            # it, more batches follow, and they must not add to this step's gradients.
             self.lightning_module.zero_grad()
         self._note_end_of_epoch()
         return result
 
     def _note_end_of_epoch(self) -> None:
-        """Samples end an epoch: how many batches that takes depends on who is there."""
+        """Tell the Trainer's loop how many batches are left, and whether this one is the last.
+
+        An epoch ends when its samples are used up. How many batches that takes depends on which
+        groups are there.
+        """
         assert self._loader is not None
-        trainer, loop = self._trainer, self._trainer.fit_loop
+        trainer = self._trainer
+        loop = self._trainer.fit_loop
         progress = loop.epoch_loop.batch_progress
         if _is_whole(trainer.limit_train_batches):
             loop.max_batches = progress.current.ready + self._loader.batches_left
             if _is_whole(trainer.val_check_interval):
-                trainer.val_check_batch = math.inf  # after the last one
+                # With this value, Lightning validates after the last batch of the epoch.
+                trainer.val_check_batch = math.inf
         progress.is_last_batch = (
             self._loader.is_at_end or progress.current.ready >= loop.max_batches
         )
-        loop._data_fetcher.length, loop._data_fetcher.done = None, False
+        # The fetcher must not end the epoch by the loader's length, which assumes all groups.
+        loop._data_fetcher.length = None
+        loop._data_fetcher.done = False
 
     # ---- what all groups must do alike
 
-    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002, ARG002
-        """The first group's counts."""
+    def reduce_boolean_decision(
+        self,
+        decision: bool,
+        all: bool = True,  # noqa: A002, ARG002
+    ) -> bool:
+        """Return the first group's decision in every group."""
         if not self._has_joined:
             return decision
         assert self._manager is not None
+        # The first group gets the only batch of this evaluation, so all receive its result.
         return bool(self._manager.evaluate([None], lambda _: float(decision)))
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Paths come to the others with the Trainer's progress."""
-        return (
-            self.reduce_boolean_decision(obj)
-            if isinstance(obj, bool)
-            else super().broadcast(obj, src)
-        )
+        """Return the first group's value for a bool, and this group's own for anything else.
+
+        Lightning also broadcasts paths. A joiner gets those with the Trainer's progress instead.
+        """
+        if isinstance(obj, bool):
+            return self.reduce_boolean_decision(obj)
+        return super().broadcast(obj, src)
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **more: Any) -> None:
-        """Returns when the first group has written it. If that one dies, the next one does it."""
-        manager, write = self._manager, super().save_checkpoint
+        """Return when the first group has written the checkpoint. If it dies, the next writes."""
+        manager = self._manager
+        write = super().save_checkpoint
         if manager is None or not self._has_joined:
             write(checkpoint, *args, **more)
             return
         let_first_write(manager, self._note_first, lambda: write(checkpoint, *args, **more))
-        manager.state_dict()  # the lighthouse shows its age
+        # This call notes the time of the checkpoint, so that the lighthouse can show its age.
+        manager.state_dict()
 
-    # ---- what a group that returns copies, beside the model, the optimizers and the sampler
+    # ---- what a joiner takes over, besides the model, the optimizers and the sampler
 
     def _progress(self) -> Mapping[str, object]:
         return {
@@ -280,21 +336,22 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
 
     def _load_progress(self, state: dict[str, Any]) -> None:
         trainer = self._trainer
-        if any(state["loops"]["epoch_loop.batch_progress"]["total"].values()):
+        has_begun_training = any(state["loops"]["epoch_loop.batch_progress"]["total"].values())
+        if has_begun_training:
             trainer.fit_loop.load_state_dict(state["loops"])
         for logger, version in zip(trainer.loggers, state["versions"], strict=True):
             if hasattr(logger, "_version"):
                 logger._version = version
-        for callback, folder, its_state in zip(
+        for callback, folder, callback_state in zip(
             trainer.callbacks, state["folders"], state["callbacks"], strict=True
         ):
             if folder is not None:
                 callback.dirpath = folder
-            if its_state:
-                callback.load_state_dict(its_state)
+            if callback_state:
+                callback.load_state_dict(callback_state)
         self.precision_plugin.load_state_dict(state["precision"])
 
-    # ---- Checkpoints: Lightning says when one is written
+    # ---- the methods of Checkpoints, which the engine calls
 
     def open(self, rank: int, ranks: int) -> None:  # noqa: ARG002
         self._is_leader = rank == 0
@@ -303,7 +360,10 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
         self._note_first(is_first and self._is_leader)
 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
-        """The whole job was asked to leave, by a SIGTERM say: Lightning would write nothing."""
+        """Write a last checkpoint if the whole job was asked to leave, for example by SIGTERM.
+
+        Lightning itself would write nothing then.
+        """
         callback = self._trainer.checkpoint_callback
         if (
             state is not None
@@ -311,7 +371,8 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
             and callback is not None
             and callback.save_last
         ):
-            state()  # takes the schedules back to the last committed step
+            # Asking for the state takes the schedules back to the last committed step.
+            state()
             self._trainer.save_checkpoint(
                 os.path.join(callback.dirpath, f"{callback.CHECKPOINT_NAME_LAST}.ckpt")
             )
@@ -322,7 +383,8 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
         self._error = exception
 
     def teardown(self) -> None:
-        manager, self._manager = self._manager, None
+        manager = self._manager
+        self._manager = None
         self._has_joined = False
         if manager is not None:
             manager.__exit__(None, self._error, None)
@@ -330,31 +392,33 @@ class EverstepStrategy(import_lightning("strategies").SingleDeviceStrategy, Chec
 
 
 def _is_whole(part: Any) -> bool:
-    """The whole epoch: a float; an int counts batches."""
+    """Say whether a Trainer's setting means the whole epoch. 1.0 does, but 1 means one batch."""
     return isinstance(part, float) and part == 1.0
 
 
-class _SharedCsv(import_lightning("loggers.csv_logs").ExperimentWriter):  # type: ignore[misc]  # known when imported
-    """The file of a CSVLogger, to which the first group adds lines, whichever that is."""
+class _SharedCsv(_ExperimentWriter):  # type: ignore[misc]  # untyped base
+    """Writes the file of a CSVLogger, and keeps the lines of the groups that were first before."""
 
     def _check_log_dir_exists(self) -> None:
-        """Lightning would delete what others wrote."""
+        """Do nothing. Lightning's method would delete what other groups have written."""
 
     def save(self) -> None:
+        """Append the new lines, under the columns that the file already has."""
         if self._fs.isfile(self.metrics_file_path):
             with self._fs.open(self.metrics_file_path, "r", newline="") as file:
                 self.metrics_keys = next(csv.reader(file), [])
         super().save()
 
 
-class FaultToleranceCallback(import_lightning("callbacks").Callback):  # type: ignore[misc]  # known when it is imported
-    """`Trainer(callbacks=[FaultToleranceCallback()])`. Only `fit` is watched.
+class FaultToleranceCallback(_Callback):  # type: ignore[misc]  # untyped base
+    """Finds hangs in `fit`. Write `Trainer(callbacks=[FaultToleranceCallback()])`.
 
-    Sections: `setup` until the first batch, `step` around each, `validation`, and `checkpoint` around each save. What
-    was learned about their lengths is saved with the checkpoints, and restored from them.
+    It opens these sections: `setup` until the first batch, `step` around each batch, `validation`
+    around each validation, and `checkpoint` around each save. With `calculate_timeouts`, what was
+    learned about their lengths is saved with the checkpoints, and restored from them.
 
-    `calculate_timeouts`: save what was learned with the checkpoints. Other arguments that NVIDIA's callbacks take are
-    accepted: who starts a job again after `fit` has ended is told by exit codes, not by a file.
+    The other arguments of NVIDIA's callbacks are accepted and ignored. In particular, no file marks
+    that `fit` has ended: exit codes tell a launcher whether to start the job again.
     """
 
     def __init__(
@@ -362,7 +426,9 @@ class FaultToleranceCallback(import_lightning("callbacks").Callback):  # type: i
     ) -> None:
         self._calculates = calculate_timeouts
         self._client = RankMonitorClient() if client is None else client
+        # These are the names of the sections that are open now.
         self._open: list[str] = []
+        # This is the Trainer's original `save_checkpoint`, while ours replaces it.
         self._trainer_save: Any = None
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:  # noqa: ARG002
@@ -370,7 +436,7 @@ class FaultToleranceCallback(import_lightning("callbacks").Callback):  # type: i
             return
         self._client.init_workload_monitoring()
         self._start(SETUP)
-        # There is a hook before a checkpoint is written, and none after.
+        # Lightning has a hook before a checkpoint is written, but none after. So wrap the method.
         self._trainer_save = trainer.save_checkpoint
         trainer.save_checkpoint = functools.partial(self._save, self._trainer_save)
 
@@ -391,7 +457,12 @@ class FaultToleranceCallback(import_lightning("callbacks").Callback):  # type: i
     def on_validation_end(self, *_: Any, **__: Any) -> None:
         self._end(VALIDATION)
 
-    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:  # noqa: ARG002
+    def on_exception(
+        self,
+        trainer: Any,
+        pl_module: Any,  # noqa: ARG002
+        exception: BaseException,  # noqa: ARG002
+    ) -> None:
         self._finish(trainer)
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:  # noqa: ARG002
@@ -405,7 +476,7 @@ class FaultToleranceCallback(import_lightning("callbacks").Callback):  # type: i
         if self._calculates and state_dict:
             self._client.load_state_dict(state_dict)
 
-    # ---- sections; `validate` and `test` outside of fit have none
+    # ---- sections, which exist only within `fit`
 
     def _save(self, save: Any, *args: Any, **kwargs: Any) -> Any:
         self._start(CHECKPOINT)
@@ -429,8 +500,9 @@ class FaultToleranceCallback(import_lightning("callbacks").Callback):  # type: i
             self._client.send_heartbeat()
 
     def _finish(self, trainer: Any) -> None:
-        """Once: an exception is followed by teardown."""
+        """Stop watching. This may be called twice, since `teardown` follows an exception."""
         if self._trainer_save is not None:
-            trainer.save_checkpoint, self._trainer_save = self._trainer_save, None
+            trainer.save_checkpoint = self._trainer_save
+            self._trainer_save = None
         self._open.clear()
         self._client.shutdown_workload_monitoring()
