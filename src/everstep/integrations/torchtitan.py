@@ -1,17 +1,16 @@
-"""torchtitan over replica groups that may fail, with any of its configurations:
+"""Runs torchtitan over replica groups that may fail, with any of its configurations.
 
     --module everstep.integrations.torchtitan --config llama3.llama3_8b
 
-Its trainer believes that it trains alone, on the ranks of its group. What it would get wrong then is done here: the
-average of the gradients, the group's part of the data, steps that did not commit, what a returning group copies from
-the others, and who writes and logs.
+torchtitan's trainer believes that it trains alone, on the ranks of its group. This module does what
+it would get wrong then: it averages the gradients, picks the group's part of the data, repeats
+aborted steps, names the state that a joiner takes over, and decides who writes and logs.
 """
 
 import contextlib
 import dataclasses
 import functools
 import importlib
-import math
 import types
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Literal
@@ -30,7 +29,10 @@ _torchtitan: Any = importlib.import_module("torchtitan.trainer")
 
 
 def __getattr__(name: str) -> Callable[[], Any]:
-    """`MODULE.FUNCTION`: what torchtitan finds for `--module MODULE --config FUNCTION`, over replica groups."""
+    """Return the function that torchtitan calls for `--config MODULE.FUNCTION`.
+
+    It makes the configuration of `--module MODULE --config FUNCTION`, adapted to replica groups.
+    """
     if name.startswith("_"):
         raise AttributeError(name)
     module, _, function = name.rpartition(".")
@@ -43,39 +45,50 @@ def __getattr__(name: str) -> Callable[[], Any]:
 
 
 def over_groups(config: Any) -> Any:
-    """The same `Trainer.Config`, for a process of a replica group. It has a few settings more."""
+    """Return the same `Trainer.Config` for a process of a replica group, with a few more settings.
+
+    torchtitan's `--help` shows the docstrings of those settings.
+    """
 
     @dataclasses.dataclass(kw_only=True, slots=True)
     class Config(type(config)):  # type: ignore[misc]  # known when it is called
         min_replicas: int = 1
         """With fewer replica groups no step is made; those that are there wait."""
         semi_sync_method: Literal["diloco", "local_sgd"] | None = None
-        """Each group trains alone, and all average their weights now and then. The settings below are for this."""
+        """Each group trains alone, and all average their weights now and then.
+
+        The settings below apply only with this one.
+        """
         sync_steps: int = 5
         """The whole model is averaged once in so many steps."""
         num_fragments: int = 1
-        """So many parts of the model take turns."""
+        """The model is divided into so many parts, which take turns in being averaged."""
         module_fqns_per_model_fragment: list[list[str]] = dataclasses.field(default_factory=list)
-        """In place of `num_fragments`: the modules of each part, as `tok_embeddings,layers.0 layers.1,norm,lm_head`."""
+        """This names the modules of each part, and replaces `num_fragments`.
+
+        An example with two parts is `tok_embeddings,layers.0 layers.1,norm,lm_head`.
+        """
         fragment_sync_delay: int = 0
-        """A part travels while so many steps more are made."""
+        """Training goes on for so many steps while a part is being averaged."""
         fragment_update_alpha: float = 0.0
         """How much of its own weights a group keeps when it takes over the others'."""
 
+    # torchtitan makes the class that has a Config as its attribute the `_owner` of that Config, and
+    # builds the owner. So defining this trainer is enough, although nothing here refers to it.
     types.new_class(
         "Trainer", (_ReplicaGroup, config._owner), exec_body=lambda own: own.update(Config=Config)
     )
-    # they cannot hold an average over groups that come and go
+    # A CUDA graph cannot capture an average over groups that come and go.
     config.training.disable_cuda_graphs = True
     return Config(
         **{field.name: getattr(config, field.name) for field in dataclasses.fields(config)}
     )
 
 
-class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # known when it is imported
-    """Stands before the methods of the configuration's own trainer."""
+class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # untyped base
+    """Overrides methods of the configuration's own trainer. `over_groups` combines the two."""
 
-    # of the groups that made the last step: it writes checkpoints and logs for all
+    # The first of the groups that made the last step writes checkpoints and logs for all.
     is_first = False
 
     optimizers: Any
@@ -88,26 +101,30 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             )
         backend = "nccl" if torch.cuda.is_available() else "gloo"
         self._manager = manager = Manager(min_replicas=config.min_replicas, backend=backend)
-        groups, batch = engine_of(manager).announced_groups, config.training.global_batch_size
+        groups = engine_of(manager).announced_groups
+        batch = config.training.global_batch_size
         if batch > 0 and batch % groups:
             raise ConfigError(
                 f"training.global_batch_size={batch} is no multiple of the {groups} replica groups"
             )
-        self._passes = 0  # forward and backward, in the step at hand
-        self._tokens = torch.zeros((), device="cpu")  # of an average group, in it
+        # How many forward and backward passes the current step has made.
+        self._passes = 0
+        # How many tokens the current step has in an average group.
+        self._tokens = torch.zeros((), device="cpu")
+        # The trainer gets this group's share of the global batch size. -1 means that none is set.
         super().__init__(
             dataclasses.replace(
                 config,
                 training=dataclasses.replace(
                     config.training, global_batch_size=max(-1, batch // groups)
                 ),
-                dataloader=_Instead(config.dataloader, functools.partial(_Data, manager)),
-                metrics=_Instead(config.metrics, self._build_metrics),
-                profiler=_Instead(config.profiler, self._build_profiler),
+                dataloader=_ConfigWithBuild(config.dataloader, functools.partial(_Data, manager)),
+                metrics=_ConfigWithBuild(config.metrics, self._build_metrics),
+                profiler=_ConfigWithBuild(config.profiler, self._build_profiler),
             )
         )
         self._diloco = self._train_apart(config) if config.semi_sync_method else None
-        # of its steps in one of the manager's
+        # So many of the trainer's steps make one step of the Manager.
         self._interval = self._diloco.interval if self._diloco else 1
         if not self._diloco:
             self._parts = [
@@ -116,67 +133,81 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             ]
             schedulers = self.lr_schedulers
             self.optimizers = Optimizer(manager, self.optimizers, schedulers=[schedulers])
+            # Our optimizer advances the schedules when a step commits, so the trainer must not.
             self.lr_schedulers = types.SimpleNamespace(
                 step=lambda: None, get_metrics=schedulers.get_metrics
             )
-        self._reached = self._written = 0  # its steps
+        # These are the last committed step and the last saved one, as the trainer counts steps.
+        self._committed_step = 0
+        self._saved_step = 0
         engine_of(manager).set_checkpoints(self)
-        manager.register("trainer", self)  # what it has counted
-        self._load, self._write = self.checkpointer.load, self.checkpointer.save
-        self.checkpointer.load, self.checkpointer.save = self._join, self._write_if_first
+        # A joiner takes over the trainer's counters, too.
+        manager.register("trainer", self)
+        # Keep the checkpointer's original methods, and put ours in their place.
+        self._load = self.checkpointer.load
+        self._write = self.checkpointer.save
+        self.checkpointer.load = self._join
+        self.checkpointer.save = self._write_if_first
 
     def _average(self, part: torch.nn.Module, name: str) -> DistributedDataParallel:
-        """By hooks: the trainer goes on calling the part itself. Tables of positions are the same everywhere."""
+        """Have the gradients of this part of the model averaged over the groups.
+
+        The wrapper works by hooks, so the trainer goes on calling the part itself.
+        """
+        # RoPE's tables of positions are the same in every group, so the wrapper may ignore them.
         tables = [
             f"{path}.cache"
-            for path, it in part.named_modules()
-            if type(it).__name__.endswith("RoPE")
+            for path, module in part.named_modules()
+            if type(module).__name__.endswith("RoPE")
         ]
         part._ddp_params_and_buffers_to_ignore = tables  # type: ignore[assignment]
         return DistributedDataParallel(self._manager, part, name=name, ranks="parts")
 
     def _train_apart(self, config: Any) -> DiLoCo:
-        find, named = self.model_parts[0].get_submodule, config.module_fqns_per_model_fragment
+        """Set up DiLoCo or LocalSGD, where each group trains alone between two averages."""
+        submodule = self.model_parts[0].get_submodule
+        named_fragments = [
+            torch.nn.ModuleList(map(submodule, names))
+            for names in config.module_fqns_per_model_fragment
+        ]
         diloco = DiLoCo(
             self._manager,
             torch.nn.ModuleList(self.model_parts),
             self.optimizers,
             sync_every=config.sync_steps,
             outer_optimizer=nesterov if config.semi_sync_method == "diloco" else whole_way,
-            fragments=[torch.nn.ModuleList(map(find, names)) for names in named]
-            or config.num_fragments,
+            fragments=named_fragments or config.num_fragments,
             delay=config.fragment_sync_delay,
             alpha=config.fragment_update_alpha,
         )
-        if (
-            math.gcd(config.training.steps, config.checkpoint.enable * config.checkpoint.interval)
-            % diloco.interval
-        ):
+        checkpoint_interval = config.checkpoint.interval if config.checkpoint.enable else 0
+        if config.training.steps % diloco.interval or checkpoint_interval % diloco.interval:
             raise ConfigError(
-                f"the groups average after every {diloco.interval} steps: training.steps and checkpoint.interval must "
-                "be multiples of that"
+                f"the groups average after every {diloco.interval} steps: "
+                "training.steps and checkpoint.interval must be multiples of that"
             )
         if config.checkpoint.enable:
             outer = diloco.outer_optimizer
-            importlib.import_module("torchtitan.components.checkpoint_utils").init_optim_state(
-                outer
-            )
+            checkpoint_utils = importlib.import_module("torchtitan.components.checkpoint_utils")
+            checkpoint_utils.init_optim_state(outer)
             self.checkpointer.states["outer_optimizer"] = types.SimpleNamespace(
                 state_dict=lambda: {
-                    str(place): it["momentum_buffer"]
-                    for place, it in enumerate(outer.state.values())
+                    str(place): state["momentum_buffer"]
+                    for place, state in enumerate(outer.state.values())
                 },
-                load_state_dict=lambda _: None,  # it was read into these tensors
+                # A checkpoint is read straight into those tensors, so nothing is left to load.
+                load_state_dict=lambda _: None,
             )
         self._manager.register("schedulers", self.lr_schedulers)
         self.optimizers = types.SimpleNamespace(
             step=self._step_apart, zero_grad=self.optimizers.zero_grad
         )
+        # No gradients are averaged, so use the trainer's own method in place of ours.
         self.forward_backward_step = super().forward_backward_step  # type: ignore[method-assign]
         return diloco
 
     def _build_metrics(self, config: Any, has_quantization: bool = False, **arguments: Any) -> Any:
-        """One group logs to TensorBoard and W&B."""
+        """Build the trainer's metrics, so that only the first group logs to TensorBoard and W&B."""
         quiet = dataclasses.replace(config, enable_tensorboard=False, enable_wandb=False)
         processor = quiet.build(has_quantization=has_quantization, **arguments)
         begin = functools.partial(processor._build_metric_logger, config=config, **arguments)
@@ -184,22 +215,27 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         return processor
 
     def _build_profiler(self, config: Any, **arguments: Any) -> Any:
-        return config.build(
-            leaf_folder=f"group_{engine_of(self._manager).rank_name.partition('/')[0]}", **arguments
-        )
+        """Build the trainer's profiler, with a folder of its own for each group."""
+        group = engine_of(self._manager).rank_name.partition("/")[0]
+        return config.build(leaf_folder=f"group_{group}", **arguments)
 
     # ---- training
 
     def train(self) -> None:
+        # `_join` enters the Manager on this stack, so the group leaves the job when training ends.
         with contextlib.ExitStack() as self._life:
             super().train()
 
     def _join(self, step: int = -1) -> None:
-        """Where the trainer loads a checkpoint. Only the group with which the job begins reads one."""
+        """Join the job. The trainer calls this in place of loading a checkpoint.
+
+        Only the group with which the job begins reads the newest checkpoint, through `load`.
+        """
         newest = self.newest()
         if newest is None:
             self._load(step)
         elif newest * self._interval >= self.config.training.steps:
+            # The job has finished before, so there is nothing to join.
             self.step = newest * self._interval
             return
         self._life.enter_context(self._manager)
@@ -208,29 +244,36 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         self.step = self._steps_made()
 
     def _steps_made(self) -> int:
-        return self._manager.current_step() * self._interval + (
-            self._diloco.made if self._diloco else 0
-        )
+        """Return how many steps the job has made, as the trainer counts steps."""
+        committed = self._manager.current_step() * self._interval
+        since_last_average = self._diloco.made if self._diloco else 0
+        return committed + since_last_average
 
     def _step_apart(self) -> None:
+        """Make a step of DiLoCo. The trainer calls this in place of its optimizers' `step`."""
         assert self._diloco is not None
         average = self._diloco.step()
-        if average is not None and not average.committed:  # the steps before it are made again
+        if average is not None and not average.committed:
+            # The steps since the last average are made again, so take the schedules back.
             made = self.lr_schedulers.state_dict()["last_epoch"]
             self.lr_schedulers.load_state_dict({"last_epoch": made - self._interval})
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
-        """The trainer has counted it already: it is made again until it commits."""
+        """Repeat the step until it commits, since the trainer has counted it already."""
         wanted = self.step
         while self._steps_made() < wanted:
-            self._passes, self.step = 0, self._steps_made() + 1
+            self._passes = 0
+            self.step = self._steps_made() + 1
             super().train_step(data_iterator)
         self.step = self._steps_made()
 
     def forward_backward_step(
         self, *, global_valid_tokens: torch.Tensor, **batch: Any
     ) -> torch.Tensor:
-        """Gradients are averaged after the last of a step, and each token counts alike."""
+        """Make one forward and backward pass. The gradients are averaged after a step's last.
+
+        The loss is divided by the tokens of an average group, so that each token counts alike.
+        """
         if not self._passes:
             self._tokens = global_valid_tokens.float()
             self._manager.allreduce(self._tokens).wait()
@@ -248,26 +291,27 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             engine_of(self._manager).end_batches()
         return loss
 
-    # ---- Checkpoints: the trainer says when
+    # ---- checkpoints: the trainer decides when one is written, and the first group writes it
 
-    def _find(self) -> int:
-        """The step to go on from; negative: none."""
+    def _step_to_resume_from(self) -> int:
+        """Return the trainer's step to resume from, or a negative number if there is none."""
         asked_for = self.config.checkpoint.load_step
         is_newest = asked_for < 0 and self.checkpointer.enable
         return int(self.checkpointer._find_load_step() if is_newest else asked_for)
 
     def newest(self) -> int | None:
-        step = self._find()
+        step = self._step_to_resume_from()
         return None if step < 0 else step // self._interval
 
     def load(self, step: int, own: Mapping[str, object]) -> None:  # noqa: ARG002
-        self._load(self._find())
+        self._load(self._step_to_resume_from())
 
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:  # noqa: ARG002
-        self._reached, self.is_first = step * self._interval, is_first
+        self._committed_step = step * self._interval
+        self.is_first = is_first
 
     def _write_if_first(self, step: int, last_step: bool = False) -> bool:
-        """If the trainer's settings say so."""
+        """Let the first group write a checkpoint if one is due. Return whether this one wrote."""
         if self._manager.is_running and not self.is_first:
             return False
         with (
@@ -276,24 +320,29 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             else contextlib.nullcontext()
         ):
             has_written = bool(self._write(step, last_step))
-        self._written = step if has_written else self._written
+        if has_written:
+            self._saved_step = step
         return has_written
 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
-        """The whole job was asked to leave: the trainer would write nothing."""
+        """Write a last checkpoint if the whole job was asked to leave, for example by SIGTERM.
+
+        The trainer itself would write nothing then.
+        """
         if (
             state is not None
             and self.is_first
             and self.checkpointer.enable
-            and self._written < self._reached
+            and self._saved_step < self._committed_step
         ):
+            # With this interval, a checkpoint is due at any step.
             self.checkpointer.interval = 1
-            self._write_if_first(self._reached)
+            self._write_if_first(self._committed_step)
         self.checkpointer.maybe_wait_for_saving()
 
 
-class _Instead:
-    """Of a part of the configuration: the same, but for what it builds."""
+class _ConfigWithBuild:
+    """Stands for a part of torchtitan's configuration, and replaces only its `build` method."""
 
     def __init__(self, config: Any, build: Callable[..., Any]) -> None:
         self._config = config
@@ -307,7 +356,7 @@ class _Instead:
 
 
 class _Data(ShardedLoader[int]):
-    """Batches of the trainer's own loader: each rank of each group has a part of the data."""
+    """Yields batches of the trainer's own loader. Each rank of each group has its own part."""
 
     def __init__(
         self, manager: Manager, config: Any, *, dp_world_size: int, dp_rank: int, **more: Any
@@ -323,28 +372,34 @@ class _Data(ShardedLoader[int]):
                 )
             )
 
-        engine_of(
-            manager
-        ).modules.share_batches = True  # nothing is left to share out within the group
-        self._key, self._groups = f"rank {dp_rank}", groups
+        # torchtitan has divided the data among this group's ranks, so we must not do it again.
+        engine_of(manager).modules.share_batches = True
+        self._key = f"rank {dp_rank}"
+        self._groups = groups
         super().__init__(manager, range(groups), open_part)
 
     def state_dict(self) -> dict[str, object]:
-        """The ranks of a group write one checkpoint, and their loaders are at different places."""
+        """Return this rank's position, under a key of its own.
+
+        The ranks of a group write one checkpoint, and their loaders are at different positions.
+        """
         return {self._key: super().state_dict(), "groups": self._groups}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if state["groups"] != self._groups:
             raise ConfigError(
-                f"the checkpoint's data is divided among {state['groups']} replica groups, and there are "
-                f"{self._groups}: start as many, or begin the data again with --checkpoint.exclude_from_loading "
-                "dataloader"
+                f"the checkpoint's data is divided among {state['groups']} replica groups, "
+                f"and there are {self._groups}: start as many, or begin the data again with "
+                "--checkpoint.exclude_from_loading dataloader"
             )
         super().load_state_dict(state[self._key])
 
 
 def _without_pickle(loader: Any) -> Any:
-    """torchtitan pickles the state of its loaders, and other groups are to read it."""
+    """Make the loader give and take its state as torchdata does, and return it.
+
+    torchtitan pickles that state. But other groups have to read it, and no pickle goes on a wire.
+    """
     stateful = importlib.import_module("torchdata.stateful_dataloader").StatefulDataLoader
     if isinstance(loader, stateful):
         for name in ("state_dict", "load_state_dict"):
@@ -353,7 +408,10 @@ def _without_pickle(loader: Any) -> Any:
 
 
 class _Log:
-    """Where metrics go: to that of the first group, whichever it is."""
+    """Replaces torchtitan's logger of metrics, and logs only while this group is the first.
+
+    `begin` opens the real logger. It is called when this group logs for the first time.
+    """
 
     def __init__(self, is_first: Callable[[], bool], begin: Callable[[], Any]) -> None:
         self._is_first = is_first
