@@ -2,8 +2,9 @@
 
     torchrun --rdzv-backend=everstep --rdzv-endpoint=HOST:PORT --rdzv-id=JOB --nnodes=1:4 script.py
 
-HOST:PORT is the lighthouse. torch finds this through the entry-point group `torchrun.handlers`. What it means, and how
-it differs from torch's c10d backend, is in docs/from-torchrun-and-nvidia.md.
+HOST:PORT is the lighthouse. torch finds this module through the entry-point group
+`torchrun.handlers`. docs/from-torchrun-and-nvidia.md says how the backend behaves, and how it
+differs from torch's c10d backend.
 """
 
 import datetime
@@ -54,30 +55,44 @@ from everstep.settings.worker_environment import copy_of_environment
 
 check_torch(torch)
 
+# torch's agents number their workers through the keys that begin with these prefixes.
 ROLE_INFO = "torchelastic/role_info/"
 ASSIGNED_RANKS = "torchelastic/assigned_ranks/"
-TOLD_S = 0.2
-CONNECT = datetime.timedelta(seconds=10)  # to the round's store
-STORE_TIMEOUT = datetime.timedelta(seconds=300)  # of its operations, as torch's default
-LOOK_S = 0.01
-OVER_S = 1.0  # for the news that a round is over, once its store has failed
+
+# How long a handler that has just connected waits for the news that the rendezvous is closed.
+CLOSED_NEWS_S = 0.2
+# How long a node waits for the news that a round is over, once the round's store has failed.
+ROUND_OVER_NEWS_S = 1.0
+# How long it may take to connect to the round's store.
+STORE_CONNECT_TIMEOUT = datetime.timedelta(seconds=10)
+# How long an operation of that store may take. This is torch's default.
+STORE_TIMEOUT = datetime.timedelta(seconds=300)
+# How often a node that waits for keys looks whether they are set.
+KEY_POLL_S = 0.01
 
 log = logging.getLogger("everstep.torchrun")
-_handlers = itertools.count()
+_handler_numbers = itertools.count()
 
 
 def get_handler() -> Callable[[RendezvousParameters], RendezvousHandler]:
-    """What the entry point names; torch calls it for the function that makes handlers."""
+    """Return the function that makes handlers. The entry point names this, and torch calls it."""
     return create_handler
 
 
 def create_handler(params: RendezvousParameters) -> "EverstepRendezvousHandler":
-    """Raises ConfigError for an endpoint or a `--rdzv-conf` that is wrong; connects to nothing yet."""
+    """Return a handler that has not connected yet.
+
+    Raises ConfigError if the endpoint or `--rdzv-conf` is wrong.
+    """
     return EverstepRendezvousHandler(params, copy_of_environment())
 
 
 class EverstepRendezvousHandler(RendezvousHandler):
-    """One agent's. Connects at the first call that needs it; raises torch's exceptions where torch's handlers do."""
+    """Takes one of torch's agents through the rendezvous rounds at the lighthouse.
+
+    It connects at the first call that needs the lighthouse. It raises torch's exceptions where
+    torch's own handlers do.
+    """
 
     def __init__(self, params: RendezvousParameters, environ: Mapping[str, str]) -> None:
         check_job_id("--rdzv-id", params.run_id)
@@ -91,22 +106,26 @@ class EverstepRendezvousHandler(RendezvousHandler):
             tls_ca=path_of(tls_ca) if tls_ca else None,
             named_by="--rdzv-endpoint",
         )
+        host = params.local_addr or socket.gethostname()
         self.spec = self.conf.spec(
-            node_id=f"{params.local_addr or socket.gethostname()}_{os.getpid()}_{next(_handlers)}",
+            node_id=f"{host}_{os.getpid()}_{next(_handler_numbers)}",
             nonce=secrets.token_hex(8),
             nodes=(params.min_nodes, params.max_nodes),
             number=scheduled(environ),
         )
-        # torch's own switch
+        # The workers use the agents' store too, unless torch's own variable switches that off.
         self._shares_store = environ.get("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "0") != "1"
         self._local_addr = params.local_addr and addresses.HOST.of(
             params.local_addr, "--local-addr"
         )
         self._client = NodeClient(self.target, self.conf.group, self.spec)
         self._is_started = False
-        self._closed: bool | None = None  # what `shutdown` has returned
-        self._was_spare = False  # until the job was over
-        self._server: TCPStore | None = None  # that this agent hosts for the workers of its round
+        # This is what `shutdown` has returned, or None before its first call.
+        self._closed: bool | None = None
+        # The job ended while this node waited as a spare.
+        self._was_spare = False
+        # This is the round's store, if this agent hosts it.
+        self._server: TCPStore | None = None
 
     def get_backend(self) -> str:
         return "everstep"
@@ -121,7 +140,8 @@ class EverstepRendezvousHandler(RendezvousHandler):
     def next_rendezvous(self) -> RendezvousInfo:
         """Leave the round this node is in, if any, and wait for the next. Blocks."""
         self._start()
-        self._server = None  # of the round before: its workers have been stopped
+        # Drop the store of the previous round. Its workers have been stopped.
+        self._server = None
         try:
             info = self._client.next_round(self._open_store)
             store = AgentStore(self._client, info)
@@ -129,8 +149,9 @@ class EverstepRendezvousHandler(RendezvousHandler):
             self._was_spare = isinstance(error, RendezvousEnded) and error.was_spare
             raise _as_torch(error) from error
         except DistError:
-            if self._client.wait_changed(lambda client: not client.is_in(info), OVER_S):
-                return self.next_rendezvous()  # its host has died since
+            if self._client.wait_changed(lambda client: not client.is_in(info), ROUND_OVER_NEWS_S):
+                # The store's host has died since the round began, so wait for the next round.
+                return self.next_rendezvous()
             raise
         log.info(
             "round %s: node %s is %d of %d", info.round, self.spec.node_id, info.rank, info.size
@@ -147,7 +168,10 @@ class EverstepRendezvousHandler(RendezvousHandler):
         return self._client.closed is not None
 
     def set_closed(self) -> None:
-        """Raises RendezvousConnectionError when the lighthouse does not confirm it within `close_timeout`."""
+        """Close the rendezvous for all nodes.
+
+        Raises RendezvousConnectionError unless the lighthouse confirms it within `close_timeout`.
+        """
         is_there = self._connect()
         if not is_there or not self._client.close("set_closed", self.conf.close_timeout):
             raise RendezvousConnectionError(
@@ -155,9 +179,10 @@ class EverstepRendezvousHandler(RendezvousHandler):
             )
 
     def num_nodes_waiting(self) -> int:
-        """Nodes for which there is room; at least 1 when the round is over and this node has to come to the next.
+        """Return how many nodes wait and would fit in. Above 0, torch's agent joins a new round.
 
-        0 without the lighthouse: training needs it for changes only.
+        So the result is at least 1 when this node's round is over. It is 0 while the lighthouse
+        cannot be reached, since training needs the lighthouse only when the nodes change.
         """
         self._connect()
         try:
@@ -168,11 +193,12 @@ class EverstepRendezvousHandler(RendezvousHandler):
             raise _as_torch(error) from error
 
     def shutdown(self) -> bool:
-        """Close the rendezvous for all and leave it; whether the others could be told."""
+        """Close the rendezvous for all and leave it. Return whether the others could be told."""
         closed = self._shut_down()
         if self._was_spare and isinstance(sys.exc_info()[1], AttributeError):
-            # torch's agent takes RendezvousGracefulExitError for a good end, and its launcher then asks the result
-            # that there is none of whether it has failed (torch 2.13, launcher/api.py). This is its `finally`.
+            # torch's agent takes RendezvousGracefulExitError for a good end, and returns None. Its
+            # launcher then asks that None whether it has failed, which raises AttributeError (torch
+            # 2.13, launcher/api.py). The launcher calls us from its `finally`, so end well instead.
             log.info("this node was a spare, and the job is over")
             raise SystemExit(0)
         return closed
@@ -192,31 +218,39 @@ class EverstepRendezvousHandler(RendezvousHandler):
         return self._closed
 
     def _connect(self) -> bool:
-        """For a handler that has not joined: whether the lighthouse can be reached, after a while if it must be."""
+        """Return whether the lighthouse can be reached.
+
+        A handler that has not connected yet does so now, and waits up to `close_timeout` for it.
+        """
         if not self._is_started:
             self._start()
             self._client.wait_changed(lambda client: client.is_open, self.conf.close_timeout)
-            # it says so after its welcome
-            self._client.wait_changed(lambda client: client.closed is not None, TOLD_S)
+            # If the rendezvous is closed, the lighthouse says so right after its welcome.
+            self._client.wait_changed(lambda client: client.closed is not None, CLOSED_NEWS_S)
         return self._client.is_open
 
     def _start(self) -> None:
         if not self._is_started:
             self._client.start()
-            # Who drops it without `shutdown` leaves the rendezvous all the same. Not at exit: its link closes then.
-            weakref.finalize(self, self._client.shutdown, "its handler is gone").atexit = False
+            # A handler that is dropped without `shutdown` leaves the rendezvous all the same.
+            finalizer = weakref.finalize(self, self._client.shutdown, "its handler is gone")
+            # That is not needed when the process exits, since its link closes then.
+            finalizer.atexit = False
             self._is_started = True
 
     def _open_store(self) -> str:
-        """This agent is rank 0: it hosts the round's store."""
+        """Host the round's store, and return its address. The agent with rank 0 does this."""
         host = self._local_addr or self._client.link_address
         if not self._local_addr and (not host or is_loopback(host)):
-            host = socket.getfqdn()  # the lighthouse is on this very host, or behind a tunnel
+            # The lighthouse is on this very host or behind a tunnel, so the link's address is of
+            # no use to other nodes.
+            host = socket.getfqdn()
         self._server = TCPStore(host, 0, is_master=True, wait_for_workers=False, multi_tenant=True)
         return joined((host, self._server.port))
 
 
 def _as_torch(error: EverstepError) -> Exception:
+    """Return the exception that torch's agent expects in place of this one of Everstep's."""
     match error:
         case RendezvousEnded(was_spare=True):
             return RendezvousGracefulExitError(
@@ -234,16 +268,19 @@ def _as_torch(error: EverstepError) -> Exception:
 
 
 class AgentStore(TCPStore):
-    """A round's store, for torch's agents: rank 0's hosts it, and the workers may use it as well.
+    """A connection of torch's agent to the round's store, which the workers may use as well.
 
-    The agent distributes the workers' ranks through it, and ends with whatever an operation raises there. A round that
-    is dissolved in that instant is answered for from what this node knows: the workers are started, and the agent's
-    next look at `num_nodes_waiting` takes them to the next round.
+    The agent with rank 0 hosts the store. The agents number their workers through it, and an agent
+    ends if an operation raises meanwhile. So if the round is dissolved just then, this class makes
+    up the answers. The agent starts its workers, and its next call of `num_nodes_waiting` takes
+    them to the next round.
     """
 
     def __init__(self, client: NodeClient, info: RoundInfo) -> None:
         host, port = host_and_port(info.store)
-        super().__init__(host, port, is_master=False, wait_for_workers=False, timeout=CONNECT)
+        super().__init__(
+            host, port, is_master=False, wait_for_workers=False, timeout=STORE_CONNECT_TIMEOUT
+        )
         self.set_timeout(STORE_TIMEOUT)
         self._client = client
         self._info = info
@@ -252,19 +289,22 @@ class AgentStore(TCPStore):
         self._do(super().set, key, value, about=(key,))
 
     def multi_set(self, keys: Sequence[str], values: Sequence[str | bytes]) -> None:
-        self._do(super().multi_set, keys, values, about=keys)  # type: ignore[misc]  # torch's stubs lack it
+        multi_set = super().multi_set  # type: ignore[misc]  # torch's stubs lack it
+        self._do(multi_set, keys, values, about=keys)
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
-        alike = [
+        # In a round that is over, pretend that every node has one worker.
+        made_up = [
             json.dumps({"role": "", "rank": rank, "local_world_size": 1}).encode()
             for rank, _ in enumerate(keys)
         ]
         found: list[bytes] = self._do(
-            super().multi_get, keys, about=keys, waits=True, instead=alike
+            super().multi_get, keys, about=keys, waits=True, instead=made_up
         )
         return found
 
     def get(self, key: str) -> bytes:
+        # In a round that is over, pretend that this node has rank 0 of 1, overall and in its role.
         found: bytes = self._do(super().get, key, about=(key,), waits=True, instead=b"[0, 1, 0, 1]")
         return found
 
@@ -276,14 +316,18 @@ class AgentStore(TCPStore):
         waits: bool = False,
         instead: Any = None,
     ) -> Any:
-        """`instead`: what the agent is told of a round that is over. Any numbers will do: its workers end at once."""
+        """Run an operation on the keys `about`. With `waits`, first wait until they are set.
+
+        Return `instead` if the round ends while the workers are being numbered. Any numbers will do
+        then, since these workers are ended at once.
+        """
         try:
             if waits:
                 self._wait_for(about)
             return operation(*arguments)
         except DistError:
             is_numbering = all(key.startswith((ROLE_INFO, ASSIGNED_RANKS)) for key in about)
-            if not is_numbering or not self._client.wait_changed(self._is_over, OVER_S):
+            if not is_numbering or not self._client.wait_changed(self._is_over, ROUND_OVER_NEWS_S):
                 raise
             log.info(
                 "round %s ended while its workers were numbered; they will start again",
@@ -292,14 +336,14 @@ class AgentStore(TCPStore):
             return instead
 
     def _wait_for(self, keys: Sequence[str]) -> None:
-        """torch's own wait does not end with the round."""
+        """Wait until the keys are set. Unlike torch's own wait, this ends with the round."""
         deadline = time.monotonic() + self.timeout.total_seconds()  # type: ignore[attr-defined]
         while not self._client.wait_changed(self._is_over, 0.0):
             if self.check(list(keys)):
                 return
             if time.monotonic() >= deadline:
                 raise DistStoreError(f"timeout: nobody has set {', '.join(keys[:4])}")
-            self._client.wait_changed(self._is_over, LOOK_S)
+            self._client.wait_changed(self._is_over, KEY_POLL_S)
         raise DistStoreError("the round is over")
 
     def _is_over(self, client: NodeClient) -> bool:
