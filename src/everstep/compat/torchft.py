@@ -1,7 +1,8 @@
-"""torchft's names (of version 0.2.0): a script that was written for it says `everstep.compat.torchft` for `torchft`.
+"""Offers the names of torchft 0.2.0. A script imports `everstep.compat.torchft` for `torchft`.
 
-They are Everstep's own classes with torchft's arguments. Timeouts, stores and ports are accepted and not needed. What
-would change the training, and is missing here, raises ConfigError.
+The classes are Everstep's own, with torchft's arguments. Timeouts, stores and ports are accepted
+and ignored. An argument that would change the training, and that Everstep lacks, raises
+ConfigError.
 """
 
 import enum
@@ -23,17 +24,19 @@ from everstep.train.manager import AllReduce, engine_of
 from everstep.train.members_group import MembersGroup
 from everstep.train.optimizer import Optimizer as Optimizer
 
+# Each class accepts and ignores these arguments of torchft's.
 NOT_NEEDED = {
     "Manager": frozenset(
         {
-            *(
-                "use_async_quorum",
-                "timeout",
-                "quorum_timeout",
-                "quorum_retries",
-                "heartbeat_interval",
-            ),
-            *("store_addr", "store_port", "port", "hostname"),
+            "use_async_quorum",
+            "timeout",
+            "quorum_timeout",
+            "quorum_retries",
+            "heartbeat_interval",
+            "store_addr",
+            "store_port",
+            "port",
+            "hostname",
         }
     ),
     "DiLoCo": frozenset({"backup_device", "pin_memory", "use_bucketization", "bucket_cap_mb"}),
@@ -41,13 +44,17 @@ NOT_NEEDED = {
 
 
 def _asks_for(setting: str) -> Callable[..., str]:
-    """Replaces a torchft class whose objects Everstep makes by itself: it only records which one is wanted."""
+    """Return a stand-in for a class of torchft's whose objects Everstep makes by itself.
+
+    Calling the stand-in returns only `setting`, which tells the Manager what to make.
+    """
     return lambda *_, **__: setting
 
 
 ProcessGroupGloo = ProcessGroupBabyGloo = _asks_for("gloo")
 ProcessGroupNCCL = ProcessGroupBabyNCCL = _asks_for("nccl")
-HTTPTransport, PGTransport = _asks_for("http"), _asks_for("process_group")
+HTTPTransport = _asks_for("http")
+PGTransport = _asks_for("process_group")
 OptimizerWrapper = Optimizer
 PureDistributedDataParallel = DistributedDataParallel
 
@@ -58,7 +65,7 @@ class WorldSizeMode(enum.Enum):
 
 
 class Manager(everstep.train.manager.Manager):
-    """An `everstep.Manager` that joins the job when it is made, and leaves it when the script ends."""
+    """An `everstep.Manager` that joins the job when it is made, and leaves as the script ends."""
 
     def __init__(
         self,
@@ -80,7 +87,8 @@ class Manager(everstep.train.manager.Manager):
         _check_options("Manager", not_needed)
         if world_size_mode is not WorldSizeMode.DYNAMIC:
             raise ConfigError(
-                "Everstep trains with all groups that are there. For steps that always have as many samples use "
+                "Everstep trains with all groups that are there. "
+                "For steps that always have as many samples use "
                 "everstep.DistributedSampler(global_batch_size=...)"
             )
         super().__init__(
@@ -120,7 +128,7 @@ class Manager(everstep.train.manager.Manager):
         *,
         op: str = "",
     ) -> AllReduce:
-        """`op` is for Everstep's own calls."""
+        """Reduce `tensor` over the groups. Scripts pass `reduce_op`, and Everstep passes `op`."""
         _refuse_quantization(should_quantize)
         return super().allreduce(tensor, op or reduce_op.name.lower())
 
@@ -134,9 +142,8 @@ class Manager(everstep.train.manager.Manager):
 class DistributedSampler(torch_data.DistributedSampler[Any]):
     """Gives each replica group a fixed share of the dataset, as torchft does.
 
-    The share of a missing group is skipped.
-
-    `everstep.DistributedSampler` gives it to the others.
+    The share of a missing group is skipped. `everstep.DistributedSampler` would give it to the
+    other groups.
     """
 
     def __init__(
@@ -156,7 +163,7 @@ class DistributedSampler(torch_data.DistributedSampler[Any]):
 
 
 class ManagedProcessGroup(MembersGroup):
-    """The manager's process group. It has a name already."""
+    """The Manager's process group. It has a name already, so `register` does nothing."""
 
     def __init__(self, manager: everstep.train.manager.Manager) -> None:
         super().__init__(engine_of(manager, "ManagedProcessGroup"))
@@ -166,7 +173,10 @@ class ManagedProcessGroup(MembersGroup):
 
 
 class _CountsSteps(everstep.train.diloco.DiLoCo):
-    """Within its `with` block, each step of the script's own optimizer counts."""
+    """A DiLoCo that the script does not step by itself, as in torchft.
+
+    Within its `with` block, hooks on the script's own optimizer tell it of each step.
+    """
 
     def __enter__(self) -> Any:
         self._engine.start_step()
@@ -185,7 +195,7 @@ class _CountsSteps(everstep.train.diloco.DiLoCo):
 
 
 class LocalSGD(_CountsSteps, everstep.train.diloco.LocalSGD):
-    """`with LocalSGD(manager, model, optimizer, sync_every=100):` around the loop."""
+    """Write `with LocalSGD(manager, model, optimizer, sync_every=100):` around the loop."""
 
     def __init__(
         self,
@@ -198,6 +208,8 @@ class LocalSGD(_CountsSteps, everstep.train.diloco.LocalSGD):
 
 
 class DiLoCo(_CountsSteps):
+    """Write `with DiLoCo(manager, fragments, inner, outer, sync_every=100):` around the loop."""
+
     def __init__(
         self,
         manager: Manager,
@@ -216,26 +228,27 @@ class DiLoCo(_CountsSteps):
         outer = outer_optimizer if isinstance(outer_optimizer, list) else [outer_optimizer]
         if any(it.defaults != outer[0].defaults or len(it.param_groups) > 1 for it in outer):
             raise ConfigError(
-                "Everstep's DiLoCo has one outer optimizer, with the same settings for all parameters"
+                "Everstep's DiLoCo has one outer optimizer, "
+                "with the same settings for all parameters"
             )
+        is_whole = len(model_fragments) == 1
+        model = model_fragments[0] if is_whole else torch.nn.ModuleList(model_fragments)
         super().__init__(
             manager,
-            model_fragments[0]
-            if len(model_fragments) == 1
-            else torch.nn.ModuleList(model_fragments),
+            model,
             inner_optimizer,
             sync_every=sync_every,
-            outer_optimizer=functools.partial(_over, outer[0]),
+            outer_optimizer=functools.partial(_with_parameters, outer[0]),
             fragments=model_fragments,
             delay=fragment_sync_delay,
             alpha=fragment_update_alpha,
         )
 
 
-def _over(
+def _with_parameters(
     optimizer: torch.optim.Optimizer, parameters: list[torch.nn.Parameter]
 ) -> torch.optim.Optimizer:
-    """The same kind of optimizer, for the weights that the groups agreed on."""
+    """Point the script's outer optimizer at the weights that the groups agreed on."""
     optimizer.param_groups[0]["params"] = parameters
     return optimizer
 
@@ -246,6 +259,7 @@ def _refuse_quantization(is_wanted: bool) -> None:
 
 
 def _check_options(name: str, options: Mapping[str, object]) -> None:
+    """Raise ConfigError for any option that the class `name` cannot ignore."""
     missing = [option for option in options if option not in NOT_NEEDED[name]]
     if missing:
         raise ConfigError(f"Everstep's {name} has nothing like {', '.join(missing)}: leave it out")
@@ -259,26 +273,22 @@ def __getattr__(name: str) -> Any:
     )
 
 
-# torchft has modules for these names, and scripts import from them.
+# Scripts also import from torchft's submodules. This one module answers to all of their names.
 _this = sys.modules[__name__]
 _MODULES = (
-    *(
-        "collectives",
-        "coordination",
-        "data",
-        "ddp",
-        "futures",
-        "local_sgd",
-        "manager",
-        "optim",
-        "parameter_server",
-    ),
-    *(
-        "process_group",
-        "checkpointing",
-        "checkpointing.http_transport",
-        "checkpointing.pg_transport",
-    ),
+    "collectives",
+    "coordination",
+    "data",
+    "ddp",
+    "futures",
+    "local_sgd",
+    "manager",
+    "optim",
+    "parameter_server",
+    "process_group",
+    "checkpointing",
+    "checkpointing.http_transport",
+    "checkpointing.pg_transport",
 )
 for _module in _MODULES:
     sys.modules[f"{__name__}.{_module}"] = _this

@@ -1,6 +1,7 @@
-"""The names of `nvidia_resiliency_ext.inprocess`: change a script's import, and its `Wrapper` is an `es.restartable`.
+"""Offers the names of `nvidia_resiliency_ext.inprocess`, so that a script changes only its import.
 
-docs/from-torchrun-and-nvidia.md says what becomes of each argument. A hook is any callable that takes the `State`.
+Its `Wrapper` then is an `es.restartable`. A hook is any callable that takes the `State`.
+docs/from-torchrun-and-nvidia.md says what becomes of each argument.
 """
 
 import contextlib
@@ -22,7 +23,7 @@ from everstep.monitor.beats import heartbeat
 __all__ = ["CallWrapper", "Compose", "FrozenState", "Mode", "State", "Wrapper"]
 
 _log = logging.getLogger("everstep.restartable")
-# About how theirs works inside; here nothing corresponds to them.
+# These arguments tune the inner workings of NVIDIA's Wrapper. Ours accepts and ignores them.
 _NEEDLESS = frozenset(
     {
         "store_factory",
@@ -30,20 +31,26 @@ _NEEDLESS = frozenset(
         "monitor_thread_interval",
         "monitor_process_interval",
         "heartbeat_interval",
+        "progress_watchdog_interval",
+        "heartbeat_timeout",
+        "completion_timeout",
+        "last_call_wait",
+        "termination_grace_time",
+        "monitor_process_logfile",
     }
-    | {"progress_watchdog_interval", "heartbeat_timeout", "completion_timeout", "last_call_wait"}
-    | {"termination_grace_time", "monitor_process_logfile"}
 )
 
 
 class Mode(enum.Enum):
+    """Says whether a rank runs the function (ACTIVE), or waits as a spare (INACTIVE)."""
+
     ACTIVE = enum.auto()
     INACTIVE = enum.auto()
 
 
 @dataclasses.dataclass(frozen=True)
 class State:
-    """What hooks get."""
+    """Describes this rank in the current attempt. Every hook gets it as its argument."""
 
     rank: int
     world_size: int
@@ -65,7 +72,11 @@ FrozenState = State
 
 
 class CallWrapper:
-    """The function gets it as the argument that is annotated with this class, or with `Optional[CallWrapper]`."""
+    """Gives the wrapped function access to its current attempt.
+
+    It is passed for each argument that is annotated with this class, or with
+    `Optional[CallWrapper]`.
+    """
 
     def __init__(self, attempt: Attempt) -> None:
         self.iteration = attempt.number
@@ -79,7 +90,7 @@ class CallWrapper:
 
 
 class Compose:
-    """Calls the last one first, as theirs does."""
+    """Chains several hooks into one. It calls the last one first, as NVIDIA's does."""
 
     def __init__(self, *instances: Callable[[Any], Any]) -> None:
         self._instances = instances
@@ -91,8 +102,12 @@ class Compose:
 
 
 class Wrapper:
-    """`soft_timeout`: how long a rank may make no progress; what `hard_timeout` is above that: how long it may take to
-    end. Raises TypeError for an argument that theirs does not have either."""
+    """Decorates a function, so that it is called again within its process after a failure.
+
+    A rank may make no progress for `soft_timeout`. After that it has `hard_timeout - soft_timeout`
+    to end the function. Raises TypeError for an argument that NVIDIA's Wrapper does not have
+    either.
+    """
 
     def __init__(
         self,
@@ -133,7 +148,9 @@ class Wrapper:
         if not self._is_enabled:
             return function
         hints = typing.get_type_hints(function).items()
+        # The function expects a CallWrapper in the arguments with these names.
         names = [name for name, kind in hints if CallWrapper in (kind, *typing.get_args(kind))]
+        # This holds the latest attempt for the `terminate` hook. It is empty before the first.
         latest: list[Attempt] = []
 
         @functools.wraps(function)
@@ -155,25 +172,29 @@ class Wrapper:
 
 
 def _hook(function: Callable[[State], Any] | None) -> Callable[[Attempt], object]:
+    """Turn a hook that takes NVIDIA's State into one that takes our Attempt."""
+
     def call(attempt: Attempt) -> None:
         if function is not None:
             mode = Mode.INACTIVE if attempt.rank == SPARE else Mode.ACTIVE
-            function(
-                State(
-                    attempt.rank,
-                    attempt.world_size,
-                    attempt.first_rank,
-                    attempt.number,
-                    mode,
-                    attempt.error,
-                )
+            state = State(
+                rank=attempt.rank,
+                world_size=attempt.world_size,
+                initial_rank=attempt.first_rank,
+                iteration=attempt.number,
+                mode=mode,
+                fn_exception=attempt.error,
             )
+            function(state)
 
     return call
 
 
 class _Hook:
-    """Also what their hooks are that have nothing to do here: it is done for every attempt."""
+    """A hook that accepts any arguments and does nothing.
+
+    It also stands for those of NVIDIA's hooks whose work Everstep does in every attempt anyway.
+    """
 
     def __init__(self, *_: object, **__: object) -> None:
         pass
@@ -183,6 +204,8 @@ class _Hook:
 
 
 class _RetryController(_Hook):
+    """Ends the restarts after too many attempts, or when too few ranks are left."""
+
     def __init__(self, max_iterations: int | None = None, min_world_size: int = 1) -> None:
         self._max_iterations = max_iterations
         self._min_world_size = min_world_size
@@ -200,19 +223,25 @@ class _RetryController(_Hook):
 
 
 class _FaultCounter(_Hook):
+    """Ends this rank's restarts when the function has raised too often on it."""
+
     def __init__(self, max_rank_faults: int | None = None) -> None:
         self._faults_max = max_rank_faults
         self._faults = 0
 
     def __call__(self, state: State) -> State:
-        self._faults += state.fn_exception is not None
+        if state.fn_exception is not None:
+            self._faults += 1
         if self._faults_max is not None and self._faults > self._faults_max:
             raise NotRestarted(f"FaultCounter: this rank has failed {self._faults} times")
         return state
 
 
 class _ThreadedFinalize(_Hook):
-    """On the main thread. Whatever its `timeout`: hooks that take too long end the process."""
+    """Calls `fn` on the main thread, despite the name.
+
+    `timeout` is ignored, since any hook that takes too long ends the process.
+    """
 
     def __init__(
         self,
@@ -229,16 +258,18 @@ class _ThreadedFinalize(_Hook):
 
 
 def _first(count: Callable[[int], int]) -> Callable[[Sequence[int]], Sequence[int]]:
+    """Return a rank assignment that keeps the first `count(n)` of n ranks active."""
     return lambda ranks: ranks[: count(len(ranks))]
 
 
 class _Hooks(SimpleNamespace):
-    """Their hooks of one kind. One that is not listed has nothing to do here."""
+    """Stands for one of NVIDIA's modules of hooks. Any hook that it does not list does nothing."""
 
     def __getattr__(self, name: str) -> type[_Hook]:
         return _Hook
 
 
+# Scripts use these names as modules, as in `inprocess.initialize.RetryController(...)`.
 initialize = _Hooks(RetryController=_RetryController)
 finalize = _Hooks(ThreadedFinalize=_ThreadedFinalize)
 health_check = _Hooks(FaultCounter=_FaultCounter)
