@@ -1,7 +1,7 @@
-"""Everstep: a PyTorch training job that keeps stepping while machines, processes and networks under it fail.
+"""Everstep keeps a PyTorch training job stepping while machines, processes and networks fail.
 
-Names are loaded when they are used, so that `import everstep` costs what the lighthouse and the command line need, and
-torch only where training happens.
+Each public name is imported when it is first used. So the lighthouse and the command line start
+quickly, and torch is imported only where training happens.
 """
 
 import gc
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from everstep.compat.moved_modules import MOVED, MovedModules
 
+# Modules that have moved since a release can still be imported under their old paths.
 sys.meta_path.append(MovedModules())
 
 __version__ = "0.3.0.dev0"
@@ -48,11 +49,13 @@ if TYPE_CHECKING:
     from everstep.train.sampler import DistributedSampler as DistributedSampler
     from everstep.train.sharded_loader import ShardedLoader as ShardedLoader
 
+# This table gives each module's public names, separated by spaces. The imports above repeat it for
+# type checkers and editors.
 _NAMES = {
     "core.status.events": "EventKind JobEvent",
     "errors": (
-        "ConfigError EverstepError GroupDrained GroupFailed LighthouseRefused LighthouseUnreachable NotRestarted "
-        "ReplicasDiffer"
+        "ConfigError EverstepError GroupDrained GroupFailed LighthouseRefused "
+        "LighthouseUnreachable NotRestarted ReplicasDiffer"
     ),
     "inprocess.restartable": "Attempt restartable",
     "lighthouse.app": "Lighthouse",
@@ -71,6 +74,7 @@ _NAMES = {
     "train.sharded_loader": "ShardedLoader",
     "engine.stepper": "StepResult",
 }
+# This maps each public name to the module that defines it.
 _HOMES = {name: f"everstep.{home}" for home, names in _NAMES.items() for name in names.split()}
 
 __all__ = ["__version__", *_HOMES]
@@ -83,12 +87,16 @@ def __getattr__(name: str) -> object:
     if home is None:
         raise AttributeError(f"module 'everstep' has no attribute {name!r}")
     value = getattr(_load(home), name)
-    globals()[name] = value  # `es.heartbeat` is called often
+    # Later uses find the name without this function. Scripts call `es.heartbeat` often.
+    globals()[name] = value
     return value
 
 
 def _load(home: str) -> ModuleType:
-    """Import it without collections of garbage: modules make none, and each collection looks through all of torch's."""
+    """Import the module `home` while the garbage collector is off.
+
+    Imports make no garbage, and each collection would look through all of torch's objects.
+    """
     was_enabled = gc.isenabled()
     gc.disable()
     try:

@@ -1,8 +1,11 @@
-"""`everstep demo`: three replica groups train a small GPT, one is killed and comes back. An ordinary job:
+"""The script of `everstep demo`: three replica groups train a GPT, one is killed and comes back.
+
+It runs as an ordinary job:
 
     everstep run --replica-groups 3 --max-restarts 1 -m everstep.demo FILE [--json] [--seed N]
 
-In FILE stands when the group was killed, for as long as the others need to know it.
+The group that is killed writes the time into FILE, so that all can measure from that moment. It
+deletes the file when it is back.
 """
 
 import argparse
@@ -32,15 +35,18 @@ BATCH_SIZE = 8
 LEARNING_RATE = 2e-3
 CONTEXT = 64
 TEXT_BYTES = 2 << 20
-STEPS_BEFORE_KILL = 120  # by then an interpreter that has imported torch stands by
+# After so many steps, an interpreter that has imported torch stands by for the restart.
+STEPS_BEFORE_KILL = 120
+# The demo goes on for so many steps after the killed group is back.
 STEPS_TOGETHER = 40
+# The loss is printed once in so many steps.
 STEPS_A_LINE = 20
 EPOCHS_MAX = 1_000_000
 STARTED_AT = time.monotonic()
 
 
 class GPT(nn.Module):
-    """Bytes in (batch, length), logits out (batch, length, 256)."""
+    """A small GPT. It maps bytes of shape (batch, length) to logits (batch, length, 256)."""
 
     def __init__(self, context: int = CONTEXT, layers: int = 2, width: int = 96) -> None:
         super().__init__()
@@ -63,7 +69,10 @@ class GPT(nn.Module):
 
 
 class Windows(Dataset[tuple[torch.Tensor, torch.Tensor]]):
-    """Every window of `length` bytes of the standard library's sources, and the same shifted by one."""
+    """The standard library's sources, cut into windows of `length` bytes.
+
+    A sample is a window and its targets, which are the same window shifted by one byte.
+    """
 
     def __init__(self, length: int = CONTEXT) -> None:
         files = sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py"))
@@ -81,15 +90,15 @@ class Windows(Dataset[tuple[torch.Tensor, torch.Tensor]]):
 
 
 def digest_of(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> int:
-    """Over every bit of the parameters and the optimizer's state."""
+    """Return a hash of every bit of the parameters and of the optimizer's state."""
     digest = xxhash.xxh3_64()
-    states = optimizer.state_dict()["state"].values()
-    for tensor in [
-        *model.state_dict().values(),
-        *(value for state in states for value in state.values()),
-    ]:
-        # torch works without numpy, and so do we
+    tensors = list(model.state_dict().values())
+    for state in optimizer.state_dict()["state"].values():
+        tensors.extend(state.values())
+    for tensor in tensors:
+        # This avoids `.numpy()`, since neither torch nor Everstep requires numpy.
         digest.update(bytes(tensor.reshape(-1).view(torch.uint8).tolist()))
+    # Drop one bit, so that the hash and its negative fit into a tensor of int64.
     return digest.intdigest() >> 1
 
 
@@ -122,7 +131,7 @@ class Training:
 
 
 class Story:
-    """What a group tells of the kill: `participants` are those of its last step."""
+    """Kills group 2 when its time has come, and prints what this group sees of that."""
 
     def __init__(self, group: str, killed_at: Path, seed: int | None, stream: TextIO) -> None:
         self.group = group
@@ -130,16 +139,22 @@ class Story:
         self._killed_at = killed_at
         self._seed = seed
         self._stream = stream
-        self._step = self._participants = 0
-        self.last_step = sys.maxsize  # known when a group has come back
+        # These are this group's last committed step, and how many groups took part in it.
+        self._step = 0
+        self._participants = 0
+        # The demo ends after this step. It is known once the killed group is back.
+        self.last_step = sys.maxsize
 
     def say(self, text: str) -> None:
         say(text, self._stream)
 
     def note(self, step: int, participants: int) -> None:
-        before, self._participants, self._step = self._participants, participants, step
+        """Take note of a committed step. Its participants show whether a group left or came."""
+        before = self._participants
+        self._participants = participants
+        self._step = step
         if step == STEPS_BEFORE_KILL and self.group == "2":
-            # At a random moment, so that it falls into any phase of a step.
+            # The kill comes at a random moment, so that it may fall into any phase of a step.
             threading.Timer(random.Random(self._seed).uniform(0.0, 0.1), self._die).start()
         if step <= STEPS_BEFORE_KILL or participants == before:
             return
@@ -150,6 +165,7 @@ class Story:
             return
         self.last_step = step + STEPS_TOGETHER
         if before == 0:
+            # This is the first step of this process, so it belongs to the group that was killed.
             back_s = self._after_kill_s(time.monotonic())
             self.seen.restart_s = self._after_kill_s(STARTED_AT)
             self.seen.rejoin_s = back_s - self.seen.restart_s
@@ -164,6 +180,7 @@ class Story:
         os.kill(os.getpid(), signal.SIGKILL)
 
     def _after_kill_s(self, moment: float) -> float:
+        """Return the seconds from the kill to `moment`, a time on the monotonic clock."""
         return moment - float(self._killed_at.read_text())
 
 
@@ -172,21 +189,24 @@ def main() -> None:
     parser.add_argument("killed_at", type=Path)
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--seed", type=int)
-    said = parser.parse_args()
+    arguments = parser.parse_args()
     torch.set_num_threads(1)
     with es.Manager() as manager:
         group = manager.rank_name.partition("/")[0]
-        story = Story(group, said.killed_at, said.seed, sys.stderr if said.json else sys.stdout)
+        story = Story(
+            group, arguments.killed_at, arguments.seed, sys.stderr if arguments.json else sys.stdout
+        )
         summary = train(manager, story)
-        if said.json and group == "0":
+        if arguments.json and group == "0":
             say(json.dumps(summary | as_the_lighthouse_saw_it()))
         if not summary["replicas_identical"]:
             sys.exit(ExitCode.DO_NOT_RESTART)
 
 
 def train(manager: es.Manager, story: Story) -> dict[str, object]:
-    """Train until the killed group has been back for a while. Returns what came of it."""
-    training, losses = Training(manager), []
+    """Train until the killed group has been back for a while, and return a summary of the run."""
+    training = Training(manager)
+    losses = []
     for result, loss in training.steps():
         if not result:
             story.seen.steps_lost += 1
@@ -199,6 +219,8 @@ def train(manager: es.Manager, story: Story) -> dict[str, object]:
         if result.step == story.last_step:
             break
     digest = digest_of(training.model, training.optimizer)
+    # One reduction yields the smallest digest and the negative of the largest. They add up to 0
+    # only if all groups have the same digest.
     extremes = torch.tensor([digest, -digest])
     manager.allreduce(extremes, op="min").wait()
     are_equal = bool(extremes.sum() == 0)

@@ -13,13 +13,13 @@ from everstep.link.subscribe import target
 class Seen:
     """What one group has seen of the kill. What it has not seen stays 0."""
 
-    # From the kill to this survivor's next commit.
+    # A survivor took so long from the kill to its next commit.
     survivor_pause_s: float = 0.0
-    # From the kill until the killed group's script ran again.
+    # It took so long from the kill until the killed group's script ran again.
     restart_s: float = 0.0
-    # From then to that group's first commit.
+    # The killed group took so long from that restart to its first commit.
     rejoin_s: float = 0.0
-    # Steps that this group has computed, and that did not commit.
+    # This group has computed so many steps that did not commit.
     steps_lost: int = 0
 
     def of_all_groups(self, manager: es.Manager) -> "Seen":

@@ -1,7 +1,11 @@
-"""What a training script uses: the Manager, DistributedDataParallel, Optimizer and DistributedSampler."""
+"""What a training script uses: the Manager, DistributedDataParallel, Optimizer and the samplers.
+
+The work behind these names is done in engine/.
+"""
 
 import torch
 
 from everstep.settings.torch_version import check_torch
 
-check_torch(torch)  # before the first name that an unfit torch lacks
+# Refuse an unfit torch with a clear message, before a module trips over a name that it lacks.
+check_torch(torch)
