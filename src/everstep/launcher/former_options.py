@@ -74,7 +74,9 @@ def toml_table(text: str, where: str) -> object:
         # A script's argument 3e-4 must not become 0.0003.
         return _as_text(tomllib.loads(text, parse_float=str))
     except (tomllib.TOMLDecodeError, RecursionError) as error:
-        raise ConfigError(f"{where} is no TOML: {error}") from error
+        raise ConfigError(
+            f"{where} is no TOML: {error}. Write a time or a path in single quotes, as in '10s'"
+        ) from error
 
 
 def _as_text(value: object) -> object:

@@ -36,7 +36,10 @@ def config_file(path: str) -> dict[str, Written]:
     table = parse(_text(path, where), where)
     if not isinstance(table, dict):
         found = "list" if isinstance(table, list) else "text"
-        raise ConfigError(f"{where} must be a table of options (`nnodes: 2`), not a {found}")
+        raise ConfigError(
+            f"{where} must be a table of options (`nnodes: 2`), not a {found}. A file is read as "
+            "TOML only if its name ends with .toml"
+        )
     options = {key: value for key, value in table.items() if spelling.key(key) != SECTION}
     section = _find_section({key: table[key] for key in table.keys() - options.keys()})
     known = {*BY_NAME, *(option.name for option in FORMER_OPTIONS), SCRIPT, SCRIPT_ARGS}

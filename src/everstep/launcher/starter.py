@@ -28,6 +28,7 @@ from everstep.errors import EverstepError
 from everstep.launcher import script
 from everstep.launcher.death_watch import WatchedProcess
 from everstep.launcher.settings import RunAs
+from everstep.net.memory_file import memory_file
 
 # A new interpreter has so long to begin. Thousands may load from a shared file system at once.
 READY_S = 120.0
@@ -370,7 +371,7 @@ def _descriptors(launch: Launch) -> Iterator[tuple[int, ...]]:
     }
     with contextlib.ExitStack() as stack:
         # It takes a file, since an environment can be larger than a message may be.
-        fd = os.memfd_create("everstep-work", os.MFD_CLOEXEC)
+        fd = memory_file("everstep-work")
         file = stack.enter_context(os.fdopen(fd, "wb"))
         file.write(json.dumps(work).encode())
         file.flush()

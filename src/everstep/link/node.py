@@ -183,7 +183,8 @@ class NodeClient:
             )
         elif spec.max_nodes == 1:
             log.warning(
-                "waiting: another node runs this already, and this one is its spare; "
+                "waiting: for some seconds if the lighthouse has just started. If this lasts, "
+                "another node runs this already, and this one is its spare; "
                 "a replica group of its own needs another --replica-group-id"
             )
         return True
