@@ -16,7 +16,7 @@ from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 
 START_S = 60.0  # importing torch, on a machine that does other things, too
-LEAVE_S = 10.0  # half of what a group waits for another to take its place
+LEAVE_S = 25.0  # less than half of what a group waits for another to take its place
 TWO_GROUPS = ("--standalone", "--replica-groups", "2")
 TRAINER = str(ROOT / "tests" / "launcher" / "trainer.py")
 

@@ -249,10 +249,12 @@ class KeepsNoJournal(LighthouseMachine):
 
 
 class JournalsAfterwards(LighthouseMachine):
-    """The record is written after what rests on it was sent."""
+    """The record is written after the Grant that rests on it was sent."""
 
     def receive(self, event: Event, now: float) -> list[Effect]:
         out = super().receive(event, now)
+        if not any(isinstance(e, Send) and isinstance(e.message, Grant) for e in out):
+            return out
         return [e for e in out if not isinstance(e, Persist)] + [
             e for e in out if isinstance(e, Persist)
         ]

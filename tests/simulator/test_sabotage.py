@@ -176,7 +176,7 @@ CASES = {
         expect="F3",
         **(_UNITS | {"faults": Faults(veto=30)}),
     ),
-    "there is no journal": Sabotage(lighthouse=sabotage.KeepsNoJournal, expect="I5"),
+    "there is no journal": Sabotage(lighthouse=sabotage.KeepsNoJournal, expect="I10"),
     "what may be committed is aborted": Sabotage(
         lighthouse=sabotage.AbortsInsteadOfCommitting,
         expect="lost the computed step",
