@@ -3,12 +3,11 @@
 > node POLICY groups=a,b workers=2 max=3        POLICY as --restart-policy; groups=- where there are none
 > joined GROUP [restarts=N] [size=N]            its round is complete; where there are no groups, GROUP is -
 > ends GROUP RANK 0|CODE|sigNUMBER [steps=N]    a worker of the attempt that runs now; RANK * for all that live
-> dissolved GROUP WHY… | closed GROUP REASON… | evicted GROUP | waiting GROUP | link GROUP up|down
+> dissolved GROUP WHY… | closed GROUP [spare | code=N] REASON… | evicted GROUP | waiting GROUP | link GROUP up|down
 > refused GROUP CODE | drain | wait SECONDS
 """
 
-from everstep.core.restarts.restart_policy import (
-    BudgetPolicy,
+from everstep.core.restarts.restart_events import (
     Closed,
     CloseGroup,
     DrainAsked,
@@ -21,16 +20,19 @@ from everstep.core.restarts.restart_policy import (
     NodesWait,
     Report,
     RestartAction,
-    RestartConfig,
     RestartEvent,
-    RestartMachine,
-    RestartPolicyName,
     RoundOver,
     StartWorkers,
     StopWorkers,
     TellFailure,
     TellHealth,
     WorkerGone,
+)
+from everstep.core.restarts.restart_policy import (
+    BudgetPolicy,
+    RestartConfig,
+    RestartMachine,
+    RestartPolicyName,
 )
 
 
@@ -83,7 +85,7 @@ class RestartStage:
             self._tell(
                 WorkerGone(
                     group=name,
-                    attempt=self._attempt[name],
+                    start_number=self._attempt[name],
                     local_rank=local_rank,
                     code=code,
                     signal=signal,
@@ -95,8 +97,10 @@ class RestartStage:
         self._tell(RoundOver(_name(group), " ".join(why)))
 
     def _closed(self, group: str, *reason: str) -> None:
-        is_spare = reason[:1] == ("spare",)
-        self._tell(Closed(_name(group), " ".join(reason[is_spare:]), is_spare))
+        is_spare = reason[0] == "spare"
+        code = int(reason[0].removeprefix("code=")) if reason[0].startswith("code=") else None
+        words = reason[1:] if is_spare or code is not None else reason
+        self._tell(Closed(_name(group), " ".join(words), is_spare, code))
 
     def _evicted(self, group: str) -> None:
         self._tell(RoundOver(_name(group), "this node was evicted: nothing heard"))
@@ -138,8 +142,8 @@ class RestartStage:
                 self._write(said)
             if isinstance(action, StartWorkers):
                 assert not self.alive.get(action.group), "two attempts at once"
-                assert action.attempt == self._attempt.get(action.group, 0) + 1
-                self._attempt[action.group] = action.attempt
+                assert action.start_number == self._attempt.get(action.group, 0) + 1
+                self._attempt[action.group] = action.start_number
                 self.alive[action.group] = dict.fromkeys(range(self._workers))
 
     def _write(self, line: str) -> None:

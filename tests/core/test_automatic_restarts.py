@@ -3,18 +3,16 @@
 import pytest
 
 from everstep.core.restarts.budget import AutomaticBudget, BudgetPolicy, Exhausted
-from everstep.core.restarts.restart_policy import (
+from everstep.core.restarts.restart_events import (
     DrainAsked,
     Exit,
     JobFinished,
     Joined,
     JoinNext,
-    RestartConfig,
-    RestartMachine,
-    RestartPolicyName,
     TellFailure,
     WorkerGone,
 )
+from everstep.core.restarts.restart_policy import RestartConfig, RestartMachine, RestartPolicyName
 
 AUTOMATIC = BudgetPolicy(is_automatic=True, no_progress_max=3)
 
@@ -28,7 +26,7 @@ def running(budget=AUTOMATIC):
 
 
 def gone(attempt=1, **how):
-    return WorkerGone(group="0", attempt=attempt, local_rank=0, **how)
+    return WorkerGone(group="0", start_number=attempt, local_rank=0, **how)
 
 
 def test_a_group_that_trains_between_its_deaths_comes_back_at_once_a_thousand_times():

@@ -6,9 +6,8 @@ import pytest
 
 from everstep.core.rendezvous.node_messages import NodeHealth
 from everstep.core.restarts.budget import Exhausted, RestartBudget
-from everstep.core.restarts.restart_policy import (
+from everstep.core.restarts.restart_events import (
     NEVER_AGAIN,
-    BudgetPolicy,
     Closed,
     CloseGroup,
     DrainAsked,
@@ -20,18 +19,19 @@ from everstep.core.restarts.restart_policy import (
     LinkChanged,
     NodesWait,
     RestartAction,
-    RestartConfig,
     RestartEvent,
-    RestartMachine,
-    RestartPolicyName,
     RoundOver,
     StartWorkers,
     Stop,
     StopWorkers,
     TellHealth,
     WorkerGone,
-    closing_reason,
-    code_in,
+)
+from everstep.core.restarts.restart_policy import (
+    BudgetPolicy,
+    RestartConfig,
+    RestartMachine,
+    RestartPolicyName,
 )
 
 WORKERS = 2
@@ -107,7 +107,7 @@ class World:
             self.never.add(group)
         attempt = self.attempts[group]
         self.tell(
-            WorkerGone(group=group, attempt=attempt, local_rank=rank, code=code, signal=signal)
+            WorkerGone(group=group, start_number=attempt, local_rank=rank, code=code, signal=signal)
         )
 
     def advance(self, seconds: float) -> None:
@@ -135,11 +135,7 @@ class World:
             case 3 if rng.random() < 0.1:
                 self.tell(DrainAsked("SIGTERM"))
             case 4 if rng.random() < 0.1:
-                self.tell(
-                    Closed(
-                        group, rng.choice([closing_reason(1, "x"), "done", closing_reason(93, "y")])
-                    )
-                )
+                self.tell(Closed(group, "why", exit_code=rng.choice([1, None, 93])))
             case 5 if rng.random() < 0.1:
                 self.tell(LinkChanged(group, rng.random() < 0.5))
             case 6 if rng.random() < 0.05:
@@ -247,25 +243,12 @@ def test_a_mistake_after_a_restart_ends_the_job_unless_an_earlier_attempt_has_tr
     machine = RestartMachine(config)
     machine.start(0.0)
     machine.receive(Joined("0"), 0.0)
-    killed = WorkerGone(group="0", attempt=1, local_rank=0, signal=9, steps=steps)
+    killed = WorkerGone(group="0", start_number=1, local_rank=0, signal=9, steps=steps)
     assert JoinNext("0", 1) in machine.receive(killed, ran_s)
     machine.receive(Joined("0", 1), ran_s)
-    mistake = WorkerGone(group="0", attempt=2, local_rank=0, code=1, would_fail_again=True)
+    mistake = WorkerGone(group="0", start_number=2, local_rank=0, code=1, would_fail_again=True)
     assert (Exit(93) in machine.receive(mistake, ran_s + 20.0)) == is_the_end
 
 
 def test_without_restarts_progress_does_not_help() -> None:
     assert isinstance(RestartBudget(BudgetPolicy(max_restarts=0)).ask("", 1e6, 10**6), Exhausted)
-
-
-@pytest.mark.parametrize(
-    ("reason", "code"),
-    [
-        (closing_reason(93, "local rank 0: exit code 93"), 93),
-        ("node b: " + closing_reason(1, "local rank 0: exit code 7; used up"), 1),
-        ("node b: shutdown", None),
-        ("every node has finished", None),
-    ],
-)
-def test_the_code_of_a_group_that_gave_up_is_in_the_reason(reason: str, code: int | None) -> None:
-    assert code_in(reason) == code

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.core.restarts.restart_policy import CODE_DRAINED
+from everstep.core.restarts.restart_events import CODE_DRAINED
 from tests.launcher.agents import script, start_agent
 from tests.support.etcd import EtcdCluster, free_ports
 from tests.support.processes import Spawned, Spawner

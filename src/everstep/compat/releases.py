@@ -11,6 +11,7 @@ import enum
 import functools
 import hmac
 import logging
+import re
 import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
@@ -142,3 +143,16 @@ def round_store(address: str, round_name: str) -> "Store":
     host, port = host_and_port(address)
     store = TCPStore(host, port, timeout=ROUND_STORE_TIMEOUT, wait_for_workers=False)
     return PrefixStore(f"everstep/round/{round_name}", store)
+
+
+# ---- agents of release 0.2.0
+
+
+def exit_code_in_reason(reason: str) -> int | None:
+    """Return the exit code with which an agent of 0.2.0 has closed a rendezvous, or None.
+
+    Such an agent sends no `exit_code`. It begins its reason with the code, and the lighthouse puts
+    the node's name before that: "node b: exit code 93: local rank 0: ...".
+    """
+    found = re.search(r"(?:^|: )exit code (\d{1,3}): ", reason)
+    return int(found[1]) if found is not None else None

@@ -28,13 +28,10 @@ from pathlib import Path
 from types import FrameType
 
 from everstep.core.rendezvous.node_messages import ExcludeNode, Incident, WorkersFailed
-from everstep.core.rendezvous.rounds import ASKS_FOR_NEXT
-from everstep.core.restarts.restart_policy import (
-    CLOSED_BY,
+from everstep.core.restarts.restart_events import (
     CODE_DO_NOT_RESTART,
     CODE_DRAINED,
     CODE_OK,
-    BudgetPolicy,
     Closed,
     CloseGroup,
     DrainAsked,
@@ -45,8 +42,6 @@ from everstep.core.restarts.restart_policy import (
     JoinNext,
     Report,
     RestartAction,
-    RestartConfig,
-    RestartMachine,
     RoundOver,
     StartWorkers,
     Stop,
@@ -56,6 +51,7 @@ from everstep.core.restarts.restart_policy import (
     WorkerGone,
     closing_reason,
 )
+from everstep.core.restarts.restart_policy import BudgetPolicy, RestartConfig, RestartMachine
 from everstep.errors import ConfigError, RendezvousEnded
 from everstep.launcher import automatic_groups
 from everstep.launcher.embedded import (
@@ -265,6 +261,8 @@ class Agent:
         self._failures: dict[str, list[Failure]] = {}
         # For each reason, these are the groups that have ended for it.
         self._ended_for: dict[str, list[str]] = {}
+        # These keys of `_ended_for` only repeat why another node or group has ended.
+        self._reasons_of_others: set[str] = set()
         # A notice is a signal that announces the end ahead of time (`sbatch --signal=USR1@120`).
         # Only replica groups can use it, since they leave at a step boundary.
         self._notices = (signal.SIGUSR1,) if settings.replica_groups else ()
@@ -303,7 +301,7 @@ class Agent:
                 self._look_at_groups()
                 if isinstance(event, Closed) and self._is_world_regrouped():
                     self._is_regrouped = True
-                    event = Closed(event.group, closing_reason(CODE_OK, event.reason))
+                    event = Closed.with_code(event.group, CODE_OK, event.reason)
                 if isinstance(event, Failure):
                     self._failures.setdefault(event.group, []).append(event)
                 elif isinstance(event, NeededIn):
@@ -373,7 +371,7 @@ class Agent:
                 self._is_too_late = True
                 why = "the other nodes have finished the job while this one was starting"
                 log.info("%s", why)
-                self._queue.put(Closed(group, closing_reason(CODE_OK, why)))
+                self._queue.put(Closed.with_code(group, CODE_OK, why))
         # A spare has got this node's group while this node was cut off.
         seat = self._seats.seat
         if seat is not None and str(seat.number) != group:
@@ -461,8 +459,9 @@ class Agent:
                 log.warning("%s", rendezvous.left_out(why))
                 self._queue.put(DrainAsked(why))
             case WorkloadAction.ShutdownWorkload:
+                reason = closing_reason(CODE_DO_NOT_RESTART, why)
                 for rendezvous in self._rendezvous.values():
-                    rendezvous.close_soon(closing_reason(CODE_DO_NOT_RESTART, why))
+                    rendezvous.close_soon(reason, CODE_DO_NOT_RESTART)
 
     @contextlib.contextmanager
     def signals(self) -> Iterator[None]:
@@ -508,9 +507,11 @@ class Agent:
                     self._stop_workers(group, how)
                 case TellHealth(group, health):
                     self._rendezvous[group].stand(health)
-                case CloseGroup(group, reason):
-                    self._rendezvous[group].close_soon(reason)
-                case GroupEnded(group, code, why):
+                case CloseGroup(group, reason, exit_code):
+                    self._rendezvous[group].close_soon(reason, exit_code)
+                case GroupEnded(group, code, why, is_closed_by_others):
+                    if is_closed_by_others:
+                        self._reasons_of_others.add(why)
                     self._group_ended(group, code, why)
                 case Exit(code):
                     self._code = code
@@ -575,7 +576,7 @@ class Agent:
             self._queue.put(JobGoesOn())
         if incident.ends_with:
             for group in self._rendezvous:
-                self._queue.put(Closed(group, closing_reason(incident.ends_with, incident.text)))
+                self._queue.put(Closed.with_code(group, incident.ends_with, incident.text))
 
     def _start_workers(self, start: StartWorkers) -> None:
         group = start.group
@@ -622,7 +623,9 @@ class Agent:
                 self.settings.environment.get("TORCHELASTIC_ERROR_FILE", ""),
             )
         causes = {
-            why: groups for why, groups in self._ended_for.items() if not why.startswith(CLOSED_BY)
+            why: groups
+            for why, groups in self._ended_for.items()
+            if why not in self._reasons_of_others
         }
         for why, groups in (causes or self._ended_for).items():
             who = "" if groups[0] == WORLD else f"{_named(groups)}: "
@@ -668,7 +671,7 @@ def _log_report(report: Report) -> None:
         f"{name} {value}" for name, value in report.fields.items() if value not in ("", False)
     ]
     line = f"{report.event}: {', '.join(fields)}" if fields else report.event
-    log.log(logging.DEBUG if line.endswith(ASKS_FOR_NEXT) else logging.INFO, line)
+    log.log(logging.DEBUG if report.is_told_by_others else logging.INFO, line)
 
 
 def _named(groups: list[str]) -> str:

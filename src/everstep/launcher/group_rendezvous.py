@@ -16,8 +16,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from everstep.core.rendezvous.node_messages import ExcludeNode, RoundInfo
-from everstep.core.restarts.restart_policy import (
+from everstep.compat.releases import exit_code_in_reason
+from everstep.core.rendezvous.node_messages import ExcludeNode, RendezvousClosed, RoundInfo
+from everstep.core.restarts.restart_events import (
     CODE_DRAINED,
     Closed,
     Joined,
@@ -91,9 +92,13 @@ class GroupRendezvous(NodeClient):
         self._wanted.put(restarts)
         self.poke()
 
-    def close_soon(self, reason: str) -> None:
+    def close_soon(self, reason: str, exit_code: int | None) -> None:
         """Close the rendezvous for all nodes, without waiting for the lighthouse to confirm it."""
-        if not self.close(reason[:REASON_CHARS_MAX], 0.0) and not self.is_open:
+        with self._changed:
+            if self.closed is not None:
+                return
+            self._say(self._machine.close(reason[:REASON_CHARS_MAX], exit_code))
+        if not self.is_open:
             log.warning(
                 "rendezvous not closed group=%r: the lighthouse cannot be reached", self.group
             )
@@ -129,7 +134,7 @@ class GroupRendezvous(NodeClient):
             except NodeNeededElsewhere as error:
                 self._tell_agent(NeededIn(self.group, error.group))
             except RendezvousEnded as error:
-                self._tell_agent(Closed(self.group, str(error), error.was_spare))
+                self._tell_agent(self._closed_event(self.closed or RendezvousClosed(str(error))))
             except EverstepError as error:
                 self._tell_agent(JoinFailed(self.group, error.exit_code, str(error)))
             else:
@@ -195,13 +200,25 @@ class GroupRendezvous(NodeClient):
         """Describe the round's present state as events. If it is over, RoundOver comes last."""
         news: list[RestartEvent] = [LinkChanged(self.group, self.is_open)]
         if self.closed is not None:
-            news.append(Closed(self.group, self.closed.reason))
+            news.append(self._closed_event(self.closed))
         try:
             if self.waiting > 0:
                 news.append(NodesWait(self.group))
             if not self.is_in(self.round):
-                news.append(RoundOver(self.group, self.why_dissolved or "its round is over"))
+                news.append(self._round_over_event())
         except EverstepError as error:
             # The link has failed for good, so there will be no next round either.
             news.append(RoundOver(self.group, str(error)))
         return news
+
+    def _closed_event(self, closed: RendezvousClosed) -> Closed:
+        exit_code = closed.exit_code
+        if exit_code is None:
+            exit_code = exit_code_in_reason(closed.reason)
+        return Closed(self.group, closed.reason, closed.was_spare, exit_code)
+
+    def _round_over_event(self) -> RoundOver:
+        dissolved = self._machine.dissolved
+        if dissolved is None:
+            return RoundOver(self.group, "its round is over")
+        return RoundOver(self.group, dissolved.reason, dissolved.is_asked_for)

@@ -4,7 +4,7 @@ import os
 import signal
 
 from everstep.core.rendezvous.node_messages import RoundInfo
-from everstep.core.restarts.restart_policy import StartWorkers
+from everstep.core.restarts.restart_events import StartWorkers
 from everstep.launcher.settings import JobSettings
 from everstep.settings.config import with_nccl_variables
 from everstep.settings.worker_environment import Grouping

@@ -28,7 +28,7 @@ from everstep.core.hangs.stacks import cut
 from everstep.core.lighthouse.agents import worker_name
 from everstep.core.rendezvous.node_messages import RankNews, RankReport, RoundInfo
 from everstep.core.rendezvous.rendezvous_nodes import STACKS_CHARS_MAX, WAITING_MAX
-from everstep.core.restarts.restart_policy import StartWorkers, Stop, WorkerGone
+from everstep.core.restarts.restart_events import StartWorkers, Stop, WorkerGone
 from everstep.launcher.death_watch import ExitStatus, WatchedProcess
 from everstep.launcher.report import Failure, first_failure, log_end, read_error
 from everstep.launcher.settings import RunAs
@@ -332,7 +332,7 @@ class AttemptWorkers:
             detail = f"{rank}{root.cause}, {socket.gethostname()}"
         gone = WorkerGone(
             group=self._start.group,
-            attempt=self._start.attempt,
+            start_number=self._start.start_number,
             local_rank=local_rank,
             code=status.code,
             signal=status.signal,

@@ -42,7 +42,6 @@ from everstep.core.rendezvous.rendezvous_nodes import (
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import NAMES_MAX, RendezvousRound
 
-ASKS_FOR_NEXT = "asks for the next round"
 _WENT_ON_WITHOUT = "the others went on without this node, of which nothing was heard"
 
 
@@ -105,7 +104,7 @@ class Rounds:
                 # A restored round may not have this node yet. The node is to keep its rank.
                 if rank is not None and rank not in self._restored_ranks:
                     self.ranks.setdefault(node_id, rank)
-                return self.dissolve(f"node {node_id} {ASKS_FOR_NEXT}", asked_by=node_id)
+                return self.dissolve(f"node {node_id} asks for the next round", asked_by=node_id)
         if node_id not in self.ranks:
             self._barrier.come(node_id)
             return []

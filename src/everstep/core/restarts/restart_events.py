@@ -1,0 +1,249 @@
+"""The events that the machine of restart_policy.py hears, and the actions that it returns.
+
+`group` names a replica group of this node. It is "" in a job without replica groups.
+
+`start_number` counts the starts of a group's workers on this node, from 1. The machine ignores
+what it hears about an earlier start.
+"""
+
+import enum
+
+import msgspec
+
+from everstep.core.rendezvous.node_messages import NodeHealth
+
+# These are exit codes of agents and workers. everstep/exit_codes.py explains them.
+CODE_OK = 0
+CODE_FAILED = 1
+CODE_CONFIGURATION = 90
+CODE_DRAINED = 92
+CODE_DO_NOT_RESTART = 93
+# A worker that exits with one of these codes says that it would fail again.
+NEVER_AGAIN = (CODE_CONFIGURATION, CODE_DO_NOT_RESTART)
+
+
+# ---- events: what the machine hears
+
+
+class Joined(msgspec.Struct, frozen=True):
+    """The group's rendezvous round is complete."""
+
+    group: str
+    # This is the highest count of restarts that any node of the round knows of.
+    restarts: int = 0
+    # The round has this many nodes.
+    size: int = 1
+
+
+class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
+    """A worker has ended, with all processes that it started. Or it could not be started."""
+
+    group: str
+    start_number: int
+    local_rank: int
+    code: int | None = None
+    signal: int | None = None
+    # The worker has committed this many steps. It is None if the worker had no es.Manager.
+    steps: int | None = None
+    # This is the number of the last step that it committed, or 0 if that is not known.
+    reached: int = 0
+    # The script has left its es.Manager by itself.
+    is_done: bool = False
+    # This is the cause, for people. It may be the failure of another worker.
+    detail: str = ""
+    # The cause is a mistake in the script, or in how the script was called.
+    would_fail_again: bool = False
+    # This is the exception that was the cause. It is "" for a signal, the network or a peer.
+    raised: str = ""
+
+    @property
+    def is_clean(self) -> bool:
+        return self.code == 0
+
+    @property
+    def cause(self) -> str:
+        """Say for people why the worker has ended."""
+        if self.detail:
+            return self.detail
+        if self.signal is not None:
+            return f"signal {self.signal}"
+        return f"exit code {self.code}"
+
+
+class RoundOver(msgspec.Struct, frozen=True):
+    """The group's rendezvous round is over for this node.
+
+    Another node has died, has left or asks for the next round, or the others go on without this
+    node.
+    """
+
+    group: str
+    why: str
+    # Another node asks for the next round.
+    is_asked_for: bool = False
+
+
+class NodesWait(msgspec.Struct, frozen=True):
+    """Other nodes wait, and the next rendezvous round has room for them."""
+
+    group: str
+
+
+class Closed(msgspec.Struct, frozen=True):
+    """The group's rendezvous is closed for all nodes."""
+
+    group: str
+    reason: str
+    # This node waited beside a full rendezvous round.
+    was_spare: bool = False
+    # All nodes are to stop their workers and end with this code. With None the workers run on.
+    exit_code: int | None = None
+
+    @classmethod
+    def with_code(cls, group: str, code: int, why: str) -> "Closed":
+        """Return the event by which an agent ends one of its own groups with this exit code."""
+        return cls(group, closing_reason(code, why), exit_code=code)
+
+
+class JoinFailed(msgspec.Struct, frozen=True):
+    """This node gets into no rendezvous round of the group, and is to exit with `code`."""
+
+    group: str
+    code: int
+    why: str
+
+
+class LinkChanged(msgspec.Struct, frozen=True):
+    """The group's link to the lighthouse has opened or closed."""
+
+    group: str
+    is_open: bool
+
+
+class DrainAsked(msgspec.Struct, frozen=True):
+    """This node is asked to end, by a signal for example. A second request kills the workers."""
+
+    why: str
+
+
+class JobGoesOn(msgspec.Struct, frozen=True):
+    """Other groups hold the trained state, so the job goes on after a failure."""
+
+
+class JobFinished(msgspec.Struct, frozen=True):
+    """A group has completed the training. Nobody needs to sit out a long pause any more."""
+
+
+GroupEvent = Joined | WorkerGone | RoundOver | NodesWait | Closed | JoinFailed | LinkChanged
+RestartEvent = GroupEvent | DrainAsked | JobGoesOn | JobFinished
+
+
+# ---- actions: what the machine wants done
+
+
+class Stop(enum.Enum):
+    """How workers are told to end."""
+
+    # The workers get SIGTERM, and those that are stopped also get SIGCONT.
+    ASK = "ask"
+    # The workers' whole process groups get SIGKILL.
+    KILL = "kill"
+
+
+class JoinNext(msgspec.Struct, frozen=True):
+    """Leave the rendezvous round that this node is in, if any, and ask for the next one."""
+
+    group: str
+    restarts: int
+
+
+class StartWorkers(msgspec.Struct, frozen=True):
+    """Start all workers of the group on this node. One WorkerGone must follow for each."""
+
+    group: str
+    start_number: int
+    restarts: int
+
+
+class StopWorkers(msgspec.Struct, frozen=True):
+    """Tell the group's workers that still run to end."""
+
+    group: str
+    start_number: int
+    how: Stop
+
+
+class TellHealth(msgspec.Struct, frozen=True):
+    """Tell the lighthouse how this node stands in its rendezvous round."""
+
+    group: str
+    health: NodeHealth
+
+
+class CloseGroup(msgspec.Struct, frozen=True):
+    """Close the group's rendezvous for all its nodes. They hear of it as `Closed`."""
+
+    group: str
+    reason: str
+    exit_code: int | None = None
+
+
+class GroupEnded(msgspec.Struct, frozen=True):
+    """Leave the group's rendezvous, since nothing more will happen in this group on this node."""
+
+    group: str
+    code: int
+    # This is "" if all went well.
+    why: str
+    # `why` only repeats the reason for which another node or group has closed the rendezvous.
+    is_closed_by_others: bool = False
+
+
+class Exit(msgspec.Struct, frozen=True):
+    """End the agent with this code, since every group has ended."""
+
+    code: int
+
+
+class TellFailure(msgspec.Struct, frozen=True):
+    """Say in the log of every node of the job that workers of this group have failed here."""
+
+    group: str
+    why: str
+    # This says what follows, such as "restart 2 of 10".
+    then: str
+    # If the failure would come again and no step was made, the job ends with this exit code,
+    # unless another group has committed a step. With 0 the job goes on.
+    ends_with: int = 0
+    is_restarted: bool = False
+    is_before_first_step: bool = False
+
+
+class Report(msgspec.Struct, frozen=True):
+    """Write one line into this node's log."""
+
+    event: str
+    fields: dict[str, object]
+    # Another node has said already why this happens, so the line is only for debugging.
+    is_told_by_others: bool = False
+
+
+RestartAction = (
+    JoinNext
+    | StartWorkers
+    | StopWorkers
+    | TellHealth
+    | CloseGroup
+    | GroupEnded
+    | Exit
+    | TellFailure
+    | Report
+)
+
+
+def closing_reason(code: int, why: str) -> str:
+    """Return what people read when a rendezvous is closed with an exit code.
+
+    Keep this form: agents of release 0.2.0 read the code out of it.
+    """
+    return f"exit code {code}: {why}"

@@ -1,0 +1,73 @@
+"""How the exit code of a group that gives up reaches the group's other nodes."""
+
+import pytest
+
+from everstep.compat.releases import exit_code_in_reason
+from everstep.core.messages import SendToNodes
+from everstep.core.rendezvous.node_messages import (
+    CloseRendezvous,
+    NodeHello,
+    NodeSpec,
+    RendezvousClosed,
+)
+from everstep.core.rendezvous.rendezvous import NodeMessage, RendezvousConfig, RendezvousMachine
+from everstep.core.restarts.budget import BudgetPolicy
+from everstep.core.restarts.restart_events import (
+    Closed,
+    CloseGroup,
+    GroupEnded,
+    Joined,
+    WorkerGone,
+    closing_reason,
+)
+from everstep.core.restarts.restart_policy import RestartConfig, RestartMachine, RestartPolicyName
+
+
+def agent():
+    policy = RestartPolicyName.ANY_FAILED
+    config = RestartConfig(groups=("",), workers=1, policy=policy, budget=BudgetPolicy())
+    machine = RestartMachine(config)
+    machine.start(0.0)
+    return machine
+
+
+def hello(name):
+    spec = NodeSpec(node_id=name, nonce=name, min_nodes=3, max_nodes=3)
+    return NodeHello(group="", node=spec, is_joining=True)
+
+
+def test_a_group_that_gives_up_closes_its_rendezvous_with_its_exit_code():
+    machine = agent()
+    machine.receive(Joined("", size=2), 0.0)
+    actions = machine.receive(WorkerGone(group="", start_number=1, local_rank=0, code=93), 1.0)
+    assert [action.exit_code for action in actions if isinstance(action, CloseGroup)] == [93]
+
+
+def test_the_lighthouse_tells_the_code_to_the_nodes_that_are_here_and_to_latecomers():
+    lighthouse = RendezvousMachine(RendezvousConfig(group="", life="first"))
+    lighthouse.start(0.0)
+    said = [(1, hello("a")), (2, hello("b")), (1, CloseRendezvous(exit_code=93)), (3, hello("c"))]
+    codes = {}
+    for link, message in said:
+        for effect in lighthouse.receive(NodeMessage(link, message), 0.0):
+            if isinstance(effect, SendToNodes) and isinstance(effect.message, RendezvousClosed):
+                codes.update(dict.fromkeys(effect.links, effect.message.exit_code))
+    assert codes == {1: 93, 2: 93, 3: 93}
+
+
+def test_another_node_ends_with_the_code_whatever_the_reason_says():
+    actions = agent().receive(Closed("", "exit code 7: words", exit_code=93), 0.0)
+    assert GroupEnded("", 93, "closed by exit code 7: words", is_closed_by_others=True) in actions
+
+
+@pytest.mark.parametrize(
+    ("reason", "code"),
+    [
+        (closing_reason(93, "local rank 0: exit code 93"), 93),
+        ("node b: exit code 1: local rank 0: exit code 7; used up", 1),
+        ("node b: shutdown", None),
+        ("every node has finished", None),
+    ],
+)
+def test_an_agent_of_the_release_before_has_the_code_in_its_reason(reason, code):
+    assert exit_code_in_reason(reason) == code
