@@ -16,11 +16,15 @@ from everstep.errors import ConfigError, LighthouseRefused
 from everstep.link import auth, codec, pem_files
 from everstep.settings import addresses
 
-CONNECT_S = 5.0  # for one attempt: TCP, TLS and the WebSocket handshake
-# a lighthouse that does not answer within half of it has stopped: another one may lead
+# One try may take this long for TCP, TLS and the WebSocket handshake.
+CONNECT_S = 5.0
+# With several lighthouses, one that does not answer a ping within half of this time has stopped,
+# and another one may lead.
 PING_S = 3.0
-SECOND_S = 0.1  # for another lighthouse to answer as well, which it must not
-CLOSE_S = 0.5  # for the WebSocket's own goodbye
+# After one lighthouse has answered, the others get this long to answer too, which they must not.
+SECOND_S = 0.1
+# The WebSocket's own goodbye may take this long.
+CLOSE_S = 0.5
 
 Attempt = asyncio.Task[aiohttp.ClientWebSocketResponse]
 
@@ -35,7 +39,8 @@ class LinkTarget:
     url: str
     credentials: auth.Credentials
     connect_timeout_s: float = 30.0
-    named_by: str = "EVERSTEP_LIGHTHOUSE"  # what to correct if nobody answers there
+    # People are told to correct this option or variable if nobody answers at the address.
+    named_by: str = "EVERSTEP_LIGHTHOUSE"
     tls_ca: Path | None = None
     # The file that the token is from, if it is from one.
     token_file: Path | None = None
@@ -79,10 +84,12 @@ async def dial(
 ) -> aiohttp.ClientWebSocketResponse:
     """Connect to the lighthouse that leads. Both sides have proved their identity when it returns.
 
-    Raises LighthouseRefused, RemoteProtocolError, and the connection errors of aiohttp and the system.
+    Raises LighthouseRefused, RemoteProtocolError, and aiohttp's and the system's errors.
     """
     attempts = {asyncio.create_task(_dial(session, target, url)): url for url in target.urls}
-    waiting, leaders, errors = set(attempts), list[Attempt](), list[BaseException]()
+    waiting = set(attempts)
+    leaders: list[Attempt] = []
+    errors: list[BaseException] = []
     try:
         while waiting and not leaders:
             done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -100,7 +107,10 @@ async def dial(
             for leader in leaders:
                 await leader.result().close()
             several = " and ".join(attempts[leader] for leader in leaders)
-            detail = f"{several} are lighthouses of their own: start them with one --state, or name one of them"
+            detail = (
+                f"{several} are lighthouses of their own: start them with one --state, or name one "
+                "of them"
+            )
             raise LighthouseRefused(RefusalCode.BAD_CONFIG, detail)
         return leaders[0].result()
     finally:
@@ -167,7 +177,7 @@ async def _binary(websocket: aiohttp.ClientWebSocketResponse) -> bytes:
 
 
 def trust(target: LinkTarget) -> ssl.SSLContext | None:
-    """The certificate authorities for an https URL; None means the system's. Raises ConfigError."""
+    """Return whom to trust at an https URL, or None for the system's. Raises ConfigError."""
     if target.tls_ca is None:
         return None
     try:
@@ -179,7 +189,7 @@ def trust(target: LinkTarget) -> ssl.SSLContext | None:
 
 
 def why(error: BaseException | None) -> str:
-    """The error in words, for the log and for LighthouseUnreachable."""
+    """Return the error in words, for the log and for LighthouseUnreachable."""
     match error:
         case aiohttp.WSServerHandshakeError(status=503):
             return "the lighthouse has no room for another link (HTTP 503)"
