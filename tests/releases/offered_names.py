@@ -25,7 +25,12 @@ HANDED_OUT = {
     "everstep.train.manager": ("AllReduce",),
 }
 # Pages name the classes of these modules without saying where they are.
-NAMED_BARE = ("everstep.config", "everstep.errors", "everstep.link.node")
+NAMED_BARE = (
+    "everstep.config",
+    "everstep.settings.config",
+    "everstep.errors",
+    "everstep.link.node",
+)
 
 
 def offered(pages: str) -> set[str]:
@@ -61,7 +66,7 @@ def _offered_places(pages: str) -> Iterator[tuple[str, str]]:
     for module, names in HANDED_OUT.items():
         yield from ((module, name) for name in names)
     words = set(re.findall(r"[`(]([A-Z][a-z]\w+)[`.(]", pages))
-    for module in NAMED_BARE:
+    for module in filter(modules.__contains__, NAMED_BARE):
         for name in sorted(words & vars(modules[module]).keys()):
             is_here = vars(modules[module])[name].__module__ == module
             if is_here or name == "CloseScope":
