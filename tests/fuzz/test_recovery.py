@@ -87,7 +87,8 @@ def test_whatever_a_source_says_the_joiner_has_its_state_or_a_documented_error(f
             with contextlib.suppress(
                 RecoveryFailed, RemoteProtocolError, StateMismatch, ConfigError
             ):
-                state = fetched(url, 0.2, expected=OWN)
+                # This source answers one connection, so a second try can only stall.
+                state = fetched(url, 0.2, expected=OWN, stall_s=0.3)
                 if manifest == valid[0]:
                     assert_same(state, OWN)
 

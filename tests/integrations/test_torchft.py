@@ -94,7 +94,10 @@ LOOPS = {
 }
 
 
-@pytest.mark.parametrize("loop", ["ddp", pytest.param("diloco", marks=pytest.mark.extra)])
+@pytest.mark.parametrize(
+    "loop",
+    [pytest.param("ddp", marks=pytest.mark.soak), pytest.param("diloco", marks=pytest.mark.extra)],
+)
 def test_a_script_for_torchft_reaches_the_same_loss_through_a_kill_with_another_import(
     spawn: Spawner, tmp_path: Path, loop: str
 ) -> None:

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
+import pytest
+
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
 from tests.launcher.agents import run_command, script, stderr_of
@@ -76,6 +78,7 @@ def test_a_dataset_that_is_smaller_than_a_batch_is_said(spawn: Spawner, tmp_path
     assert quickest(lambda: _took_s(spawn, tmp_path, command, said, after="up"), LIMIT_S) < LIMIT_S
 
 
+@pytest.mark.soak
 def test_the_last_line_says_what_is_wrong_and_what_to_do(spawn: Spawner, tmp_path: Path) -> None:
     up, token = script(tmp_path, UP), _token(tmp_path, "right")
     fails = script(tmp_path, "import no_such_module", "fails.py")

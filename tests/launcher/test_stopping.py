@@ -144,6 +144,7 @@ def test_groups_that_wait_for_another_one_end_at_the_first_signal(
     assert "Traceback" not in stderr_of(agent)
 
 
+@pytest.mark.soak
 def test_the_command_stop_ends_all_groups_of_a_job_at_one_step(
     spawn: Spawner, tmp_path: Path
 ) -> None:

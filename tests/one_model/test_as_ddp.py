@@ -115,7 +115,7 @@ def test_all_ranks_end_with_the_weights_of_torchs_ddp(tmp_path, groups, ranks, r
 @pytest.mark.parametrize(
     ("groups", "ranks", "victim"),
     [
-        (2, 2, "0-1"),
+        pytest.param(2, 2, "0-1", marks=pytest.mark.soak),
         *(
             pytest.param(groups, ranks, f"{groups - 1}-{victim}", marks=pytest.mark.soak)
             for groups, ranks in itertools.product(range(2, 5), range(1, 5))
