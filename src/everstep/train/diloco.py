@@ -14,7 +14,6 @@ from typing import Any
 
 import torch
 
-from everstep.collectives.torch_private import copy_each
 from everstep.engine.buckets import Bucket, GradientReduction, make_buckets
 from everstep.engine.copied_gradients import CopiedGradients
 from everstep.engine.engine import Engine
@@ -172,7 +171,9 @@ class DiLoCo:
         """Before the first step, take the weights that the module has now as the agreed ones."""
         if self._is_new:
             with torch.no_grad():
-                copy_each([*self._agreed], self._own)
+                # Each is copied by itself, since torch's copy of a whole list refuses DTensors.
+                for agreed, own in zip(self._agreed, self._own, strict=True):
+                    agreed.copy_(own)
 
     def _save_agreed(self) -> dict[str, object]:
         self._agree_at_first()
