@@ -22,7 +22,7 @@ DEADLINE_S = 240.0
 LIGHTHOUSE = """
 import sys
 from pathlib import Path
-from everstep.settings.config import LighthouseSettings
+from everstep.config import LighthouseSettings
 from everstep.lighthouse.app import serve
 settings = LighthouseSettings(port=0, state_dir=Path(sys.argv[1]), heartbeat_timeout_s=20.0)
 serve(settings, lambda ready: print(ready.address))
