@@ -102,12 +102,19 @@ def test_environment_is_laid_over_and_none_removes(
 
 
 def test_a_process_left_running_is_killed_and_fails_the_test(tmp_path: Path) -> None:
-    spawner = Spawner(tmp_path)
+    spawner = Spawner(tmp_path, dying_s=BRIEFLY_S)
     child = spawner(["-c", FOREVER])
     child.expect_line("up")
     with pytest.raises(AssertionError, match="outlived the test"):
         spawner.end_all()
     assert not proc.is_alive(child.pid)
+
+
+def test_a_process_that_is_ending_when_the_test_ends_is_no_failure(tmp_path: Path) -> None:
+    with Spawner(tmp_path) as spawner:
+        child = spawner(["-c", "input()"])
+        child.send("end")
+    assert child.wait() == 0
 
 
 def test_a_server_that_may_live_until_teardown_is_killed_without_a_failure(tmp_path: Path) -> None:
@@ -118,7 +125,7 @@ def test_a_server_that_may_live_until_teardown_is_killed_without_a_failure(tmp_p
 
 
 def test_an_orphan_of_an_ended_child_is_killed_and_fails_the_test(tmp_path: Path) -> None:
-    spawner = Spawner(tmp_path)
+    spawner = Spawner(tmp_path, dying_s=BRIEFLY_S)
     child = spawner(["-c", WITH_CHILD], until_teardown=True)
     orphan = int(child.read_line())
     assert child.wait() == 0

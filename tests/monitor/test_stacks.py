@@ -42,6 +42,7 @@ def test_a_rank_that_has_not_run_when_its_time_is_up_is_waited_for_and_others_ar
 
         assert quickest(took_s, 0.5) < 0.5
     process.kill()
+    process.wait()
 
 
 def test_a_process_that_is_gone_is_not_waited_for(tmp_path: Path, spawn: Spawner) -> None:

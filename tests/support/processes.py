@@ -18,6 +18,8 @@ from tests.support.waiting import wait_until
 
 DEADLINE_S = 60.0  # for a process that imports torch, on a machine that does other things, too
 KILL_TIMEOUT_S = 20.0
+# A process that was killed, or whose parent was, takes a moment to end.
+DYING_S = 5.0
 OUTPUT_SHOWN_CHARS = 4000
 
 
@@ -93,6 +95,11 @@ class Spawned:
         err = self.stderr_path.read_text(errors="replace")[-OUTPUT_SHOWN_CHARS:]
         return f"--- stdout of {self.pid}\n{out}\n--- stderr of {self.pid}\n{err}"
 
+    def let_end(self, patience_s: float) -> None:
+        """Wait for the processes of its session that are about to end by themselves."""
+        with contextlib.suppress(AssertionError):
+            wait_until(lambda: not proc.of_session(self.pid), patience_s)
+
     def end(self) -> list[str]:
         """Kill what is left of the session, close everything; returns a line for each process that was still there."""
         left = proc.of_session(self.pid)
@@ -134,8 +141,9 @@ class Spawned:
 class Spawner:
     """Starts python processes and answers for them; a context manager. The `spawn` fixture hands one to a test."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, dying_s: float = DYING_S) -> None:
         self._folder = folder
+        self._dying_s = dying_s
         self._spawned: list[tuple[Spawned, bool]] = []
 
     def __call__(
@@ -186,9 +194,11 @@ class Spawner:
         """End everything, the youngest first; fails when a process survived that should have ended."""
         survivors: list[str] = []
         for spawned, until_teardown in reversed(self._spawned):
-            was_alive = spawned.is_alive()
+            may_live = until_teardown and spawned.is_alive()
+            if not may_live:
+                spawned.let_end(self._dying_s)
             left = spawned.end()
-            if left and not (until_teardown and was_alive):
+            if left and not may_live:
                 survivors += [*left, spawned.output()]
         self._spawned.clear()
         assert not survivors, "processes outlived the test that started them:\n" + "\n".join(
