@@ -487,6 +487,7 @@ def page(said: Said) -> None:
 def doctor(said: Said) -> int:
     """Check this machine, and exit with 1 if a job would fail on it."""
     from everstep.commands.doctor import examine
+    from everstep.launcher.node_health import Subject
     from everstep.link.subscribe import target
 
     named = None
@@ -494,7 +495,7 @@ def doctor(said: Said) -> int:
         named = target(lighthouse=said.lighthouse, token_file=said.token_file, tls_ca=said.tls_ca)
     is_fatal = False
     for found in examine(named):
-        if said.node and (not found.is_fatal or found.what == "lighthouse"):
+        if said.node and (not found.is_fatal or found.subject is Subject.LIGHTHOUSE):
             continue
         if found.is_fatal:
             is_fatal = True

@@ -3,7 +3,7 @@
 import pytest
 
 from everstep.compat.releases import exit_code_in_reason
-from everstep.core.messages import SendToNodes
+from everstep.core.messages import Publish, SendToNodes
 from everstep.core.rendezvous.node_messages import (
     CloseRendezvous,
     NodeHello,
@@ -21,6 +21,8 @@ from everstep.core.restarts.restart_events import (
     closing_reason,
 )
 from everstep.core.restarts.restart_policy import RestartConfig, RestartMachine, RestartPolicyName
+from everstep.core.status.chronicle import Chronicle, GroupState
+from everstep.core.status.events import EventKind, JobEvent
 
 
 def agent():
@@ -55,6 +57,25 @@ def test_the_lighthouse_tells_the_code_to_the_nodes_that_are_here_and_to_latecom
     assert codes == {1: 93, 2: 93, 3: 93}
 
 
+@pytest.mark.parametrize(
+    ("close", "state"),
+    [
+        (CloseRendezvous("given up", exit_code=93), GroupState.FAILED),
+        (CloseRendezvous("all ended with exit code 0"), GroupState.FINISHED),
+    ],
+)
+def test_the_code_and_not_the_reason_says_whether_a_group_is_shown_as_failed(close, state):
+    lighthouse = RendezvousMachine(RendezvousConfig(group="", life="first"))
+    lighthouse.start(0.0)
+    lighthouse.receive(NodeMessage(1, hello("a")), 0.0)
+    chronicle = Chronicle()
+    chronicle.hear(JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED))
+    for effect in lighthouse.receive(NodeMessage(1, close), 0.0):
+        if isinstance(effect, Publish):
+            chronicle.hear(effect.event)
+    assert chronicle.groups[""].state is state
+
+
 def test_another_node_ends_with_the_code_whatever_the_reason_says():
     actions = agent().receive(Closed("", "exit code 7: words", exit_code=93), 0.0)
     assert GroupEnded("", 93, "closed by exit code 7: words", is_closed_by_others=True) in actions
@@ -64,8 +85,8 @@ def test_another_node_ends_with_the_code_whatever_the_reason_says():
     ("reason", "code"),
     [
         (closing_reason(93, "local rank 0: exit code 93"), 93),
-        ("node b: exit code 1: local rank 0: exit code 7; used up", 1),
-        ("node b: shutdown", None),
+        ("exit code 1: local rank 0: exit code 7; used up", 1),
+        ("shutdown", None),
         ("every node has finished", None),
     ],
 )

@@ -2,10 +2,12 @@
 
 from typing import Any
 
+from everstep.commands.status import why
 from everstep.core.messages import Cause
 from everstep.core.status.chronicle import Chronicle
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.status.summary import summary
+from everstep.link.subscribe import target
 
 TIME = {"began_at": 50.0, "until": 90.0, "training_s": 40.0, "missing_s": 5.0, "disturbed_s": 0.0}
 PACE = {
@@ -63,6 +65,17 @@ def test_a_group_that_nobody_starts_again_is_missing_and_its_row_says_what_to_do
     lost = shown["groups"][1]
     assert (lost["state"], lost["why"], lost["since"]) == ("failed", "link-closed", 97.0)
     assert "run the command that started it again" in lost["next"]
+
+
+def test_why_puts_its_own_way_to_the_lighthouse_into_the_command_and_nowhere_else() -> None:
+    then = "its script lacks --lighthouse HOST:PORT"
+    given_up = JobEvent(kind=EventKind.GROUP_FAILED, at=98.0, replica_id="1", action=then)
+    shown = seen(job(member("0")), died("1"), given_up)
+    command = "`everstep run --lighthouse {} --rdzv-id night --replica-group-id 1 SCRIPT`"
+    assert shown["groups"][1]["next"].endswith(command.format("HOST:PORT"))
+    said = why(shown, "1", target(lighthouse="127.0.0.1:7"))
+    assert then in said
+    assert said.endswith(command.format("127.0.0.1:7"))
 
 
 def test_a_world_whose_workers_have_become_groups_has_no_row() -> None:

@@ -106,7 +106,7 @@ class Job:
         match message:
             case HostStore(round_):
                 self._say(node, StoreHosted(round_, "here:1"))
-            case NodeRefused(NodeRefusal.NEEDED_ELSEWHERE, group):
+            case NodeRefused(NodeRefusal.NEEDED_ELSEWHERE, needed_in=group):
                 self.start(node, group)
 
 

@@ -14,7 +14,7 @@ from everstep import __version__
 from everstep.core.messages import PROTOCOL_VERSION, speak_together
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
 from everstep.launcher.machine import torch_accelerator
-from everstep.launcher.node_health import Finding, clock, disk, gpus, shared_memory
+from everstep.launcher.node_health import Finding, Subject, clock, disk, gpus, shared_memory
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import lighthouse_status
 from everstep.settings.config import LIGHTHOUSE_PORT
@@ -59,7 +59,7 @@ def _lighthouse(target: LinkTarget) -> Iterator[Finding]:
         remedy = f"start `everstep lighthouse` there, or open port {port} to this machine"
         if not isinstance(error, LighthouseUnreachable):
             remedy = "give this machine the lighthouse's token file: EVERSTEP_TOKEN_FILE"
-        yield Finding("lighthouse", str(error), remedy, is_fatal=True)
+        yield Finding("lighthouse", str(error), remedy, is_fatal=True, subject=Subject.LIGHTHOUSE)
         return
     took_s = time.monotonic() - began_at
     answers = f"{target.url} answers in {1000 * took_s:.0f} ms"
@@ -70,9 +70,8 @@ def _lighthouse(target: LinkTarget) -> Iterator[Finding]:
             "install the same release of everstep there and here: "
             f"this one speaks version {PROTOCOL_VERSION}"
         )
-        yield Finding(
-            "lighthouse", f"{answers}, and speaks version {theirs}", remedy, is_fatal=True
-        )
+        said = f"{answers}, and speaks version {theirs}"
+        yield Finding("lighthouse", said, remedy, is_fatal=True, subject=Subject.LIGHTHOUSE)
     else:
         yield Finding("lighthouse", answers)
     if (found := clock(target)) is not None:

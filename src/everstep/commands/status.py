@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from everstep.core.commands import option_words
+from everstep.core.status.chronicle import GroupState
 from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
@@ -21,8 +22,6 @@ INTERVAL_S = 1.0
 SLOW_SHOWN_MAX = 2
 # A cause of lost time is shown if it took at least this part of the job's time.
 LOST_SHOWN_MIN = 0.001
-# Groups in these states are shown in red.
-LOST = ("failed", "left out")
 # The error about an unknown group lists at most so many known ones.
 NAMED_MAX = 20
 COLUMNS = ("group", "host", "state", "for", "step", "restarts", "last failure")
@@ -114,7 +113,7 @@ def _cells_of(group: Mapping[str, Any], at: float) -> tuple[str, ...]:
 def _colour_of(group: Mapping[str, Any]) -> str:
     if group["is_well"]:
         return GREEN
-    return RED if group["state"] in LOST else YELLOW
+    return RED if group["state"] == GroupState.FAILED else YELLOW
 
 
 def why(summary: Summary, name: str, target: LinkTarget) -> str:
@@ -133,10 +132,11 @@ def why(summary: Summary, name: str, target: LinkTarget) -> str:
     log = f" (log: {group['host']}:{group['log']})" if group["log"] and not group["is_well"] else ""
     if group["why"] or log:
         lines.append(f"why:  {group['why']}{log}")
-    if group["next"]:
+    if around := group.get("next_around_lighthouse"):
         # Only the one who asks knows how the lighthouse is reached from here.
-        from_here = option_words(**target.options)
-        lines.append(f"next: {group['next']}".replace("--lighthouse HOST:PORT", from_here, 1))
+        lines.append(f"next: {option_words(**target.options).join(around)}")
+    elif group["next"]:
+        lines.append(f"next: {group['next']}")
     return "\n".join(lines)
 
 

@@ -151,8 +151,8 @@ def round_store(address: str, round_name: str) -> "Store":
 def exit_code_in_reason(reason: str) -> int | None:
     """Return the exit code with which an agent of 0.2.0 has closed a rendezvous, or None.
 
-    Such an agent sends no `exit_code`. It begins its reason with the code, and the lighthouse puts
-    the node's name before that: "node b: exit code 93: local rank 0: ...".
+    Such an agent sends no `exit_code`. It begins its reason with the code, as in
+    "exit code 93: local rank 0: ...".
     """
-    found = re.search(r"(?:^|: )exit code (\d{1,3}): ", reason)
+    found = re.match(r"exit code (\d{1,3}): ", reason)
     return int(found[1]) if found is not None else None

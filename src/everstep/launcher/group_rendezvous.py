@@ -16,7 +16,6 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from everstep.compat.releases import exit_code_in_reason
 from everstep.core.rendezvous.node_messages import ExcludeNode, RendezvousClosed, RoundInfo
 from everstep.core.restarts.restart_events import (
     CODE_DRAINED,
@@ -212,10 +211,7 @@ class GroupRendezvous(NodeClient):
         return news
 
     def _closed_event(self, closed: RendezvousClosed) -> Closed:
-        exit_code = closed.exit_code
-        if exit_code is None:
-            exit_code = exit_code_in_reason(closed.reason)
-        return Closed(self.group, closed.reason, closed.was_spare, exit_code)
+        return Closed(self.group, closed.reason, closed.was_spare, closed.exit_code)
 
     def _round_over_event(self) -> RoundOver:
         dissolved = self._machine.dissolved

@@ -40,9 +40,10 @@ GPU_FIELDS = "index,name,ecc.errors.uncorrected.volatile.total,clocks_throttle_r
 
 
 class Subject(enum.Enum):
-    """Marks the findings that health_verdict.py treats differently from the rest."""
+    """Marks the findings that an agent or `everstep doctor` treats differently from the rest."""
 
     CLOCK = enum.auto()
+    LIGHTHOUSE = enum.auto()
     ONE_GPU = enum.auto()
     OTHER = enum.auto()
 

@@ -7,10 +7,14 @@ import logging
 import secrets
 from typing import TYPE_CHECKING
 
+import msgspec
+
+from everstep.compat.releases import exit_code_in_reason
 from everstep.core.lighthouse.lighthouse import LinkMessage
 from everstep.core.messages import LinkClosed, Refused
 from everstep.core.rendezvous.exclusions import Exclusions
 from everstep.core.rendezvous.node_messages import (
+    CloseRendezvous,
     FromAgent,
     FromNode,
     LogsShown,
@@ -182,6 +186,10 @@ class RendezvousServer:
         if isinstance(message, FromAgent):
             self._hear_agent(link, message)
             return
+        if isinstance(message, CloseRendezvous) and message.exit_code is None:
+            # An agent of release 0.2.0 has the code only in its reason.
+            code = exit_code_in_reason(message.reason)
+            message = msgspec.structs.replace(message, exit_code=code)
         rendezvous.receive(NodeMessage(link, message))
 
     def _hear_agent(self, link: int, message: FromAgent) -> None:

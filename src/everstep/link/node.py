@@ -429,7 +429,7 @@ class NodeClient:
                 admit = self.target.command("nodes", "admit", self._machine.spec.excluded_as)
                 raise NodeExcluded(f"{refusal.detail}. Repair it, then `{admit}`")
             case NodeRefusal.NEEDED_ELSEWHERE:
-                raise NodeNeededElsewhere(refusal.detail)
+                raise NodeNeededElsewhere(refusal.needed_in)
             case NodeRefusal.TIMEOUT:
                 raise RendezvousTimedOut(refusal.detail)
             case NodeRefusal.NODE_ID_TAKEN | NodeRefusal.BAD_CONFIG:

@@ -21,9 +21,21 @@ _EXTRA_STATE = "_extra_state"
 def check_fit(
     theirs: Mapping[str, object], own: Mapping[str, object], same_keys_under: frozenset[str]
 ) -> None:
-    """Raise StateMismatch, which names what differs, unless `theirs` fits `own`.
+    """Raise StateMismatch, which names what differs, unless a peer's state fits this member's."""
+    if found := misfits(theirs, own, same_keys_under, where="there"):
+        raise StateMismatch(f"the peer's state does not fit this member's: {found}")
 
-    `theirs` is a tree with TensorNodes in the place of tensors. The rules are:
+
+def misfits(
+    theirs: Mapping[str, object],
+    own: Mapping[str, object],
+    same_keys_under: frozenset[str],
+    where: str,
+) -> str:
+    """Return the first differences for people to read, or "" if `theirs` fits `own`.
+
+    `theirs` is a tree with TensorNodes in the place of tensors. `where` says where it is, such as
+    "in the checkpoint". The rules are:
 
     - Wherever this member has a tensor, the peer's must have the same shape and dtype.
     - Each top-level part that this member has must be in the peer's state too.
@@ -32,46 +44,51 @@ def check_fit(
       empty, and its script may be about to make another one.
     - What a module keeps as extra state is not compared.
     """
-    found = list(itertools.islice(_top_differences(theirs, own, same_keys_under), NAMED_MAX + 1))
+    differences = _top_differences(theirs, own, same_keys_under, where)
+    found = list(itertools.islice(differences, NAMED_MAX + 1))
     if len(found) > NAMED_MAX:
         found[NAMED_MAX] = "and others"
-    if found:
-        raise StateMismatch("the peer's state does not fit this member's: " + "; ".join(found))
+    return "; ".join(found)
 
 
 def _top_differences(
-    theirs: Mapping[str, object], own: Mapping[str, object], same_keys_under: frozenset[str]
+    theirs: Mapping[str, object],
+    own: Mapping[str, object],
+    same_keys_under: frozenset[str],
+    where: str,
 ) -> Iterator[str]:
     for name, value in own.items():
         if name in theirs:
-            yield from _differences(theirs[name], value, name, name in same_keys_under)
+            yield from _differences(theirs[name], value, name, name in same_keys_under, where)
         else:
-            yield f"{name} is missing there"
+            yield f"{name} is missing {where}"
 
 
-def _differences(theirs: object, own: object, path: str, is_exact: bool) -> Iterator[str]:
+def _differences(
+    theirs: object, own: object, path: str, is_exact: bool, where: str
+) -> Iterator[str]:
     """Yield a sentence for each difference. With `is_exact`, both must have the same names."""
     if isinstance(own, torch.Tensor):
         mine = _describe_own(own)
         there = _describe_theirs(theirs)
         if there != mine:
-            yield f"{path} is a {mine} here and a {there} there"
+            yield f"{path} is a {mine} here and a {there} {where}"
     elif isinstance(own, Mapping) and isinstance(theirs, Mapping):
         if is_exact:
-            yield from (f"{join(path, key)} is missing there" for key in own if key not in theirs)
+            yield from (f"{join(path, key)} is missing {where}" for key in own if key not in theirs)
             yield from (f"{join(path, key)} is unknown here" for key in theirs if key not in own)
         for key, value in own.items():
             if key in theirs and not str(key).endswith(_EXTRA_STATE):
-                yield from _differences(theirs[key], value, join(path, key), is_exact)
+                yield from _differences(theirs[key], value, join(path, key), is_exact, where)
     elif isinstance(own, list | tuple) and isinstance(theirs, list | tuple):
         if is_exact and len(own) != len(theirs):
-            yield f"{path} has {len(own)} elements here and {len(theirs)} there"
+            yield f"{path} has {len(own)} elements here and {len(theirs)} {where}"
         for index, (their_item, own_item) in enumerate(zip(theirs, own, strict=False)):
-            yield from _differences(their_item, own_item, join(path, index), is_exact)
+            yield from _differences(their_item, own_item, join(path, index), is_exact, where)
     elif isinstance(own, Mapping) or (
         is_exact and isinstance(theirs, TensorNode | Sharded | Mapping)
     ):
-        yield f"{path} is a {type(own).__name__} here and a {_describe_theirs(theirs)} there"
+        yield f"{path} is a {type(own).__name__} here and a {_describe_theirs(theirs)} {where}"
 
 
 def _describe_own(own: torch.Tensor) -> str:

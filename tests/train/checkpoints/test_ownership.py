@@ -86,6 +86,14 @@ def test_a_script_that_does_not_fit_the_checkpoint_takes_nothing_over(tmp_path):
     assert contents(tmp_path) == before
 
 
+def test_a_tensor_that_does_not_fit_the_checkpoint_is_named_as_the_script_names_it(tmp_path):
+    Drifting(tmp_path).run(1)
+    net = torch.nn.Linear(4, 1)
+    net.register_buffer("gathered", torch.ones(1))
+    with pytest.raises(es.ConfigError, match=r"model\.gathered is missing in the checkpoint"):
+        Drifting(tmp_path).run(2, net)
+
+
 def test_old_claims_do_not_pile_up(tmp_path):
     for number in range(30):
         (tmp_path / f".owner-{number}-abc-0").touch()

@@ -345,6 +345,8 @@ class NodeRefused(msgspec.Struct, frozen=True, tag="node_refused"):
 
     code: NodeRefusal
     detail: str
+    # With NEEDED_ELSEWHERE, this replica group lacks a node.
+    needed_in: str = ""
 
 
 class NodesExcluded(msgspec.Struct, frozen=True, tag="nodes_excluded"):

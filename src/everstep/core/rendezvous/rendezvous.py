@@ -452,7 +452,9 @@ class RendezvousMachine:
         needed_in = self._vacancies.take(group, node.spec.last_call_s, now)
         if needed_in is None:
             return []
-        out: list[Effect] = [_refusal(node.link, NodeRefusal.NEEDED_ELSEWHERE, needed_in)]
+        # An agent of release 0.2.0 takes the group's name from `detail`.
+        refusal = NodeRefused(NodeRefusal.NEEDED_ELSEWHERE, detail=needed_in, needed_in=needed_in)
+        out: list[Effect] = [SendToNodes(refusal, (node.link,))]
         out += self._remove(node, f"group {needed_in} lacks a node", now)
         self._vacancies.tell(group, self._rounds.lacking(), now)
         return out

@@ -323,7 +323,7 @@ class Rounds:
         """Tell all nodes that there is no next round. A complete round runs to its end."""
         self.is_closed = True
         is_full = self.stage is Stage.COMPLETE and self.size >= self._spec.max_nodes
-        out = [self._event(EventKind.RENDEZVOUS_CLOSED, closed.reason)]
+        out = [self._event(EventKind.RENDEZVOUS_CLOSED, closed.reason, closed.exit_code)]
         if self.stage is Stage.HOSTING:
             self._end()
         waiting = self._barrier.here
@@ -430,7 +430,7 @@ class Rounds:
     def _send(self, node: Node, message: ToNode) -> list[Effect]:
         return [SendToNodes(message, (node.link,))] if node.link is not None else []
 
-    def _event(self, kind: EventKind, evidence: str) -> Effect:
+    def _event(self, kind: EventKind, evidence: str, exit_code: int | None = None) -> Effect:
         event = JobEvent(
             kind=kind,
             group=self._config.group,
@@ -438,5 +438,6 @@ class Rounds:
             evidence=evidence,
             member_count=len(self.ranks),
             members=tuple(itertools.islice(self.ranks, NAMES_MAX)),
+            exit_code=exit_code,
         )
         return Publish(event)

@@ -10,7 +10,8 @@ import enum
 
 import msgspec
 
-from everstep.core.messages import DONE
+from everstep.core.messages import DONE, Cause
+from everstep.core.recovery import RecoveryOutcome
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import NAMES_MAX, Newest
 
@@ -143,7 +144,7 @@ class Chronicle:
             case EventKind.GROUP_FAILED:
                 self._group_failed(event)
             case EventKind.RECOVERY_ENDED:
-                if event.outcome == "done":
+                if event.outcome == RecoveryOutcome.DONE.word:
                     self._note_training(event.replica_id, at)
             case EventKind.RENDEZVOUS_COMPLETED:
                 record = self._record(event.group)
@@ -204,12 +205,12 @@ class Chronicle:
             incident.back_after_s = at - incident.at
 
     def _member_failed(self, event: JobEvent) -> None:
-        cause = event.cause.value if event.cause is not None else ""
-        if cause == "left":
+        if event.cause is Cause.LEFT:
             return
-        why = event.evidence or cause
+        why = event.evidence or (event.cause.value if event.cause is not None else "")
+        state = GroupState.SILENT if event.cause is Cause.SILENT else GroupState.FAILED
         record = self._record(event.replica_id)
-        record.turn(GroupState.SILENT if cause == "silent" else GroupState.FAILED, event.at, why)
+        record.turn(state, event.at, why)
         record.failure = why
         record.failed_at = event.at
         record.then = ""
@@ -250,6 +251,5 @@ class Chronicle:
         record = self.groups.get(event.group)
         ended_by_it = (GroupState.STARTING, GroupState.RUNNING, GroupState.RESTARTING)
         if record is not None and record.state in ended_by_it:
-            is_failure = "exit code" in event.evidence
-            state = GroupState.FAILED if is_failure else GroupState.FINISHED
+            state = GroupState.FINISHED if event.exit_code is None else GroupState.FAILED
             record.turn(state, event.at, event.evidence)

@@ -164,6 +164,8 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     restarts_max: int = 0
     # The group's failed worker wrote to this file on `node`.
     log: str = ""
+    # In RENDEZVOUS_CLOSED: the group was given up, and its agents end with this code.
+    exit_code: int | None = None
 
     @property
     def member(self) -> str:

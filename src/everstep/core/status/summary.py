@@ -7,7 +7,7 @@ Does it train, how fast, who is missing, why, and what happens next? The web pag
 from collections.abc import Mapping
 from typing import Any
 
-from everstep.core.commands import everstep_command
+from everstep.core.commands import option_words
 from everstep.core.status.chronicle import WELL, Chronicle, GroupRecord, GroupState
 from everstep.core.status.ledger import JobTime
 from everstep.core.types import natural_key
@@ -207,6 +207,7 @@ def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict
         "has_agent": _has_agent(record, job),
         "why": _why(record, job),
         "next": _next(record, member, job_id, job),
+        "next_around_lighthouse": _next_around_lighthouse(record, job_id),
         "turns": [[round(at, 1), state.value] for at, state in list(record.turns)[-TURNS_MAX:]],
     }
 
@@ -239,16 +240,27 @@ def _why(record: GroupRecord, job: Job) -> str:
     return ""
 
 
+def _next_around_lighthouse(record: GroupRecord, job_id: str) -> tuple[str, str] | None:
+    """Return the advice for a group that was given up, in two halves. Other groups have none.
+
+    The advice has a command, and the options that reach the lighthouse belong between the halves.
+    Only the page or the terminal that shows the advice knows them.
+    """
+    if record.state is not GroupState.FAILED or not record.then:
+        return None
+    before = (
+        f"`everstep run` does not start it again ({record.then}). Fix the cause. Then, a minute "
+        "after the failure or later, run there: `everstep run "
+    )
+    options = option_words(rdzv_id=job_id, replica_group_id=record.name)
+    return before, f" {options} SCRIPT`"
+
+
 def _next(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> str:
     """Return what happens next to the group by itself, or what the operator should do."""
-    # The page and the command line put the address that they use in the place of HOST:PORT.
-    again = everstep_command(
-        "run", "SCRIPT", lighthouse="HOST:PORT", rdzv_id=job_id, replica_group_id=record.name
-    )
+    if around := _next_around_lighthouse(record, job_id):
+        return option_words(lighthouse="HOST:PORT").join(around)
     match record.state:
-        case GroupState.FAILED if record.then:
-            mend = f"Fix the cause. Then, a minute after the failure or later, run there: `{again}`"
-            return f"`everstep run` does not start it again ({record.then}). {mend}"
         case GroupState.FAILED if _has_agent(record, job):
             return "`everstep run` cleans up, and says then whether it starts it again"
         case GroupState.FAILED:

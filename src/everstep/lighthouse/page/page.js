@@ -104,9 +104,10 @@ function details(group, now) {
 
 function trouble(group, now) {
   const why = group.why ? `: ${group.why}` : "";
+  const next = (location.host && group.next_around_lighthouse?.join(`--lighthouse ${location.host}`)) || group.next;
   return h("div", { class: `trouble ${toneOf(group.state)}` },
     h("p", {}, h("b", {}, `${titleOf(group.name)}: ${group.state}`), marked(` for ${span(now.at - group.since)}${why}`)),
-    group.next && h("p", { class: "dim" }, "Next: ", marked(group.next.replace("HOST:PORT", location.host || "HOST:PORT")), " ", details(group, now)));
+    next && h("p", { class: "dim" }, "Next: ", marked(next), " ", details(group, now)));
 }
 
 function row(group, now) {

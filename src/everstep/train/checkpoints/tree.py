@@ -18,9 +18,9 @@ import msgspec
 import torch
 import xxhash
 
-from everstep.errors import ConfigError, StateMismatch
+from everstep.errors import ConfigError
 from everstep.recovery import manifest as manifests
-from everstep.recovery.fit import SAME_KEYS_UNDER, check_fit
+from everstep.recovery.fit import SAME_KEYS_UNDER, misfits
 from everstep.recovery.layout import as_bytes, flatten
 from everstep.recovery.manifest import DTYPES, Manifest, Sharded, ShardedNode, TensorNode, build
 from everstep.recovery.sharded import Meshes, is_sharded, local_of
@@ -165,14 +165,12 @@ def decode(data: bytes, url: str) -> Manifest:
 
 def check_same_script(manifest: Manifest, own: Mapping[str, object], url: str) -> None:
     """Raise ConfigError if the saved state has other names, shapes or dtypes than `own`."""
-    try:
-        check_fit(build(manifest, make_sharded=_whole_node), _whole(own), SAME_KEYS_UNDER)
-    except StateMismatch as error:
-        detail = str(error).rpartition("this member's: ")[2].replace("there", "in the checkpoint")
+    saved = build(manifest, make_sharded=_whole_node)
+    if detail := misfits(saved, _whole(own), SAME_KEYS_UNDER, where="in the checkpoint"):
         raise ConfigError(
             f"{url} was saved by another script, or before this one was changed: {detail}. Start "
             "the script as it was then, or use another folder for checkpoints"
-        ) from None
+        )
 
 
 def _whole_node(node: ShardedNode, local: object) -> object:
