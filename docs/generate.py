@@ -327,7 +327,7 @@ def _limits() -> Iterator[str]:
         (server, "LINKS_MAX", "connections of one lighthouse"),
         (server, "HANDSHAKES_MAX", "unauthenticated connections served at once"),
         (client, "QUEUE_MESSAGES_MAX", "waiting to be sent by a member"),
-        (client, "RETRY_MAX_S", "between a member's attempts to connect again"),
+        (client, "RETRY_MAX_S", "between a member's tries to connect again"),
         (replica, "FAILED_AGAIN_S", "until a failure that nobody reacted to is reported again"),
         (
             lighthouse_state,

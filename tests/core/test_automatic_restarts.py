@@ -51,7 +51,7 @@ def test_a_job_that_never_begins_is_given_up():
     budget = AutomaticBudget(AUTOMATIC)
     *pauses, last = [budget.ask("0", ran_s=3.0, steps=0) for _ in range(3)]
     assert pauses == [0.0, 1.0]
-    assert last == Exhausted("3 attempts in a row ended before the first step", was_given=True)
+    assert last == Exhausted("3 starts in a row ended before the first step", was_given=True)
 
 
 def test_a_job_that_dies_at_the_same_step_again_and_again_is_given_up():

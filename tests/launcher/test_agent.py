@@ -21,7 +21,7 @@ import pytest
 
 from everstep.core.rendezvous.node_messages import NodeHealth, NodeSpec
 from everstep.core.status.events import EventKind
-from everstep.launcher.worker_logs import AttemptLogs
+from everstep.launcher.worker_logs import WorkerLogs
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
@@ -272,7 +272,7 @@ sys.stdout.write("no newline")
 def test_with_tee_a_line_names_its_group_and_worker(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    logs = AttemptLogs(settings("--replica-groups 2 --tee 1 x.py"), tmp_path, "1", 0, 0)
+    logs = WorkerLogs(settings("--replica-groups 2 --tee 1 x.py"), tmp_path, "1", 0, 0)
     stdout = logs.files(0).stdout
     assert stdout is not None
     os.write(stdout, b"hello\n")

@@ -157,7 +157,7 @@ def test_a_group_whose_script_raises_the_same_before_its_first_step_is_given_up_
     )
     assert agent.wait(START_S) == 93
     assert "FileNotFoundError: " in last_line(agent)
-    assert last_line(agent).endswith("; 3 attempts in a row raised this before the first step")
+    assert last_line(agent).endswith("; 3 starts in a row raised this before the first step")
     report = tmp_path / "job.html"
     command = spawn(
         ["-m", "everstep.cli", "report", str(report)], env=QUIET | {"TMPDIR": str(tmp_path)}

@@ -163,7 +163,7 @@ def test_workers_that_die_at_one_step_again_and_again_are_given_up(
     agent = start_agent(spawn, tmp_path, *arguments, script(tmp_path, DIES_AT_ONE_STEP))
     assert agent.wait() == 93
     assert agent.stdout_path.read_text().count("died") == 3
-    assert "2 attempts in a row ended without passing step 7" in stderr_of(agent)
+    assert "2 starts in a row ended without passing step 7" in stderr_of(agent)
 
 
 @pytest.mark.soak

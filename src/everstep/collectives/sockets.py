@@ -25,7 +25,7 @@ _Opened = TypeVar("_Opened")
 TCP_CLOSE = 7
 TCP_CLOSE_WAIT = 8
 # `open_recognised` opens its socket at most so many times.
-ATTEMPTS_MAX = 20
+TRIES_MAX = 20
 # `find_lasting` looks at most so many times, with this pause, whether duplicates have gone.
 LOOKS_MAX = 200
 LOOK_PAUSE_S = 0.001
@@ -166,9 +166,9 @@ def open_recognised(
 
     The socket is the one that is new and `matches`. Another thread may open a matching socket at
     the same instant. Then nobody can tell which is ours, and `open_it` is called again. Raise
-    OSError if that happens ATTEMPTS_MAX times in a row.
+    OSError if that happens TRIES_MAX times in a row.
     """
-    for _ in range(ATTEMPTS_MAX):
+    for _ in range(TRIES_MAX):
         with _opening:
             before = open_sockets()
             opened = open_it()
@@ -177,7 +177,7 @@ def open_recognised(
             close_on_exec(found)
             return opened, found[0]
         del opened
-    raise OSError(f"could not tell our own new socket from others, {ATTEMPTS_MAX} times in a row")
+    raise OSError(f"could not tell our own new socket from others, {TRIES_MAX} times in a row")
 
 
 def close_on_exec(sockets: Iterable[OpenSocket]) -> None:

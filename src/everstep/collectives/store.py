@@ -39,8 +39,8 @@ REQUEST_BYTES_MAX = 256 * 1024
 REPLY_BYTES_MAX = 256 * 1024 * 1024
 # This limits what all members together have brought, and the store has not given out yet.
 HELD_BYTES_MAX = REPLY_BYTES_MAX
-MEETINGS_MAX = 1024  # open at once
-# The store remembers so many broken meetings, to tell members that come late who has left.
+GATHERINGS_MAX = 1024  # open at once
+# The store remembers so many broken gatherings, to tell members that come late who has left.
 ENDED_KEPT = 256
 CLOSE_TIMEOUT_S = 5.0
 PURPOSE = "store"
@@ -87,15 +87,15 @@ class HostedStore:
         # Members pass this as `Membership.store`.
         self.address = joined(listener.getsockname()[:2])
         self._wake, wake = socket.socketpair()
-        meetings = _Meetings(Gate(listener, Badge(secret=token, purpose=PURPOSE)))
-        self._lift_guard = fork_guard.guard(meetings.server.fds)
+        gatherings = _Gatherings(Gate(listener, Badge(secret=token, purpose=PURPOSE)))
+        self._lift_guard = fork_guard.guard(gatherings.server.fds)
         self._thread = threading.Thread(
-            target=meetings.serve, args=(wake,), name="everstep-store", daemon=True
+            target=gatherings.serve, args=(wake,), name="everstep-store", daemon=True
         )
         self._thread.start()
 
     def close(self) -> None:
-        """Stop serving, so that members that are still meeting here fail. It may be repeated."""
+        """Stop serving, so that members that still wait here fail. It may be repeated."""
         self._wake.close()
         self._thread.join(CLOSE_TIMEOUT_S)
         self._lift_guard()
@@ -107,7 +107,7 @@ class HostedStore:
         self.close()
 
 
-class _Meeting(msgspec.Struct):
+class _Gathering(msgspec.Struct):
     """The gather under one key: the values and connections of those who have come, by rank."""
 
     size: int
@@ -115,15 +115,15 @@ class _Meeting(msgspec.Struct):
     members: dict[int, Connection] = {}
 
 
-class _Meetings:
+class _Gatherings:
     """The store's side of the protocol. It belongs to the store's thread."""
 
     def __init__(self, gate: Gate) -> None:
         self.server = FrameServer(gate, self, _requests, REQUEST_BYTES_MAX)
-        self._meetings: dict[str, _Meeting] = {}
+        self._gatherings: dict[str, _Gathering] = {}
         # For each member, this has the keys under which it waits for the others.
         self._waits: dict[Connection, set[str]] = {}
-        # For the key of each broken meeting, this has the rank that left.
+        # For the key of each broken gathering, this has the rank that left.
         self._ended: OrderedDict[str, int] = OrderedDict()
         self._held_bytes = 0
 
@@ -149,7 +149,7 @@ class _Meetings:
     def on_disconnect(self, connection: Connection) -> None:
         """Tell all who wait for this member that it has left."""
         for key in tuple(self._waits[connection]):
-            members = self._meetings[key].members
+            members = self._gatherings[key].members
             rank = next(rank for rank, member in members.items() if member is connection)
             self._ended[key] = rank
             if len(self._ended) > ENDED_KEPT:
@@ -158,10 +158,10 @@ class _Meetings:
         del self._waits[connection]
 
     def _missing(self, key: str) -> list[int]:
-        meeting = self._meetings.get(key)
-        if meeting is None:
+        gathering = self._gatherings.get(key)
+        if gathering is None:
             return []
-        return [rank for rank in range(meeting.size) if rank not in meeting.values]
+        return [rank for rank in range(gathering.size) if rank not in gathering.values]
 
     def _bring(self, member: Connection, brought: Bring) -> None:
         if not 0 <= brought.rank < brought.size <= MEMBERS_MAX:
@@ -171,27 +171,27 @@ class _Meetings:
             return
         if self._held_bytes + len(brought.value) > HELD_BYTES_MAX:
             raise IllegalFrame("the store is full")
-        meeting = self._meetings.get(brought.key)
-        if meeting is None:
-            if len(self._meetings) >= MEETINGS_MAX:
-                raise IllegalFrame("too many meetings are open")
-            meeting = self._meetings[brought.key] = _Meeting(brought.size)
-        if meeting.size != brought.size or brought.rank in meeting.values:
+        gathering = self._gatherings.get(brought.key)
+        if gathering is None:
+            if len(self._gatherings) >= GATHERINGS_MAX:
+                raise IllegalFrame("too many gatherings are open")
+            gathering = self._gatherings[brought.key] = _Gathering(brought.size)
+        if gathering.size != brought.size or brought.rank in gathering.values:
             raise IllegalFrame("the rank or the size contradicts another member's")
         self._held_bytes += len(brought.value)
-        meeting.values[brought.rank] = brought.value
-        meeting.members[brought.rank] = member
+        gathering.values[brought.rank] = brought.value
+        gathering.members[brought.rank] = member
         self._waits[member].add(brought.key)
-        if len(meeting.values) == meeting.size:
-            values = [meeting.values[rank] for rank in range(meeting.size)]
+        if len(gathering.values) == gathering.size:
+            values = [gathering.values[rank] for rank in range(gathering.size)]
             self._conclude(brought.key, Gathered(values))
 
     def _conclude(self, key: str, reply: Reply) -> None:
-        """End a meeting, and send the reply to all its members that are still connected."""
-        meeting = self._meetings.pop(key)
-        self._held_bytes -= sum(map(len, meeting.values.values()))
+        """End a gathering, and send the reply to all its members that are still connected."""
+        gathering = self._gatherings.pop(key)
+        self._held_bytes -= sum(map(len, gathering.values.values()))
         encoded = frame(reply)
-        for member in meeting.members.values():
+        for member in gathering.members.values():
             self._waits[member].discard(key)
             self.server.send(member, encoded)
 

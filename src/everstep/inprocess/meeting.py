@@ -1,10 +1,10 @@
-"""Connects the ranks of a restartable function to a server that begins and ends its attempts.
+"""Connects the ranks of a restartable function to a server that begins and ends its calls.
 
 Rank 0 starts the server, which runs until the last rank has left. The server is a process of its
 own, so the others can go on when rank 0 dies or hangs. It runs this file alone, without torch.
 
 A rank first proves that it knows the secret (net/peer_auth.py). From then on both sides send frames
-(net/frames.py). core/restarts/attempts.py has the messages and the rules.
+(net/frames.py). core/restarts/calls.py has the messages and the rules.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ from datetime import timedelta
 
 import msgspec
 
-from everstep.core.restarts.attempts import Attempts, FromRank, Over, Send, Terms, ToRank
+from everstep.core.restarts.calls import Calls, FromRank, Over, Send, Terms, ToRank
 from everstep.net.frame_server import Connection, FrameServer
 from everstep.net.frames import frame, read_exactly, read_message
 from everstep.net.peer_auth import Badge, Call, Gate, complete, tune
@@ -52,11 +52,11 @@ class OneRank:
     host = "127.0.0.1"
 
     def __init__(self, hear: Hear) -> None:
-        self._attempts = Attempts(Terms(size=1), 0.0)
+        self._calls = Calls(Terms(size=1), 0.0)
         self._hear = hear
 
     def send(self, message: FromRank) -> None:
-        for _, reply in self._attempts.receive(0, message, 0.0):
+        for _, reply in self._calls.receive(0, message, 0.0):
             self._hear(reply)
 
     def close(self) -> None:
@@ -174,7 +174,7 @@ def listen(address: str) -> socket.socket:
 
 
 class _Server:
-    """Passes the ranks' messages to the rules of attempts.py, and sends out their answers.
+    """Passes the ranks' messages to the rules of calls.py, and sends out their answers.
 
     Each rank has said its number in the handshake, so that is its connection's `about`.
     """
@@ -182,7 +182,7 @@ class _Server:
     def __init__(self, listener: socket.socket, terms: Terms, secret: str) -> None:
         gate = Gate(listener, Badge(secret=bytes.fromhex(secret), purpose=PURPOSE), bytes.isdigit)
         self._server = FrameServer(gate, self, _from_rank, FRAME_BYTES_MAX)
-        self._attempts = Attempts(terms, time.monotonic())
+        self._calls = Calls(terms, time.monotonic())
         self._ranks: dict[int, Connection] = {}
         # Until the first rank has come, the server waits up to this time even without ranks.
         self._first_rank_by = time.monotonic() + FIRST_WITHIN_S
@@ -191,12 +191,12 @@ class _Server:
         """Serve until the last rank has left."""
         while self._ranks or time.monotonic() < self._first_rank_by:
             wait_s = _LOOK_S
-            if (deadline := self._attempts.next_deadline()) is not None:
+            if (deadline := self._calls.next_deadline()) is not None:
                 wait_s = min(wait_s, max(0.0, deadline - time.monotonic()))
             self._server.poll(wait_s)
             now = time.monotonic()
-            self._send(self._attempts.tick(now))
-            for rank in self._attempts.late(now):
+            self._send(self._calls.tick(now))
+            for rank in self._calls.late(now):
                 self._disconnect(rank)
 
     def on_connect(self, connection: Connection) -> None:
@@ -208,12 +208,12 @@ class _Server:
         self._first_rank_by = 0.0
 
     def on_message(self, connection: Connection, message: FromRank) -> None:
-        self._send(self._attempts.receive(int(connection.about), message, time.monotonic()))
+        self._send(self._calls.receive(int(connection.about), message, time.monotonic()))
 
     def on_disconnect(self, connection: Connection) -> None:
         rank = int(connection.about)
         del self._ranks[rank]
-        self._send(self._attempts.lose(rank, time.monotonic()))
+        self._send(self._calls.lose(rank, time.monotonic()))
 
     def _disconnect(self, rank: int) -> None:
         if rank in self._ranks:

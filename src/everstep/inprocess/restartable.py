@@ -1,7 +1,7 @@
 """`everstep.restartable` calls a training function again when it fails on any rank.
 
 The processes stay the same. The idea is that of `inprocess.Wrapper` in NVIDIA's resiliency
-extension. core/restarts/attempts.py has the rules by which ranks begin and end together, and
+extension. core/restarts/calls.py has the rules by which ranks begin and end together, and
 interrupt.py ends a function. In this folder an *attempt* is one call of the function on all ranks.
 """
 
@@ -28,7 +28,7 @@ from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined
 
 from everstep.collectives import torch_private
 from everstep.core.hangs.stacks import OURS, own_line
-from everstep.core.restarts.attempts import (
+from everstep.core.restarts.calls import (
     WHY_CHARS_MAX,
     Begin,
     End,
@@ -271,13 +271,13 @@ class _Run:
 
     def _explain_restart(self, begin: Begin) -> None:
         """Log why there is another attempt, or raise if no restart is left."""
-        if not begin.attempt:
+        if not begin.number:
             return
         limit = self._options.max_restarts
         ranks = self._group.size
         cause = f"rank {begin.culprit}: {begin.why}" if ranks > 1 else begin.why
         is_culprit = begin.culprit == self._group.rank
-        if limit is not None and begin.attempt > limit:
+        if limit is not None and begin.number > limit:
             if is_culprit and self._error is not None:
                 raise self._error
             raise NotRestarted(f"no restart is left of {limit}; {cause}") from self._error
@@ -286,7 +286,7 @@ class _Run:
         _log.log(
             logging.WARNING if self._group.rank == begin.ranks[0] else logging.INFO,
             "restart %d%s after %.0f ms%s; %s",
-            begin.attempt,
+            begin.number,
             "" if limit is None else f" of {limit}",
             (time.monotonic() - self._ended_at) * 1e3,
             f", on {len(begin.ranks)} of {ranks} ranks" if ranks > 1 else "",
@@ -312,7 +312,7 @@ class _Run:
         rank = order.index(first_rank) if first_rank in order else SPARE
         self._find_store(rank, len(order))
         self._attempt = Attempt(
-            number=begin.attempt,
+            number=begin.number,
             rank=rank,
             world_size=len(order),
             first_rank=first_rank,
@@ -322,7 +322,7 @@ class _Run:
         if rank == SPARE:
             return None
         set_rank(rank, len(order))
-        torch_private.number_process_groups(begin.attempt * GROUPS_MAX)
+        torch_private.number_process_groups(begin.number * GROUPS_MAX)
         options.initialize(self._attempt)
         return self._function(self._attempt)
 

@@ -78,7 +78,7 @@ from everstep.launcher.starter import Standbys, Starter
 from everstep.launcher.store_host import StoreHost
 from everstep.launcher.worker_logs import make_log_folder
 from everstep.launcher.worker_variables import common_environment, shares_store
-from everstep.launcher.workers import AttemptWorkers
+from everstep.launcher.workers import GroupWorkers
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
@@ -211,7 +211,7 @@ class Agent:
     """Runs the groups of this node until all of them have ended.
 
     The fields belong to the loop's thread. Other threads put events into the queue, and may call
-    `on_gone` and `on_request`. AttemptWorkers and GroupRendezvous use the public fields.
+    `on_gone` and `on_request`. GroupWorkers and GroupRendezvous use the public fields.
     """
 
     def __init__(
@@ -255,7 +255,7 @@ class Agent:
             self._on_ill,
             is_alone=settings.meeting.is_alone,
         )
-        self._workers: dict[str, AttemptWorkers] = {}
+        self._workers: dict[str, GroupWorkers] = {}
         self.stores = StoreHost(settings.environment, self._on_store_end)
         # Each group has the failures since its latest start here.
         self._failures: dict[str, list[Failure]] = {}
@@ -586,7 +586,7 @@ class Agent:
         if group in self._workers:
             self._workers[group].logs.finish()
         self._failures.pop(group, None)
-        self._workers[group] = AttemptWorkers(self, rendezvous, start, rendezvous.round)
+        self._workers[group] = GroupWorkers(self, rendezvous, start, rendezvous.round)
         self._workers[group].start()
         if rendezvous.round.rank == 0 and shares_store(self.settings) and not self.stores.pid:
             self._queue.put(RoundOver(group, "the workers' store ended before they began"))

@@ -405,7 +405,7 @@ class FtLauncherOptions:
     )
     ft_max_no_progress_cycles: int = option(
         COUNT,
-        "Give a group up after this many attempts in a row without progress; 0 means never.",
+        "Give a group up after this many starts in a row without progress; 0 means never.",
         default="3",
     )
     ft_restart_policy: str | None = option(RESTART_POLICY, "Another name for --restart-policy.")

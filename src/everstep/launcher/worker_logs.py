@@ -105,7 +105,7 @@ class WorkerFiles:
         return ""
 
 
-class AttemptLogs:
+class WorkerLogs:
     """The output of one start of a group's workers.
 
     Call `files` for each worker, `started` once they all run, and `finish` when they are gone.

@@ -16,7 +16,6 @@ import secrets
 import signal
 import socket
 import string
-import struct
 import threading
 import time
 from collections.abc import Callable
@@ -33,11 +32,12 @@ from everstep.launcher.death_watch import ExitStatus, WatchedProcess
 from everstep.launcher.report import Failure, first_failure, log_end, read_error
 from everstep.launcher.settings import RunAs
 from everstep.launcher.starter import Launch, WorkerNotStarted
-from everstep.launcher.worker_logs import AttemptLogs, WorkerFiles
+from everstep.launcher.worker_logs import WorkerFiles, WorkerLogs
 from everstep.launcher.worker_variables import place_on_node, rank_environment
 from everstep.link.node import NodeClient
 from everstep.monitor.events import ControlRequested, RankHung
 from everstep.monitor.processes import stat
+from everstep.monitor.steps_file import read_progress
 
 if TYPE_CHECKING:
     from everstep.launcher.agent import Agent
@@ -49,9 +49,6 @@ FENCE_GRACE_S = 0.2
 LOGS_MAX = 16
 # This is the place of the exit status among the fields that follow the name in /proc/PID/stat.
 EXIT_CODE_FIELD = 49
-# A worker's Manager keeps three values in its steps file: how many steps it has committed, the
-# number of the last one, and whether the script has left the Manager by itself.
-STEPS = struct.Struct("<QQ?")
 
 log = logging.getLogger("everstep.monitor")
 # The rank monitor knows each worker by one of these numbers.
@@ -75,7 +72,7 @@ class _Worker:
     was_told: bool = False
 
 
-class AttemptWorkers:
+class GroupWorkers:
     """The workers of one group on this node, from one start until they have ended.
 
     Call `start` once and `stop` any number of times, both on the same thread. Any thread may call
@@ -97,7 +94,7 @@ class AttemptWorkers:
         self._ranks = round_.workers
         # This has every worker that was started, by its name, also after it has ended.
         self._workers: dict[str, _Worker] = {}
-        self.logs = AttemptLogs(
+        self.logs = WorkerLogs(
             agent.settings, agent.log_folder, start.group, start.restarts, self._ranks.base_rank
         )
 
@@ -384,8 +381,5 @@ def dying_status(pid: int) -> ExitStatus:
 
 def _progress_in(path: Path) -> dict[str, Any]:
     """Return the fields of WorkerGone that a steps file has. It has none without a Manager."""
-    try:
-        steps, reached, is_done = STEPS.unpack(path.read_bytes())
-        return {"steps": steps, "reached": reached, "is_done": is_done}
-    except (OSError, struct.error):
-        return {}
+    progress = read_progress(path)
+    return progress._asdict() if progress is not None else {}

@@ -26,7 +26,7 @@ from everstep.link.dial import CLOSE_S, CONNECT_S, LinkTarget, dial, trust, why
 from everstep.net import fork_guard
 from everstep.net.peer_auth import tune
 
-# The pause between two attempts to connect begins at the first value and doubles up to the second.
+# The pause between two tries to connect begins at the first value and doubles up to the second.
 RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 2.0
 # With several lighthouses the pause stays shorter, since a failure may be waiting to be handled by
@@ -34,9 +34,9 @@ RETRY_MAX_S = 2.0
 RETRY_MAX_OF_SEVERAL_S = 0.25
 # After a link that has lived this long, the pauses begin at RETRY_FIRST_S again.
 STABLE_S = 1.0
-# An attempt to connect gets at least this time, so that we learn why it fails. The connect timeout
+# A try to connect gets at least this time, so that we learn why it fails. The connect timeout
 # may be exceeded by as much.
-LAST_ATTEMPT_S = 1.0
+LAST_DIAL_S = 1.0
 QUEUE_MESSAGES_MAX = 1024
 # A warning is logged if the first connection takes longer. A lighthouse that starts together with
 # this process is there by then.
@@ -271,7 +271,7 @@ class LinkClient(Generic[MessageT]):
         """Open one link and serve it until it ends. Connecting should end at the time `until`."""
         limit = CONNECT_S + auth.HANDSHAKE_S
         if until is not None:
-            limit = min(limit, max(LAST_ATTEMPT_S, until - time.monotonic()))
+            limit = min(limit, max(LAST_DIAL_S, until - time.monotonic()))
         websocket = await asyncio.wait_for(dial(session, self._target), limit)
         self._fd = tune(websocket.get_extra_info("socket"))
         self.local_host = (websocket.get_extra_info("sockname") or ("",))[0]

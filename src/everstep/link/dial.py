@@ -26,7 +26,7 @@ SECOND_S = 0.1
 # The WebSocket's own goodbye may take this long.
 CLOSE_S = 0.5
 
-Attempt = asyncio.Task[aiohttp.ClientWebSocketResponse]
+Dialling = asyncio.Task[aiohttp.ClientWebSocketResponse]
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -86,27 +86,27 @@ async def dial(
 
     Raises LighthouseRefused, RemoteProtocolError, and aiohttp's and the system's errors.
     """
-    attempts = {asyncio.create_task(_dial(session, target, url)): url for url in target.urls}
-    waiting = set(attempts)
-    leaders: list[Attempt] = []
+    diallings = {asyncio.create_task(_dial(session, target, url)): url for url in target.urls}
+    waiting = set(diallings)
+    leaders: list[Dialling] = []
     errors: list[BaseException] = []
     try:
         while waiting and not leaders:
             done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-            errors += [error for attempt in done if (error := attempt.exception()) is not None]
-            leaders = [attempt for attempt in done if attempt.exception() is None]
+            errors += [error for dialling in done if (error := dialling.exception()) is not None]
+            leaders = [dialling for dialling in done if dialling.exception() is None]
         if not leaders:
             raise next(
                 (error for error in errors if isinstance(error, LighthouseRefused)), errors[0]
             )
-        await asyncio.wait(attempts, timeout=SECOND_S)
+        await asyncio.wait(diallings, timeout=SECOND_S)
         leaders = [
-            attempt for attempt in attempts if attempt.done() and attempt.exception() is None
+            dialling for dialling in diallings if dialling.done() and dialling.exception() is None
         ]
         if len(leaders) > 1:
             for leader in leaders:
                 await leader.result().close()
-            several = " and ".join(attempts[leader] for leader in leaders)
+            several = " and ".join(diallings[leader] for leader in leaders)
             detail = (
                 f"{several} are lighthouses of their own: start them with one --state, or name one "
                 "of them"
@@ -114,8 +114,8 @@ async def dial(
             raise LighthouseRefused(RefusalCode.BAD_CONFIG, detail)
         return leaders[0].result()
     finally:
-        for attempt in attempts:
-            attempt.cancel()
+        for dialling in diallings:
+            dialling.cancel()
 
 
 async def _dial(

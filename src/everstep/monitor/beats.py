@@ -83,7 +83,12 @@ class Beats:
     # ---- what scripts call
 
     def heartbeat(self) -> None:
-        """This rank is alive. Any thread; below 1 us, no system call, never blocks."""
+        """Tell the agent of `everstep run` that this rank makes progress.
+
+        Call it once in each iteration. The agent learns how long the pauses between two calls
+        usually are, and kills a rank that stays silent for much longer. Any thread may call it.
+        It takes less than a microsecond, and never blocks. Under another launcher it has no effect.
+        """
         now = clock()
         self.words[W_BEAT] = now
         self._intervals += 1
@@ -93,7 +98,13 @@ class Beats:
         self._last_beat_at = now
 
     def section(self, name: str) -> SectionHandle:
-        """`with section("step"):`, on the thread that calls this."""
+        """Return a context manager that marks a part of the script: `with es.section("step"):`.
+
+        The agent of `everstep run` learns how long a section of this name usually takes, and kills
+        a rank that stays in it for much longer. Enter the section on the thread that has asked for
+        it. Sections may nest and overlap, but one that is open already on this thread raises
+        ConfigError. Use a few fixed names, since only a process's first 500 are watched.
+        """
         try:
             found: SectionHandle = self._local.thread.sections[name]
         except (AttributeError, KeyError):

@@ -8,13 +8,33 @@ import contextlib
 import logging
 import os
 import struct
+from pathlib import Path
+from typing import NamedTuple
 
 log = logging.getLogger("everstep")
 
-# The file holds how many steps the process has committed, the job's number of the last of them, and
-# whether its training is done.
+# The file holds the fields of a Progress.
 STEPS = struct.Struct("<QQ?")
 _DONE_OFFSET = STEPS.size - 1
+
+
+class Progress(NamedTuple):
+    """How far one worker has trained."""
+
+    # The process has committed so many steps.
+    steps: int
+    # This is the job's number of the last of them.
+    reached: int
+    # The script has left its Manager without an error.
+    is_done: bool
+
+
+def read_progress(path: Path) -> Progress | None:
+    """Return what an ended worker has written, or None if it had no Manager or the file is gone."""
+    try:
+        return Progress(*STEPS.unpack(path.read_bytes()))
+    except (OSError, struct.error):
+        return None
 
 
 class StepsFile:

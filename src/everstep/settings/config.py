@@ -122,7 +122,31 @@ class ManagerSettings:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class LighthouseSettings:
-    """Settings of a lighthouse. Durations are in seconds; port 0 takes any free one."""
+    """The settings of a lighthouse that a program starts itself, by `es.Lighthouse`.
+
+    Durations are in seconds. A wrong value raises ConfigError at once.
+
+    - `bind`, `port`: where it listens. Port 0 takes any free port. Any address but loopback needs
+      a `token`.
+    - `min_replicas`: a job does not train with fewer groups.
+    - `join_timeout_s`: a new job waits so long for expected groups, and then begins without them.
+    - `heartbeat_timeout_s`: a member that is silent for so long is suspected.
+    - `link_grace_s`: a member whose link has closed has so long to connect again.
+    - `node_timeout_s`: a node that is silent for so long counts as dead.
+    - `stuck_timeout_s`: one group may keep all others waiting for so long. With None the limit is
+      learned from each job's steps. It is then at least `stuck_floor_s`, and `stuck_initial_s` in
+      the first steps of a process.
+    - `state_dir`: jobs are remembered in this folder. Without it or `state`, they end with the
+      process.
+    - `state`: with `etcd://HOST:PORT/PREFIX`, jobs are remembered there. This lighthouse then
+      stands by while another one serves them.
+    - `token`: the job token, which every client must prove to have.
+    - `tls_cert`, `tls_key`: with these files it serves TLS.
+    - `jobs`: only these jobs are served. If there are none, any job is, up to `jobs_max` at once.
+    - `events_kept_max`: so many events of each job are kept for readers that come late.
+    - `own_user_reads`: processes of this user on this machine read over HTTP without the token.
+    - `crash_loop_limit` has no effect. Programs of release 0.1.0 may give it.
+    """
 
     bind: str = "127.0.0.1"
     port: int = LIGHTHOUSE_PORT
@@ -130,31 +154,19 @@ class LighthouseSettings:
     join_timeout_s: float = 10.0
     heartbeat_timeout_s: float = 2.0
     link_grace_s: float = 0.02
-    # A node that is silent for so long counts as dead.
     node_timeout_s: float = 6.0
-    # One group may keep all others waiting for so long. With None the limit is learned from each
-    # job's steps.
     stuck_timeout_s: float | None = None
-    # A learned limit is never shorter than this.
     stuck_floor_s: float = 10.0
-    # This limit holds for the first steps of a process.
     stuck_initial_s: float = 300.0
-    # Jobs are remembered in this folder. Without it or `state`, they end with the process.
     state_dir: Path | None = None
-    # With etcd://HOST:PORT/PREFIX, jobs are remembered there. This lighthouse then stands by while
-    # another one serves them.
     state: str = ""
     token: bytes | None = dataclasses.field(default=None, repr=False)
     tls_cert: Path | None = None
     tls_key: Path | None = None
-    # Only these jobs are served. If there are none, any job is.
     jobs: tuple[str, ...] = ()
     jobs_max: int = 1000
-    # So many events of each job are kept for readers that come late or fall behind.
     events_kept_max: int = 4096
-    # Processes of this user on this machine read over HTTP without the token.
     own_user_reads: bool = False
-    # It has no effect. Programs of release 0.1.0 may give it.
     crash_loop_limit: int = CRASH_LOOP_LIMIT
 
     def __post_init__(self) -> None:

@@ -211,7 +211,7 @@ class JobConfig:
     # After a restart of the lighthouse, members have this long to connect again.
     return_timeout_s: float = 10.0
     # A member that others report as gone has only this long. It must be no less than the longest
-    # pause between a link's attempts to connect.
+    # pause between a link's tries to connect.
     gone_return_timeout_s: float = 2.5
 
 

@@ -143,7 +143,7 @@ class RestartBudget:
             )
         else:
             how = "raised this before the first step"
-        return Exhausted(f"{in_vain} attempts in a row {how}", was_given=True)
+        return Exhausted(f"{in_vain} starts in a row {how}", was_given=True)
 
 
 @dataclasses.dataclass
@@ -190,7 +190,7 @@ class AutomaticBudget(RestartBudget):
         if 0 < policy.no_progress_max <= failures.in_vain:
             step = failures.reached
             how = f"without passing step {step}" if step else "before the first step"
-            return Exhausted(f"{failures.in_vain} attempts in a row ended {how}", was_given=True)
+            return Exhausted(f"{failures.in_vain} starts in a row ended {how}", was_given=True)
         if has_run_long or steps >= STEPS_OF_PROGRESS:
             failures.short = 1
         else:

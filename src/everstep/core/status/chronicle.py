@@ -18,7 +18,7 @@ from everstep.core.types import NAMES_MAX, Newest
 GROUPS_MAX = 10_000
 INCIDENTS_MAX = 200
 # A group's timeline keeps so many changes of its state.
-TURNS_MAX = 60
+TIMELINE_MAX = 60
 
 
 class GroupState(str, enum.Enum):
@@ -83,17 +83,17 @@ class GroupRecord(msgspec.Struct):
     restarts: int = 0
     restarts_max: int = 0
     # The group's timeline: when it entered which state.
-    turns: "collections.deque[tuple[float, GroupState]]" = msgspec.field(
-        default_factory=lambda: collections.deque(maxlen=TURNS_MAX)
+    timeline: "collections.deque[tuple[float, GroupState]]" = msgspec.field(
+        default_factory=lambda: collections.deque(maxlen=TIMELINE_MAX)
     )
 
-    def turn(self, state: GroupState, at: float, why: str = "") -> None:
+    def enter(self, state: GroupState, at: float, why: str = "") -> None:
         """Put the group into this state. The timeline grows only if the state is a new one."""
         self.why = why
-        if state is not self.state or not self.turns:
+        if state is not self.state or not self.timeline:
             self.state = state
             self.since = at
-            self.turns.append((at, state))
+            self.timeline.append((at, state))
 
 
 class Incident(msgspec.Struct):
@@ -149,22 +149,22 @@ class Chronicle:
             case EventKind.RENDEZVOUS_COMPLETED:
                 record = self._record(event.group)
                 if record.state is not GroupState.TRAINING:
-                    record.turn(GroupState.STARTING if event.group else GroupState.RUNNING, at)
+                    record.enter(GroupState.STARTING if event.group else GroupState.RUNNING, at)
             case EventKind.RENDEZVOUS_CLOSED:
                 self._rendezvous_closed(event)
             case EventKind.JOB_ENDED:
                 for record in self.groups.values():
                     if record.state not in _GONE or record.why == DONE:
-                        record.turn(GroupState.FINISHED, at)
+                        record.enter(GroupState.FINISHED, at)
             case kind if kind in _STATE_AFTER and event.replica_id:
-                self._record(event.replica_id).turn(_STATE_AFTER[kind], at, event.evidence)
+                self._record(event.replica_id).enter(_STATE_AFTER[kind], at, event.evidence)
 
     def agree(self, states: dict[str, GroupState], at: float) -> None:
         """Take over the states that the lighthouse's machine knows, which outrank the events."""
         for name, state in states.items():
             record = self._record(name)
             if record.state is not state:
-                record.turn(state, at)
+                record.enter(state, at)
                 if state is GroupState.TRAINING:
                     self._note_return(name, at)
 
@@ -181,7 +181,7 @@ class Chronicle:
             # The event's list was cut, so every waiting group is taken to have joined.
             for record in self.groups.values():
                 if record.state is GroupState.WAITING:
-                    record.turn(GroupState.TRAINING, event.at)
+                    record.enter(GroupState.TRAINING, event.at)
         if not event.round:
             # Without a failure round, members have left only on purpose.
             return
@@ -191,12 +191,12 @@ class Chronicle:
             record.step = event.step
             if record.state is GroupState.SILENT:
                 # The others have now gone on without the silent group.
-                record.turn(GroupState.FAILED, event.at, record.why)
+                record.enter(GroupState.FAILED, event.at, record.why)
             if name in self._open:
                 self._open[name].went_on = event.evidence
 
     def _note_training(self, name: str, at: float) -> None:
-        self._record(name).turn(GroupState.TRAINING, at)
+        self._record(name).enter(GroupState.TRAINING, at)
         self._note_return(name, at)
 
     def _note_return(self, name: str, at: float) -> None:
@@ -210,7 +210,7 @@ class Chronicle:
         why = event.evidence or (event.cause.value if event.cause is not None else "")
         state = GroupState.SILENT if event.cause is Cause.SILENT else GroupState.FAILED
         record = self._record(event.replica_id)
-        record.turn(state, event.at, why)
+        record.enter(state, event.at, why)
         record.failure = why
         record.failed_at = event.at
         record.then = ""
@@ -244,7 +244,7 @@ class Chronicle:
         # In any other state the group is on its way back already.
         if record.state in (GroupState.FAILED, GroupState.SILENT, GroupState.RUNNING):
             state = GroupState.RESTARTING if event.is_restarted else GroupState.FAILED
-            record.turn(state, event.at, event.evidence)
+            record.enter(state, event.at, event.evidence)
             record.since = incident.at
 
     def _rendezvous_closed(self, event: JobEvent) -> None:
@@ -252,4 +252,4 @@ class Chronicle:
         ended_by_it = (GroupState.STARTING, GroupState.RUNNING, GroupState.RESTARTING)
         if record is not None and record.state in ended_by_it:
             state = GroupState.FINISHED if event.exit_code is None else GroupState.FAILED
-            record.turn(state, event.at, event.evidence)
+            record.enter(state, event.at, event.evidence)

@@ -13,7 +13,7 @@ from everstep.core.status.ledger import JobTime
 from everstep.core.types import natural_key
 
 INCIDENTS_MAX = 30
-TURNS_MAX = 30
+TIMELINE_MAX = 30
 # A job is stalled if it has made no step for STALLED_S, and for STALLED_FACTOR times its usual
 # step.
 STALLED_S = 10.0
@@ -208,7 +208,9 @@ def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict
         "why": _why(record, job),
         "next": _next(record, member, job_id, job),
         "next_around_lighthouse": _next_around_lighthouse(record, job_id),
-        "turns": [[round(at, 1), state.value] for at, state in list(record.turns)[-TURNS_MAX:]],
+        "turns": [
+            [round(at, 1), state.value] for at, state in list(record.timeline)[-TIMELINE_MAX:]
+        ],
     }
 
 

@@ -22,7 +22,7 @@ from fsspec.implementations.local import LocalFileSystem  # type: ignore[import-
 from everstep.errors import ConfigError
 
 # A call is made this often before it has failed. Each pause is twice as long as the one before.
-ATTEMPTS = 8
+TRIES = 8
 RETRY_S = 4.0
 # S3 lists 1,000 entries a request, and the folder is listed for each checkpoint.
 S3_ENTRIES_MAX = 10_000
@@ -59,7 +59,7 @@ class Storage:
     """Call `open` first. After that any thread may use it."""
 
     def __init__(self, url: str | Path, retry_s: float) -> None:
-        """`retry_s` is the sum of the pauses between the attempts of one call."""
+        """`retry_s` is the sum of the pauses between the tries of one call."""
         self.retry_s = retry_s
         self.url = str(url).rstrip("/") or str(url)
         self._files: Any = None
@@ -163,7 +163,7 @@ class Storage:
         fill: Callable[[BinaryIO], _Result],
         make_room: Callable[[], bool] = _no_room,
     ) -> _Result:
-        """Write a file by `fill`, which is called anew for each attempt, and return what it does.
+        """Write a file by `fill`, which is called anew for each try, and return what it does.
 
         `make_room` is called when the disk is full, and says whether it has deleted anything.
         """
@@ -187,7 +187,7 @@ class Storage:
                 self._make_folder_of(new_name)
                 self._rename(name, new_name)
             except FileNotFoundError:
-                # An earlier attempt may have succeeded, and failed to say so.
+                # An earlier try may have succeeded, and failed to say so.
                 if not self._is_listed(new_name):
                     raise
 
@@ -259,7 +259,7 @@ class Storage:
         call: Callable[[], _Result],
         make_room: Callable[[], bool] = _no_room,
     ) -> _Result:
-        pauses_s = [self.retry_s / 2**number for number in range(ATTEMPTS - 1, 0, -1)]
+        pauses_s = [self.retry_s / 2**number for number in range(TRIES - 1, 0, -1)]
         was_full = False
         while True:
             try:

@@ -43,8 +43,8 @@ class StoreAt(msgspec.Struct, frozen=True, tag="store"):
 class Begin(msgspec.Struct, frozen=True, tag="begin"):
     """Call the function."""
 
-    # This is the number of the call, from 0.
-    attempt: int
+    # Calls are counted from 0.
+    number: int
     # These ranks take part. They are named by the numbers that they were started with.
     ranks: tuple[int, ...]
     # These say what ended the last call, and on which rank.
@@ -94,7 +94,7 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True):
     end_timeout_s: float = 60.0
 
 
-class Attempts:
+class Calls:
     """Follows all ranks through the calls of the function, and returns what to send to them."""
 
     def __init__(self, terms: Terms, now: float) -> None:
