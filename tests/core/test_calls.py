@@ -145,7 +145,7 @@ class _Rank:
         message = self.heard.pop(0)
         if isinstance(message, Begin):
             assert self.call is None, "it begins before it has left the last call"
-            self.call = message.call
+            self.call = message.number
         elif isinstance(message, End) and self.call is not None:
             return self.leave()
         elif isinstance(message, Over):
