@@ -1,0 +1,1 @@
+"""What tests of training are written with: a loop, and groups that run it (docs/testing.md)."""

@@ -1,0 +1,40 @@
+"""Processes that begin with torch imported, so that sixteen of them start in a second."""
+
+import multiprocessing
+import os
+
+DEADLINE_S = 120.0
+
+# A test run has one fork server, so it has one list of what that imports.
+forks = multiprocessing.get_context("forkserver")
+forks.set_forkserver_preload(["tests.train.preloaded"])
+
+
+class Forked:
+    """A process that runs `target(*arguments, pipe)`. `with` kills it, unless it has ended."""
+
+    def __init__(self, target, *arguments):
+        self.pipe, theirs = forks.Pipe()
+        self.process = forks.Process(target=target, args=(*arguments, theirs))
+        self.process.start()
+        theirs.close()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.end()
+
+    def hear(self):
+        """Return the next thing that the process sends."""
+        assert self.pipe.poll(DEADLINE_S), "the other process said nothing"
+        return self.pipe.recv()
+
+    def signal(self, number):
+        os.kill(self.process.pid, number)
+
+    def end(self):
+        if self.process.is_alive():
+            self.process.kill()
+        self.process.join(DEADLINE_S)
+        self.pipe.close()
