@@ -30,7 +30,8 @@ ENOUGH_S = 6.0
 class Job:
     """Its groups need two nodes each. A node is called by a letter, and does what it is told."""
 
-    def __init__(self) -> None:
+    def __init__(self, groups_to_choose_from: int = 0) -> None:
+        self._groups_to_choose_from = groups_to_choose_from
         self._vacancies = Vacancies()
         self._groups: dict[str, RendezvousMachine] = {}
         self._links: dict[str, int] = {}
@@ -49,6 +50,7 @@ class Job:
             min_nodes=2,
             max_nodes=2,
             any_group=may_go,
+            groups_to_choose_from=self._groups_to_choose_from,
             last_call_s=LAST_CALL_S,
         )
         self._say(node, NodeHello(group=group, node=spec, is_joining=True))
@@ -177,3 +179,27 @@ def test_a_node_whose_group_the_operator_named_stays_there(job: Job) -> None:
     job.kill("d")
     job.wait(ENOUGH_S)
     assert job.trains() == {"0": ["a", "b"]}
+
+
+def test_nodes_that_all_count_from_0_fill_the_announced_groups_and_no_more() -> None:
+    job = Job(groups_to_choose_from=3)
+    for node in "abcdefg":
+        job.start(node, "0")
+    job.wait(6 * ENOUGH_S)
+    trains = job.trains()
+    assert {group: len(nodes) for group, nodes in trains.items()} == {"0": 2, "1": 2, "2": 2}
+    assert trains["0"] == ["a", "b"]
+    job.wait(6 * ENOUGH_S)
+    assert job.trains() == trains
+
+
+def test_a_node_that_finds_its_place_taken_leaves_a_group_to_the_nodes_that_come_for_it() -> None:
+    job = Job(groups_to_choose_from=2)
+    for node in "abc":
+        job.start(node, "0")
+    job.wait(LAST_CALL_S - 1)
+    for node in "de":
+        job.start(node, "1")
+    job.wait(3 * ENOUGH_S)
+    assert job.trains() == {"0": ["a", "b"], "1": ["d", "e"]}
+    assert job.places["c"] == "0"

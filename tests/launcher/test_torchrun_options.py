@@ -3,12 +3,25 @@
 import argparse
 
 import pytest
+import torch
 from torch.distributed.run import get_args_parser
 
 from everstep.launcher.option_table import BY_NAME, OPTIONS, Option
+from everstep.settings.torch_version import release_of
 from tests.launcher.typed import values
 
-TORCHRUN_OPTIONS = tuple(option for option in OPTIONS if option.of == "torchrun")
+ALL_TORCHRUN_OPTIONS = tuple(option for option in OPTIONS if option.of == "torchrun")
+# An older torch lacks these options.
+SINCE = {
+    "log_line_prefix_template": (2, 14),
+    "print_completion": (2, 14),
+    "exit_barrier_timeout": (2, 16),
+}
+TORCHRUN_OPTIONS = tuple(
+    option
+    for option in ALL_TORCHRUN_OPTIONS
+    if SINCE.get(option.name, (0, 0)) <= release_of(torch.__version__)
+)
 
 
 @pytest.fixture(scope="module")

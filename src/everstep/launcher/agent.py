@@ -54,6 +54,7 @@ from everstep.core.restarts.restart_events import (
 from everstep.core.restarts.restart_policy import BudgetPolicy, RestartConfig, RestartMachine
 from everstep.errors import ConfigError, RendezvousEnded
 from everstep.launcher import automatic_groups
+from everstep.launcher.cordon import cordon_if_excluded
 from everstep.launcher.embedded import (
     lighthouse_of,
     url_for_workers,
@@ -74,6 +75,7 @@ from everstep.launcher.report import (
     last_words,
 )
 from everstep.launcher.settings import JobSettings, RunAs
+from everstep.launcher.start_checks import check_start
 from everstep.launcher.starter import Standbys, Starter
 from everstep.launcher.store_host import StoreHost
 from everstep.launcher.worker_logs import make_log_folder
@@ -111,8 +113,12 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     """
     if settings.run_as is RunAs.SCRIPT:
         _check_script(settings.said.script)
+    check_start(settings)
     settings = with_token(settings)
-    with lighthouse_of(settings) as (lighthouse, hosted):
+    with (
+        lighthouse_of(settings) as (lighthouse, hosted),
+        cordon_if_excluded(settings, _link_target(settings, lighthouse)),
+    ):
         meeting = dataclasses.replace(settings.meeting, hosts_lighthouse=hosted is not None)
         settings = dataclasses.replace(settings, meeting=meeting)
         why = "--replica-groups auto"

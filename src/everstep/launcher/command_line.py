@@ -109,6 +109,16 @@ class _Parser(argparse.ArgumentParser):
         super().error(message.replace(SCRIPT, "SCRIPT"))
 
 
+def completion(shell: str) -> str:
+    """Return a script with which this shell completes the options of `everstep run`, and files."""
+    flags = " ".join(flag for option in OPTIONS if option.has_effect for flag in option.usual_flags)
+    if shell == "tcsh":
+        return f"complete everstep 'C/-/({flags})/' 'n/*/f/'\n"
+    if shell == "zsh":
+        return f"#compdef everstep\n_alternative 'options:option:({flags})' 'files:file:_files'\n"
+    return f"complete -o default -W '{flags}' everstep\n"
+
+
 def explanation(key: str) -> str:
     """Return the help for one option, or one key of `fault_tolerance`. Raises ConfigError."""
     known = {option.name: option for option in (*OPTIONS, *FORMER_OPTIONS)}
@@ -128,6 +138,8 @@ def explanation(key: str) -> str:
 def _section(title: str, of: str, in_full: bool) -> str:
     """Return the help for the options of one origin: "everstep", "torchrun" or "ft_launcher"."""
     shown = [option for option in OPTIONS if option.of == of and option.has_effect]
+    if not in_full:
+        shown = [option for option in shown if not option.is_rare]
     return "\n".join([f"{title}:", *(_entry(option, in_full) for option in shown)])
 
 

@@ -17,12 +17,13 @@ from everstep.settings.rendezvous_conf import NodeNumber
 
 
 def group_ids(
-    values: Values, node_rank: int | None, meeting: Meeting, hostname: str
+    values: Values, number: NodeNumber, meeting: Meeting, hostname: str
 ) -> tuple[str, ...]:
     """Return the names of this node's replica groups, or nothing for a plain world.
 
     A name that was given comes first. Without one the groups are numbered if this node is alone or
-    has a rank, and are otherwise named after the host.
+    has a rank. A Slurm job that is only a part of the training job names them after itself, and
+    any other node after its host.
     """
     count = _groups_on_node(values)
     if count == 0:
@@ -31,9 +32,16 @@ def group_ids(
     name = values.replica_group_id
     first = 0
     if not name and not meeting.is_alone:
-        if node_rank is not None and nodes_min == nodes_max:
+        # Slurm has started no more nodes than one group has, so their numbers name no group.
+        is_few = 0 < number.tasks <= nodes_max and nodes_min == nodes_max
+        if is_few and number.tasks == nodes_max and _expects_other_groups(values, count):
+            name = f"job-{number.job}" if number.job else hostname
+        elif is_few and (values.num_replica_groups or count) <= count:
+            # The job has no other groups than those of this node.
+            first = 0
+        elif number.number is not None and nodes_min == nodes_max:
             # With N nodes to a group, nodes 0 to N - 1 make up the first groups, and so on.
-            first = node_rank // nodes_max * count
+            first = number.number // nodes_max * count
             # The nodes that are left over begin at 0 again, and are spares of those groups.
             if values.num_replica_groups:
                 first %= values.num_replica_groups
@@ -52,6 +60,15 @@ def group_ids(
     if count == 1:
         return (name,)
     return tuple(f"{name}-{index}" for index in range(count))
+
+
+def _expects_other_groups(values: Values, count: int) -> bool:
+    """Return whether the job has more groups than the `count` of this node.
+
+    If nobody has said how many there are, a single group is taken to be one of several.
+    """
+    total = values.num_replica_groups
+    return total > count if total else count == 1
 
 
 def _groups_on_node(values: Values) -> int:
@@ -96,7 +113,25 @@ def may_change_group(values: Values, number: NodeNumber, groups: tuple[str, ...]
     """
     if not groups or number.number is None or values.is_given("replica_group_id"):
         return False
+    if not groups[0].isdecimal():
+        # The group is named after a Slurm job, and its nodes stay together.
+        return False
     return len(groups) == 1 or values.nnodes[1] == 1
+
+
+def groups_to_choose_from(values: Values, number: NodeNumber, groups: tuple[str, ...]) -> int:
+    """Return the job's number of groups if another node may have this node's number, or else 0.
+
+    Each Job of Kubernetes and each step of Slurm counts from 0. Slurm says how many it has started,
+    so a step that has all groups of the job is known to be the only one. Kubernetes does not.
+    """
+    total = values.num_replica_groups or 0
+    if number.number is None or values.is_given("node_rank"):
+        return 0
+    nodes_max = values.nnodes[1]
+    is_spare = number.number // nodes_max * len(groups) >= total
+    has_all_groups = number.tasks // nodes_max * len(groups) >= total
+    return 0 if is_spare or has_all_groups else total
 
 
 def number_in_group(

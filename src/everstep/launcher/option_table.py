@@ -33,7 +33,10 @@ SCRIPT_ARGS = "training_script_args"
 RESTART_POLICY = choice("any-failed", "min-healthy", "group")
 
 SHORT_FLAGS = {"module": "-m", "redirects": "-r", "tee": "-t"}
-OTHER_FLAGS = {"ft_cfg_path": "--fault-tol-cfg-path"}
+OTHER_FLAGS = {
+    "ft_cfg_path": "--fault-tol-cfg-path",
+    "ignore_missing_fault_tol_cfg": "--ft-ignore-missing-cfg",
+}
 # These variables do not follow the rule of `Option.variable`. None: the option has no variable.
 OTHER_VARIABLES = {
     "replica_group_id": "REPLICA_GROUP_ID",
@@ -41,6 +44,7 @@ OTHER_VARIABLES = {
     "ft_cfg_path": "PET_FT_CFG_PATH",
     "numa_binding": None,
     "logs_specs": None,
+    "print_completion": None,
     "ignore_missing_fault_tol_cfg": None,
 }
 
@@ -64,6 +68,8 @@ class Option:
     more: str = ""
     # An option without effect is accepted, and one warning names all that were given.
     has_effect: bool = True
+    # Few people need this option, so the short help leaves it out.
+    is_rare: bool = False
 
     @property
     def flag(self) -> str:
@@ -172,6 +178,22 @@ class EverstepOptions:
         more="This includes failures of its workers and crashes of the node.",
         value="N",
         default="0",
+    )
+    cordon_nodes: int = option(
+        COUNT,
+        "Have Slurm or Kubernetes keep new work off the first N nodes that the job excludes.",
+        more="Slurm drains such a node, and on Kubernetes it gets a taint and a condition.",
+        is_rare=True,
+        value="N",
+        default="0",
+    )
+    node_name: str | None = option(
+        NAME,
+        "This machine's name in the status and among the excluded nodes.",
+        more="In a pod, set it to the name of the pod's node.",
+        is_rare=True,
+        value="NAME",
+        otherwise="--local-addr, or the host's name",
     )
     lighthouse: str | None = option(
         kinds.LIGHTHOUSES,
@@ -318,6 +340,12 @@ class TorchrunOptions:
         "The streams that go to files and to the console, written as for --redirects.",
         default="0",
     )
+    log_line_prefix_template: str = option(
+        VERBATIM,
+        "What stands before each line of --tee. It may use ${hostname}, ${rank}, ${local_rank} and "
+        "${role_name}. Default: TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE.",
+        default="",
+    )
     local_ranks_filter: frozenset[int] | None = option(
         kinds.RANKS, "The ranks whose output the console shows, as RANK,RANK.", default=""
     )
@@ -338,6 +366,13 @@ class TorchrunOptions:
     )
     event_log_handler: str = option(
         VERBATIM, "`everstep events` tells what happens.", default="null", has_effect=False
+    )
+    exit_barrier_timeout: float | None = option(
+        SECONDS, "A node that has finished waits for the others while they work.", has_effect=False
+    )
+    print_completion: str | None = option(
+        choice("bash", "zsh", "tcsh"),
+        "Print a script with which bash, zsh or tcsh completes these options, and exit.",
     )
 
 

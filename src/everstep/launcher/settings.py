@@ -8,6 +8,7 @@ import dataclasses
 import enum
 import os
 import secrets
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -19,12 +20,13 @@ from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.rendezvous.ranks import RankPolicy
 from everstep.core.restarts.restart_policy import RestartPolicyName
 from everstep.errors import ConfigError
-from everstep.launcher.command_line import make_parser
+from everstep.launcher.command_line import completion, make_parser
 from everstep.launcher.machine import Machine, this_machine
 from everstep.launcher.meeting import Meeting, where_to_meet
 from everstep.launcher.named_groups import (
     group_ids,
     groups_in_total,
+    groups_to_choose_from,
     may_change_group,
     number_in_group,
     split_devices,
@@ -90,8 +92,7 @@ class JobSettings:
 
     # Without it, logs go to a temporary folder.
     log_dir: Path | None
-    # This is TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE. It may use ${role_name}, ${rank} and
-    # ${local_rank}.
+    # This template may use ${role_name}, ${rank}, ${local_rank} and ${hostname}.
     log_line_prefix: str | None
 
     # A worker has so long between the first signal and SIGKILL. With 0 it is killed at once.
@@ -108,6 +109,9 @@ def settings_of(arguments: Sequence[str], environ: Mapping[str, str]) -> JobSett
     """Return the settings of `everstep run ARGUMENTS` on this machine. Raises ConfigError."""
     environ = without_job(environ)
     values = read(arguments, environ)
+    if values.print_completion:
+        sys.stdout.write(completion(values.print_completion))
+        raise SystemExit(0)
     if values.ft_control_only:
         raise ConfigError(
             "--ft-control-only is not supported: run `everstep lighthouse` on that host"
@@ -130,7 +134,7 @@ def job_settings(values: Values, machine: Machine) -> JobSettings:
     if values.is_given("node_rank"):
         number = NodeNumber(number=values.node_rank, is_default=True)
     meeting = where_to_meet(values, number.number, machine)
-    groups = group_ids(values, number.number, meeting, machine.hostname)
+    groups = group_ids(values, number, meeting, machine.hostname)
     workers = _workers_per_node(values, len(groups), machine)
     name = values.local_addr or machine.hostname
     spec = conf.spec(
@@ -145,11 +149,12 @@ def job_settings(values: Values, machine: Machine) -> JobSettings:
     may_move = may_change_group(values, number, groups)
     node = msgspec.structs.replace(
         spec,
-        machine=conf.node_id or name,
+        machine=values.node_name or conf.node_id or name,
         max_restarts=0 if values.max_restarts == AUTO else values.max_restarts,
         role=values.role,
         local_world_size=workers,
         any_group=may_move and spec.ranks is not RankPolicy.INFRASTRUCTURE,
+        groups_to_choose_from=groups_to_choose_from(values, number, groups),
         min_healthy=values.nnodes[0] if policy is RestartPolicyName.MIN_HEALTHY else 0,
         failures_max=values.max_node_failures,
     )
@@ -172,7 +177,8 @@ def job_settings(values: Values, machine: Machine) -> JobSettings:
         rendezvous=conf,
         token=_token(conf, meeting, machine.environ),
         log_dir=Path(values.log_dir) if values.log_dir else None,
-        log_line_prefix=machine.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"),
+        log_line_prefix=values.log_line_prefix_template
+        or machine.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"),
         shutdown_timeout_s=_shutdown_timeout(values, machine.environ),
         monitor=monitor_settings(values),
     )

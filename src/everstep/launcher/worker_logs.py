@@ -21,6 +21,7 @@ import fcntl
 import logging
 import os
 import re
+import socket
 import string
 import tempfile
 import termios
@@ -242,6 +243,7 @@ class WorkerLogs:
                 "role_name": settings.node.role,
                 "rank": self._base_rank + local_rank,
                 "local_rank": local_rank,
+                "hostname": socket.gethostname(),
             }
             return string.Template(settings.log_line_prefix).safe_substitute(fields).encode()
         worker = f"{settings.node.role}{local_rank}"

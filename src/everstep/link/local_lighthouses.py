@@ -130,6 +130,18 @@ def kept_report(job_id: str | None) -> str:
     return newest.read_text(encoding="utf-8")
 
 
+def temporary_folder() -> Path:
+    """Return the folder for temporary files. Raises ConfigError if none can be written."""
+    try:
+        return Path(tempfile.gettempdir())
+    except FileNotFoundError as error:
+        raise ConfigError(
+            "there is no folder for temporary files that can be written: set TMPDIR to one, or, in "
+            "a container with a read-only root, mount one on /tmp (Kubernetes: an emptyDir; "
+            "Docker: --tmpfs /tmp)"
+        ) from error
+
+
 def _report_path(job_id: str) -> Path:
     return _folder() / f"{hashlib.sha256(job_id.encode()).hexdigest()[:16]}.html"
 
@@ -160,7 +172,7 @@ def _folder() -> Path:
 
     Whoever can write there could redirect this user's commands to a lighthouse of their own.
     """
-    folder = Path(tempfile.gettempdir()) / f"everstep-{os.getuid()}"
+    folder = temporary_folder() / f"everstep-{os.getuid()}"
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
         status = folder.lstat()

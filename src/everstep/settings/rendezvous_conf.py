@@ -14,6 +14,7 @@ from everstep.core.rendezvous.rendezvous_nodes import DURATION_MAX_S
 from everstep.errors import ConfigError
 from everstep.settings import spelling
 from everstep.settings.config import count_in
+from everstep.settings.slurm import slurm_task
 
 # These keys of torch's own backends are accepted. `everstep run` reads `is_host`. The others
 # configure things that Everstep does not have.
@@ -105,19 +106,24 @@ class NodeNumber:
     tasks: int = 0
     # The nodes' numbers are their ranks, unless somebody asks for another policy.
     is_default: bool = False
+    # The id of the Slurm job that this node belongs to, if there is one.
+    job: str = ""
 
 
 def scheduled(environ: Mapping[str, str]) -> NodeNumber:
     """Return the number that Slurm or another scheduler has given this node, if any."""
+    slurm = slurm_task(environ)
     for variable in NUMBER_VARIABLES:
         if not spelling.variable(environ, variable):
             continue
         number = count_in(environ, variable)
+        if variable.startswith("SLURM_") and number == 0 and slurm.tasks == 1:
+            # The only task of every job has this number, so it tells no nodes apart.
+            continue
         if variable == "SLURM_PROCID":
-            tasks = count_in(environ, "SLURM_NTASKS")
-            return NodeNumber(number=number, tasks=tasks, is_default=True)
+            return NodeNumber(number=number, tasks=slurm.tasks, is_default=True, job=slurm.job)
         return NodeNumber(number=number)
-    return NodeNumber()
+    return NodeNumber(tasks=slurm.tasks, job=slurm.job)
 
 
 def _policy(name: str, node: NodeNumber, nodes_max: int) -> RankPolicy:
@@ -130,9 +136,12 @@ def _policy(name: str, node: NodeNumber, nodes_max: int) -> RankPolicy:
         known = ", ".join(policy.value for policy in RankPolicy)
         raise ConfigError(f"--rdzv-conf ranks={name!r} is unknown; use one of {known}")
     if name == RankPolicy.INFRASTRUCTURE and node.number is None:
+        if node.tasks == nodes_max == 1:
+            # The only node has rank 0 under every policy.
+            return RankPolicy.PREVIOUS
         raise ConfigError(
             "--rdzv-conf ranks=infrastructure needs the node's number in SLURM_PROCID or "
-            "GROUP_RANK (`everstep run` also takes --node-rank); none is set"
+            "GROUP_RANK: start all nodes with one `srun`, or give `everstep run` a --node-rank"
         )
     if name == RankPolicy.INFRASTRUCTURE and node.tasks > nodes_max:
         raise ConfigError(

@@ -84,6 +84,9 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     any_group: bool = False
     # This many failures within an hour exclude the node's machine. 0 sets no limit.
     failures_max: int = 0
+    # If the node finds its place taken, it may go to any group with a number below this one that
+    # has no node. Other nodes may have its number, because each job of a scheduler counts from 0.
+    groups_to_choose_from: int = 0
 
     @property
     def excluded_as(self) -> str:

@@ -157,6 +157,7 @@ class RendezvousMachine:
             out += self._send_where_needed(now)
         if self._return_until is None and self._seats is not None:
             out += self._seats.give(now)
+        self._vacancies.tell_use(self._config.group, not self.is_idle)
         return out + self._rounds.tell_waiting()
 
     def next_deadline(self) -> float | None:
@@ -449,6 +450,8 @@ class RendezvousMachine:
         self._vacancies.tell(group, self._rounds.lacking(), now)
         if node is None or node.link is None:
             return []
+        if not self._rounds.lacking():
+            self._vacancies.open_unused(node.spec.groups_to_choose_from, node.spec.min_nodes, now)
         needed_in = self._vacancies.take(group, node.spec.last_call_s, now)
         if needed_in is None:
             return []

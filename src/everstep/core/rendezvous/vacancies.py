@@ -15,6 +15,20 @@ class Vacancies:
 
     def __init__(self) -> None:
         self._of_group: dict[str, _Vacancy] = {}
+        # These groups have nodes, wait for their return, or are closed.
+        self._in_use: set[str] = set()
+
+    def tell_use(self, group: str, is_in_use: bool) -> None:
+        if is_in_use:
+            self._in_use.add(group)
+        else:
+            self._in_use.discard(group)
+
+    def open_unused(self, groups: int, nodes: int, now: float) -> None:
+        """Let each unused group with a number below `groups` lack `nodes` nodes."""
+        for name in map(str, range(min(groups, NODES_MAX))):
+            if name not in self._in_use and name not in self._of_group:
+                self._of_group[name] = _Vacancy(nodes, now)
 
     def tell(self, group: str, lacking: int, now: float) -> None:
         """Note how many nodes a group lacks. Its wait begins anew only when that number changes."""

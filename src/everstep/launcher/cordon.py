@@ -1,0 +1,151 @@
+"""Tells the scheduler of a node that the job has excluded, so that it starts no new work there.
+
+Slurm calls that draining, and Kubernetes cordoning. Work that runs on the node is left alone.
+
+A wrong health check fails on every node that the scheduler tries, and would take a whole cluster
+out of service. So only the first `--cordon-nodes` of a job's excluded nodes are cordoned. The
+lighthouse keeps their order, and without its answer nothing is done.
+"""
+
+import contextlib
+import dataclasses
+import logging
+import shutil
+import subprocess
+from collections.abc import Iterator, Mapping
+from typing import Protocol
+
+from everstep.core.commands import shell_command
+from everstep.errors import ConfigError, EverstepError
+from everstep.launcher.kubernetes_node import KubernetesNode
+from everstep.launcher.settings import JobSettings
+from everstep.link.dial import LinkTarget
+from everstep.link.operate import job_status
+from everstep.settings import spelling
+from everstep.settings.slurm import slurm_task
+
+# The lighthouse and `scontrol` each have so long to answer.
+ANSWER_S = 10.0
+
+log = logging.getLogger("everstep.launcher")
+
+
+class ScheduledNode(Protocol):
+    """This machine, as its scheduler knows it."""
+
+    def cordon(self, reason: str) -> None:
+        """Keep new work off this machine. Raises OSError with what the scheduler has said."""
+
+    def cordon_command(self, reason: str) -> str:
+        """Return the command with which an operator does the same."""
+
+    def undo_command(self) -> str:
+        """Return the command with which an operator returns the machine to service."""
+
+
+@dataclasses.dataclass(frozen=True)
+class SlurmNode:
+    """A node of Slurm. Only its operators and administrators may drain one."""
+
+    name: str
+    environment: Mapping[str, str] = dataclasses.field(repr=False)
+
+    def cordon(self, reason: str) -> None:
+        try:
+            done = subprocess.run(
+                self._update("State=DRAIN", f"Reason={reason}"),
+                env=self.environment,
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+                timeout=ANSWER_S,
+                check=False,
+            )
+        except subprocess.TimeoutExpired:
+            raise OSError(f"scontrol has not ended within {ANSWER_S:g} s") from None
+        if done.returncode:
+            raise OSError(" ".join((done.stderr or done.stdout).split()))
+
+    def cordon_command(self, reason: str) -> str:
+        return shell_command(*self._update("State=DRAIN", f"Reason={reason}"))
+
+    def undo_command(self) -> str:
+        return shell_command(*self._update("State=RESUME"))
+
+    def _update(self, *changes: str) -> list[str]:
+        return ["scontrol", "update", f"NodeName={self.name}", *changes]
+
+
+@contextlib.contextmanager
+def cordon_if_excluded(settings: JobSettings, target: LinkTarget) -> Iterator[None]:
+    """Cordon this node after the block, if that is asked for and the job has excluded it.
+
+    Raises ConfigError before the block if there is no scheduler to tell.
+    """
+    if not settings.said.cordon_nodes:
+        yield
+        return
+    node = _scheduled_node(settings)
+    try:
+        yield
+    finally:
+        _cordon(node, settings, dataclasses.replace(target, connect_timeout_s=ANSWER_S))
+
+
+def _scheduled_node(settings: JobSettings) -> ScheduledNode:
+    """Find the scheduler. Slurm comes first, since its nodes may themselves be pods."""
+    environment = settings.environment
+    option = settings.said.named("cordon_nodes")
+    if name := slurm_task(environment).node:
+        if shutil.which("scontrol", path=environment.get("PATH")) is None:
+            raise ConfigError(f"{option} needs Slurm's scontrol: put it on the PATH")
+        return SlurmNode(name, environment)
+    if not spelling.variable(environment, "KUBERNETES_SERVICE_HOST"):
+        raise ConfigError(
+            f"{option}: neither Slurm nor Kubernetes has started this agent, so there is no "
+            "scheduler to tell; leave the option out"
+        )
+    if not settings.said.node_name:
+        raise ConfigError(
+            f"{option} needs the name of this pod's node: set EVERSTEP_NODE_NAME from the field "
+            "spec.nodeName"
+        )
+    return KubernetesNode.of_this_pod(settings.said.node_name, environment)
+
+
+def _cordon(node: ScheduledNode, settings: JobSettings, target: LinkTarget) -> None:
+    """Tell the scheduler. A failure is only logged, and never changes the agent's exit code."""
+    try:
+        excluded: dict[str, str] = job_status(target)["excluded_nodes"]
+    except EverstepError as error:
+        log.warning("it is unknown whether this node is excluded, so it is not cordoned: %s", error)
+        return
+    name = settings.node.excluded_as
+    if name not in excluded:
+        return
+    reason = " ".join(f"Everstep job {settings.job_id}: {excluded[name]}".split())
+    earlier = list(excluded).index(name)
+    if earlier >= settings.said.cordon_nodes:
+        log.warning(
+            "this node is not cordoned, because the job has excluded %d before it (%s=%d); if the "
+            "fault is the machine's, run `%s`",
+            earlier,
+            settings.said.named("cordon_nodes"),
+            settings.said.cordon_nodes,
+            node.cordon_command(reason),
+        )
+        return
+    try:
+        node.cordon(reason)
+    except OSError as error:
+        log.warning(
+            "this node could not be cordoned (%s): have an operator run `%s`",
+            error,
+            node.cordon_command(reason),
+        )
+        return
+    log.warning(
+        "this node is cordoned, and gets no new work: after its repair, run `%s` and `%s`",
+        target.command("nodes", "admit", name),
+        node.undo_command(),
+    )

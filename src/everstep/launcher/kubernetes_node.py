@@ -1,0 +1,113 @@
+"""Marks the node of this pod as excluded, at Kubernetes' API and with the pod's service account.
+
+A taint keeps new pods off the node. A condition tells people, and tools that repair nodes, why.
+The account needs `get` and `patch` on `nodes`, and `patch` on `nodes/status`.
+"""
+
+import contextlib
+import dataclasses
+import email.utils
+import http.client
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from everstep.core.commands import shell_command
+from everstep.errors import ConfigError
+from everstep.link import pem_files
+from everstep.settings import spelling
+from everstep.settings.config import count_in
+
+ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+TAINT = "everstep/excluded"
+CONDITION = "EverstepExcluded"
+REQUEST_S = 10.0
+# Others change the node too. A change that collides with theirs is tried so many times.
+TRIES_MAX = 5
+
+
+class _Conflict(OSError):
+    """The node has changed since it was read."""
+
+
+@dataclasses.dataclass(frozen=True)
+class KubernetesNode:
+    """The node with this name, at the API server on `host` and `port`."""
+
+    name: str
+    host: str
+    port: int
+
+    @classmethod
+    def of_this_pod(cls, name: str, environ: Mapping[str, str]) -> "KubernetesNode":
+        """Find the API server as every pod does. Raises ConfigError without a service account."""
+        if not (ACCOUNT / "token").is_file():
+            raise ConfigError(
+                f"--cordon-nodes needs a service account, and there is none in {ACCOUNT}: set "
+                "the pod's serviceAccountName, and `automountServiceAccountToken: true`"
+            )
+        host = spelling.variable(environ, "KUBERNETES_SERVICE_HOST")
+        port = count_in(environ, "KUBERNETES_SERVICE_PORT") or http.client.HTTPS_PORT
+        return cls(name, host, port)
+
+    def cordon(self, reason: str) -> None:
+        """Set the taint, and then the condition. Raises OSError."""
+        for _ in range(TRIES_MAX - 1):
+            with contextlib.suppress(_Conflict):
+                self._mark(reason)
+                return
+        self._mark(reason)
+
+    def cordon_command(self, reason: str) -> str:  # noqa: ARG002
+        return shell_command("kubectl", "taint", "nodes", self.name, f"{TAINT}:NoSchedule")
+
+    def undo_command(self) -> str:
+        return shell_command("kubectl", "taint", "nodes", self.name, f"{TAINT}-")
+
+    def _mark(self, reason: str) -> None:
+        node, now = self._request("GET", "")
+        taints = node["spec"].get("taints", [])
+        if all(taint["key"] != TAINT for taint in taints):
+            # A patch replaces the whole list. With the version, it cannot undo somebody's change.
+            version = {"resourceVersion": node["metadata"]["resourceVersion"]}
+            taints = [*taints, {"key": TAINT, "effect": "NoSchedule"}]
+            self._request("PATCH", "", {"metadata": version, "spec": {"taints": taints}})
+        condition = {
+            "type": CONDITION,
+            "status": "True",
+            "reason": "ExcludedFromJob",
+            "message": reason,
+            "lastHeartbeatTime": now,
+            "lastTransitionTime": now,
+        }
+        # Kubernetes merges conditions by their type, so the others stay.
+        self._request("PATCH", "/status", {"status": {"conditions": [condition]}})
+
+    def _request(self, method: str, part: str, patch: object = None) -> tuple[dict[str, Any], str]:
+        """Return the node, and the time by the server's clock. This machine's may be the fault."""
+        # Kubernetes renews the token in this file, so it is read for each request.
+        token = (ACCOUNT / "token").read_text(encoding="utf-8").strip()
+        headers = {
+            "Authorization": f"Bearer {token}",
+            "Content-Type": "application/strategic-merge-patch+json",
+        }
+        path = f"/api/v1/nodes/{quote(self.name, safe='')}{part}"
+        tls = pem_files.trusting(str(ACCOUNT / "ca.crt"))
+        connection = http.client.HTTPSConnection(
+            self.host, self.port, timeout=REQUEST_S, context=tls
+        )
+        try:
+            with contextlib.closing(connection):
+                connection.request(method, path, json.dumps(patch) if patch else None, headers)
+                response = connection.getresponse()
+                answer: dict[str, Any] = json.loads(response.read())
+            now = email.utils.parsedate_to_datetime(response.headers["Date"])
+        except (http.client.HTTPException, ValueError) as error:
+            raise OSError(f"what answers at {self.host} is no API server: {error!r}") from error
+        if response.status == http.client.CONFLICT:
+            raise _Conflict(answer.get("message"))
+        if response.status != http.client.OK:
+            raise OSError(answer.get("message") or response.reason)
+        return answer, now.strftime("%Y-%m-%dT%H:%M:%SZ")

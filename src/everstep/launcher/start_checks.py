@@ -1,0 +1,33 @@
+"""Looks, before an agent starts, for mistakes in how a scheduler or a container has started it."""
+
+import logging
+import os
+
+from everstep.launcher.settings import JobSettings
+from everstep.link.local_lighthouses import temporary_folder
+from everstep.settings.slurm import slurm_task
+
+log = logging.getLogger("everstep.launcher")
+
+
+def check_start(settings: JobSettings) -> None:
+    """Raise ConfigError if the agent cannot work here, and warn of what would hurt later."""
+    temporary_folder()
+    task = slurm_task(settings.environment)
+    if task.is_in_batch_script:
+        log.warning(
+            "this agent is no step of Slurm job %s, so `#SBATCH --signal` does not reach it, and "
+            "the work since the last checkpoint may be lost at the time limit: write "
+            "`srun everstep run ...`",
+            task.job,
+        )
+    workers = settings.node.local_world_size * max(1, len(settings.replica_groups))
+    cpus = len(os.sched_getaffinity(0))
+    if task.job and cpus < workers:
+        log.warning(
+            "the %d workers of this node share %s, which slows them down: give sbatch, salloc and "
+            "srun --cpus-per-task=%d or more",
+            workers,
+            "one CPU" if cpus == 1 else f"{cpus} CPUs",
+            workers,
+        )

@@ -1,0 +1,42 @@
+"""Reads from Slurm's variables how Slurm has started this process.
+
+`srun` starts a *step* of one or more tasks, and numbers them from 0 in SLURM_PROCID. A batch script
+is no such step, but it has SLURM_PROCID=0 too. So that number tells the tasks of one step apart,
+and says nothing about other steps and jobs.
+"""
+
+import dataclasses
+from collections.abc import Mapping
+
+from everstep.settings import spelling
+from everstep.settings.config import count_in
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class SlurmTask:
+    """What Slurm says about this process. Outside of Slurm all fields have their defaults."""
+
+    # A job keeps its id when it is requeued, and each task of a job array has its own.
+    job: str = ""
+    # Slurm's name for this machine.
+    node: str = ""
+    # So many tasks were started together with this one, which counts too. 0 means unknown.
+    tasks: int = 0
+    # The batch script has started this process itself, without `srun`.
+    is_in_batch_script: bool = False
+
+
+def slurm_task(environ: Mapping[str, str]) -> SlurmTask:
+    """Read Slurm's variables. Raises ConfigError for a number that is none."""
+    job = spelling.variable(environ, "SLURM_JOB_ID")
+    node = spelling.variable(environ, "SLURMD_NODENAME")
+    if not spelling.variable(environ, "SLURM_PROCID"):
+        # The shell of `salloc` is no task.
+        return SlurmTask(job=job, node=node)
+    is_first = count_in(environ, "SLURM_PROCID") == 0
+    tasks_of_step = count_in(environ, "SLURM_STEP_NUM_TASKS")
+    is_in_step = tasks_of_step > 0 or bool(spelling.variable(environ, "SLURM_STEP_ID"))
+    if job and is_first and not is_in_step:
+        # Its SLURM_NTASKS counts the tasks that `srun` would start.
+        return SlurmTask(job=job, node=node, tasks=1, is_in_batch_script=True)
+    return SlurmTask(job=job, node=node, tasks=tasks_of_step or count_in(environ, "SLURM_NTASKS"))
