@@ -120,7 +120,8 @@ CHECKS = (
         name="overhead",
         claim="a step's cost over torch's DDP",
         limit_s=60,
-        command=("bench/steady_state.py", "--blocks", "5", "--json"),
+        command=("bench/steady_state.py", "--sizes", "6", "120", "--blocks", "10", "--json"),
+        smaller=("--sizes", "0.1", "--blocks", "2"),
     ),
     Check(
         name="restart",

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -83,19 +83,3 @@ def manager(lighthouse_address: str, group: int, store_port: int, **options: Any
         yield made
     finally:
         made.shutdown(wait=False)
-
-
-def steady_loop(model: Any, inputs: Any, managing: Any) -> Callable[[], None]:
-    """Its DistributedDataParallel and its optimizer wrapper, as its README has them."""
-    import torch
-    import torchft
-
-    wrapped = torchft.DistributedDataParallel(managing, model)
-    optimizer = torchft.Optimizer(managing, torch.optim.SGD(wrapped.parameters(), lr=1e-3))
-
-    def step() -> None:
-        optimizer.zero_grad()
-        wrapped(inputs).square().mean().backward()
-        optimizer.step()
-
-    return step

@@ -1,243 +1,322 @@
-"""Cost of a step over plain torch DDP: two processes, all ways in the same processes, alternating blocks of steps.
+"""The cost of a healthy step beside torch's DDP, for transformers of several sizes.
 
-    python bench/steady_state.py [--blocks 20] [--steps 50] [--device cuda] [--with torchft] [--json]
-    python bench/steady_state.py --ranks 2
+    python bench/steady_state.py [--sizes 1 6 27 120] [--blocks 20] [--with torchft] [--json]
 
-Prints milliseconds a step (min / median / max over blocks), and of each block the difference from the plain DDP block
-beside it and the ratio to it, for 1.2 k and 1 M parameters.
+Two replica groups train with the README's loop. All contenders run in the same processes, and take
+turns in short blocks of steps. Each block is compared with the block of DDP beside it. The table
+gives the median of the blocks, and the range that holds their middle half.
 
-With `--ranks 2` each of the two replica groups has two ranks that hold copies, torch's DDP has all
-four processes, and the models are small transformers.
+`--control` adds a second copy of torch's DDP, whose distance from the first shows the noise.
+With `--ranks 2` each group has two ranks that hold copies, and torch's DDP has all four processes.
 """
 
 import argparse
 import contextlib
+import dataclasses
 import datetime
+import itertools
 import json
 import multiprocessing
 import os
 import platform
+import socket
 import statistics
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent))
 
 import devices
+import rival
+import torch
+import torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
+
+import everstep as es
 
 GROUPS = 2
-SIZES = {"1.2 k": 32, "1 M": 1000}  # name: width of a square hidden layer
-TRANSFORMER_SIZES = {"0.1 M": 64, "1.6 M": 256}  # name: width of its two layers
+BATCH_SIZE = 4
+TOKENS = 32  # in a sample
+SAMPLES = 4096
+LEARNING_RATE = 1e-3
+# Millions of parameters, and the width and the number of layers that give about so many.
+SIZES = {"0.1": (64, 2), "1": (144, 4), "6": (288, 6), "27": (528, 8), "120": (912, 12)}
+# A block has as many steps as take about this long.
+BLOCK_S = 0.4
+WARM_UP_STEPS = 3
+VOTES = 500
+PATIENCE_S = 3600.0
+
+Step = Callable[[], None]
 
 
-def make_model(width: int) -> Any:
-    import torch
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Place:
+    """Where a process stands in the benchmark, and the servers that it uses."""
 
+    rank: int
+    store_port: int
+    lighthouse: str
+    rivals_lighthouse: str
+
+
+@dataclasses.dataclass(frozen=True)
+class Block:
+    """What a step of one block has taken, on the clock and of all threads' processor time."""
+
+    seconds: float
+    processor_s: float
+
+
+# ---- the contenders
+
+
+def make_model(size: str, device: str) -> torch.nn.Module:
+    width, layers = SIZES[size]
     torch.manual_seed(0)
-    return torch.nn.Sequential(
-        torch.nn.Linear(4, width), torch.nn.ReLU(), torch.nn.Linear(width, width)
+    layer = torch.nn.TransformerEncoderLayer(width, 4, 4 * width, dropout=0.0, batch_first=True)
+    model = torch.nn.Sequential(
+        torch.nn.Embedding(256, width), torch.nn.TransformerEncoder(layer, layers)
     )
+    return model.to(device)
 
 
-def make_task(width: int, options: argparse.Namespace) -> tuple[Any, Any]:
-    """Return a model and a batch for it."""
-    import torch
-
-    if options.ranks == 1:
-        model, shape = make_model(width), (8, 4)
-    else:
-        torch.manual_seed(0)
-        layer = torch.nn.TransformerEncoderLayer(width, 4, 4 * width, dropout=0.0, batch_first=True)
-        model, shape = torch.nn.TransformerEncoder(layer, 2), (4, 32, width)
-    torch.seed()  # each process has a batch of its own
-    return model.to(options.device), torch.randn(shape, device=options.device)
+def make_samples() -> Any:
+    return torch.randint(256, (SAMPLES, TOKENS), generator=torch.Generator().manual_seed(0))
 
 
-def everstep_loop(net: Any, inputs: Any, manager: Any) -> Callable[[], None]:
-    import torch
+def torch_batches() -> Iterator[torch.Tensor]:
+    samples = make_samples()
+    loader = DataLoader(samples, BATCH_SIZE, sampler=DistributedSampler(samples))
+    return itertools.chain.from_iterable(itertools.repeat(loader))
 
-    import everstep as es
 
-    model = es.DistributedDataParallel(manager, net, ranks="copies")
-    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=1e-3))
-
+def step_of(model: Any, optimizer: Any, batches: Iterator[torch.Tensor], device: str) -> Step:
     def step() -> None:
+        tokens = next(batches).to(device)
         optimizer.zero_grad()
-        model(inputs).square().mean().backward()
-        if not optimizer.step():
-            raise RuntimeError("a step was aborted without a fault")
+        model(tokens).square().mean().backward()
+        result = optimizer.step()
+        if isinstance(result, es.StepResult) and not result:
+            raise RuntimeError(f"a step was aborted without a fault: {result.why}")
 
     return step
 
 
-def ddp_loop(net: Any, inputs: Any) -> Callable[[], None]:
-    import torch
-    from torch.nn.parallel import DistributedDataParallel
-
-    model = DistributedDataParallel(net)
-    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
-
-    def step() -> None:
-        optimizer.zero_grad()
-        model(inputs).square().mean().backward()
-        optimizer.step()
-
-    return step
+def ddp_step(size: str, device: str) -> Step:
+    model = torch.nn.parallel.DistributedDataParallel(make_model(size, device))
+    optimizer = torch.optim.SGD(model.parameters(), lr=LEARNING_RATE)
+    return step_of(model, optimizer, torch_batches(), device)
 
 
-def timed(step: Callable[[], None], steps: int) -> float:
-    """Seconds a step."""
-    import torch
+def everstep_step(size: str, device: str, manager: es.Manager) -> Step:
+    model = es.DistributedDataParallel(manager, make_model(size, device), ranks="copies")
+    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=LEARNING_RATE))
+    samples = make_samples()
+    sampler = es.DistributedSampler(manager, samples, batch_size=BATCH_SIZE)
+    batches = sampler.batches(DataLoader(samples, batch_sampler=sampler), endless=True)
+    return step_of(model, optimizer, batches, device)
 
+
+def torchft_step(size: str, device: str, manager: Any) -> Step:
+    """Its DistributedDataParallel and its optimizer wrapper, as its README has them."""
+    import torchft
+
+    model = torchft.DistributedDataParallel(manager, make_model(size, device))
+    optimizer = torchft.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=LEARNING_RATE))
+    return step_of(model, optimizer, torch_batches(), device)
+
+
+# ---- measuring
+
+
+def timed(step: Step, steps: int) -> float:
+    """Return the seconds that a step takes."""
     began_at = time.perf_counter()
     for _ in range(steps):
         step()
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+    if torch.cuda.is_initialized():
         torch.cuda.synchronize()
     return (time.perf_counter() - began_at) / steps
 
 
-def worker(
-    rank: int,
-    store_port: int,
-    lighthouse: str,
-    rival: str,
-    options: argparse.Namespace,
-    results: Any,
-) -> None:
-    import torch
-    import torch.distributed as dist
+def run_block(step: Step, steps: int) -> Block:
+    # Otherwise this block would pay for a process that is late from the last one.
+    dist.barrier()
+    used_s = time.process_time()
+    seconds = timed(step, steps)
+    return Block(seconds, (time.process_time() - used_s) / steps)
 
-    import everstep as es
 
-    torch.set_num_threads(1)
-    store = dist.TCPStore("127.0.0.1", store_port, GROUPS * options.ranks, rank == 0)
-    backend = devices.backend(options.device)
-    dist.init_process_group(backend, store=store, rank=rank, world_size=GROUPS * options.ranks)
-    found = {}
-    for name, width in (SIZES if options.ranks == 1 else TRANSFORMER_SIZES).items():
-        place = {
-            "job_id": f"bench-{width}",
-            "replica_group_id": str(rank // options.ranks),
-            "replica_groups": GROUPS,
-            "group_rank": rank % options.ranks,
-            "group_size": options.ranks,
+def take_turns(contenders: dict[str, Step], blocks: int, device: str) -> dict[str, list[Block]]:
+    """Run blocks of all contenders in turn. Each is the first equally often."""
+    for step in contenders.values():
+        timed(step, WARM_UP_STEPS)
+    count = torch.tensor(max(1, round(BLOCK_S / timed(contenders["ddp"], 1))), device=device)
+    dist.broadcast(count, 0)
+
+    found: dict[str, list[Block]] = {name: [] for name in contenders}
+    for order in itertools.islice(itertools.cycle(itertools.permutations(contenders)), blocks):
+        for name in order:
+            found[name].append(run_block(contenders[name], int(count)))
+    return found
+
+
+def time_of_a_vote(manager: es.Manager) -> float:
+    """Return the seconds of the exchange that ends each step, when all members come at once."""
+    group = manager._engine._presence.group
+    return statistics.median(timed(lambda: group.least("a vote", [0] * 7), 1) for _ in range(VOTES))
+
+
+def measure(size: str, place: Place, options: argparse.Namespace) -> dict[str, Any]:
+    device = options.device
+    with contextlib.ExitStack() as stack:
+        manager = es.Manager(
+            lighthouse=place.lighthouse,
+            backend=devices.backend(device),
+            job_id=f"bench-{size}",
+            replica_group_id=str(place.rank // options.ranks),
+            replica_groups=GROUPS,
+            group_rank=place.rank % options.ranks,
+            group_size=options.ranks,
+        )
+        stack.enter_context(manager)
+        contenders = {
+            "ddp": ddp_step(size, device),
+            "everstep": everstep_step(size, device, manager),
         }
-        with es.Manager(lighthouse=lighthouse, backend=backend, **place) as manager:
-            loops = {
-                "everstep": everstep_loop(*make_task(width, options), manager),
-                "ddp": ddp_loop(*make_task(width, options)),
-            }
-            stack = contextlib.ExitStack()
-            if rival:
-                from rival import manager as rival_manager
-                from rival import steady_loop
+        if options.control:
+            contenders["ddp again"] = ddp_step(size, device)
+        if options.rival:
+            store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+            group = place.rank + GROUPS * SIZES[size][0]
+            rivals = rival.manager(place.rivals_lighthouse, group, store.port, init_sync=False)
+            contenders["torchft"] = torchft_step(size, device, stack.enter_context(rivals))
+        blocks = take_turns(contenders, options.blocks, device)
+        vote_s = time_of_a_vote(manager)
+        dist.barrier()
+    return {
+        "parameters": f"{size} M",
+        "vote_ms": round(vote_s * 1e3, 3),
+        **{name: figures(own, blocks["ddp"]) for name, own in blocks.items()},
+    }
 
-                own = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-                rivals = stack.enter_context(
-                    rival_manager(rival, rank + GROUPS * width, own.port, init_sync=False)
-                )
-                loops["torchft"] = steady_loop(make_model(width), torch.randn(8, 4), rivals)
-            blocks: dict[str, list[float]] = {kind: [] for kind in loops}
-            for loop in loops.values():
-                timed(loop, options.steps)  # warm-up
-            for block in range(options.blocks):
-                for kind in sorted(loops, reverse=bool(block % 2)):
-                    blocks[kind].append(timed(loops[kind], options.steps) * 1e3)
-            dist.barrier()
-            stack.close()
-        found[name] = blocks
-    if rank == 0:
-        results.put(found)
+
+def figures(own: list[Block], of_ddp: list[Block]) -> dict[str, Any]:
+    pairs = list(zip(own, of_ddp, strict=True))
+    percent = [100 * (ours.seconds / theirs.seconds - 1) for ours, theirs in pairs]
+    return {
+        "steps_a_second": round(1 / statistics.median(block.seconds for block in own), 3),
+        "processor_ms": round(1e3 * statistics.median(block.processor_s for block in own), 2),
+        # The lower quartile, the median and the upper quartile.
+        "percent_over_ddp": [
+            round(value, 1) for value in statistics.quantiles(percent, method="inclusive")
+        ],
+    }
+
+
+def worker(place: Place, options: argparse.Namespace, results: Any) -> None:
+    torch.set_num_threads(1)
+    processes = GROUPS * options.ranks
+    store = dist.TCPStore("127.0.0.1", place.store_port, processes, place.rank == 0)
+    backend = devices.backend(options.device)
+    dist.init_process_group(backend, store=store, rank=place.rank, world_size=processes)
+    rows = [measure(size, place, options) for size in options.sizes]
+    if place.rank == 0:
+        results.put(rows)
     dist.barrier()
     dist.destroy_process_group()
+
+
+# ---- the command
+
+
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])
+
+
+def run(options: argparse.Namespace) -> list[dict[str, Any]]:
+    from everstep.lighthouse.app import Lighthouse
+    from everstep.settings.config import LighthouseSettings
+
+    context = multiprocessing.get_context("spawn")
+    results = context.SimpleQueue()
+    with contextlib.ExitStack() as stack:
+        lighthouse = stack.enter_context(Lighthouse.in_thread(LighthouseSettings(port=0)))
+        rivals_lighthouse = ""
+        if options.rival:
+            rival.require()
+            rivals_lighthouse = stack.enter_context(rival.lighthouse(min_replicas=GROUPS))
+        store_port = free_port()
+        processes = []
+        for rank in range(GROUPS * options.ranks):
+            place = Place(
+                rank=rank,
+                store_port=store_port,
+                lighthouse=lighthouse.address,
+                rivals_lighthouse=rivals_lighthouse,
+            )
+            process = context.Process(target=worker, args=(place, options, results), daemon=True)
+            process.start()
+            processes.append(process)
+        for process in processes:
+            process.join(PATIENCE_S)
+            if process.exitcode != 0:
+                sys.exit("error: a process of the benchmark has failed; its reason is above")
+    return list(results.get())
+
+
+def show(rows: list[dict[str, Any]]) -> None:
+    today = datetime.date.today()
+    print(f"{today}, {platform.machine()}, {os.cpu_count()} cores; {' '.join(sys.argv)}")
+    print(f"{'parameters':>10}  {'':<10}{'steps/s':>9}{'processor ms':>14}  time over DDP")
+    for row in rows:
+        for name, found in row.items():
+            if not isinstance(found, dict):
+                continue
+            low, median, high = found["percent_over_ddp"]
+            over = "" if name == "ddp" else f"{median:+.1f} % ({low:+.1f} to {high:+.1f})"
+            speed = f"{found['steps_a_second']:>9.2f}{found['processor_ms']:>14.1f}"
+            print(f"{row['parameters']:>10}  {name:<10}{speed}  {over}")
+    print(f"One vote takes {statistics.median(row['vote_ms'] for row in rows):.2f} ms.")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
+    parser.add_argument(
+        "--sizes",
+        nargs="+",
+        choices=SIZES,
+        default=["1", "6", "27", "120"],
+        help="millions of parameters; 120 needs 9 GB of memory with a rival",
+    )
     parser.add_argument("--blocks", type=int, default=20)
-    parser.add_argument("--steps", type=int, default=50)
     parser.add_argument("--ranks", type=int, default=1, help="of each replica group")
     devices.add_option(parser)
     parser.add_argument(
         "--with", dest="rival", choices=["torchft"], help="measure it in the same run"
     )
+    parser.add_argument("--control", action="store_true", help="measure DDP against itself, too")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     if options.rival and options.ranks > 1:
         parser.error("torchft averages nothing within a group: leave out --with or --ranks")
+    if options.blocks < 2:
+        parser.error("--blocks must be at least 2, for a spread")
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 
-    from everstep.lighthouse.app import Lighthouse
-    from everstep.settings.config import LighthouseSettings
-
-    context = multiprocessing.get_context("spawn")
-    results = context.Queue()
-    import socket
-
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    with contextlib.ExitStack() as stack:
-        lighthouse = stack.enter_context(Lighthouse.in_thread(LighthouseSettings(port=0)))
-        rival = ""
-        if options.rival:
-            import rival as rivals
-
-            rivals.require()
-            rival = stack.enter_context(rivals.lighthouse(min_replicas=GROUPS))
-        processes = [
-            context.Process(
-                target=worker, args=(rank, port, lighthouse.address, rival, options, results)
-            )
-            for rank in range(GROUPS * options.ranks)
-        ]
-        for process in processes:
-            process.start()
-        found = results.get(timeout=600)
-        for process in processes:
-            process.join(60)
-    rows = []
-    for name, blocks in found.items():
-        row: dict[str, Any] = {"parameters": name} | {
-            kind: spread(times) for kind, times in blocks.items()
-        }
-        for kind in blocks.keys() - {"ddp"}:
-            pairs = list(zip(blocks[kind], blocks["ddp"], strict=True))
-            row[f"{kind}_over_ddp"] = spread([ours - plain for ours, plain in pairs])
-            row[f"{kind}_ratio"] = spread([ours / plain for ours, plain in pairs])
-        rows.append(row)
+    rows = run(options)
     if options.json:
         print(json.dumps({"benchmark": "steady_state", "rows": rows}))
-        return
-    today = datetime.date.today()
-    print(f"{today}, {platform.machine()}, {os.cpu_count()} cores; {' '.join(sys.argv)}")
-    print("ms a step (min / median / max over blocks)")
-    kinds = [
-        "ddp",
-        *(
-            f"{kind}{over}"
-            for kind in ("everstep", *([options.rival] * bool(options.rival)))
-            for over in ("", "_over_ddp", "_ratio")
-        ),
-    ]
-    print(f"{'parameters':>10}  " + "  ".join(f"{kind:>22}" for kind in kinds))
-    for row in rows:
-        cells = [format_spread(row[kind]) for kind in kinds]
-        print(f"{row['parameters']:>10}  " + "  ".join(f"{cell:>22}" for cell in cells))
-
-
-def spread(values: list[float]) -> list[float]:
-    return [round(v, 3) for v in (min(values), statistics.median(values), max(values))]
-
-
-def format_spread(values: Any) -> str:
-    return " / ".join(f"{value:.2f}" for value in values)
+    else:
+        show(rows)
 
 
 if __name__ == "__main__":

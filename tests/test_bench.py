@@ -48,15 +48,16 @@ def test_benchmarks_and_examples_import_only_what_there_is() -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("ranks", "sizes"), [("1", ["1.2 k", "1 M"]), ("2", ["0.1 M", "1.6 M"])])
-def test_steady_state_pairs_plain_ddp_and_everstep(run: Run, ranks: str, sizes: list[str]) -> None:
-    rows = run("bench/steady_state.py", "--blocks", "2", "--steps", "5", "--ranks", ranks)["rows"]
-    assert [row["parameters"] for row in rows] == sizes
-    assert all(
-        len(row[key]) == 3
-        for row in rows
-        for key in ("ddp", "everstep", "everstep_over_ddp", "everstep_ratio")
-    )
+@pytest.mark.parametrize("ranks", ["1", "2"])
+def test_steady_state_pairs_plain_ddp_and_everstep(run: Run, ranks: str) -> None:
+    options = ["--sizes", "0.1", "1", "--blocks", "2", "--ranks", ranks]
+    rows = run("bench/steady_state.py", *options)["rows"]
+    assert [row["parameters"] for row in rows] == ["0.1 M", "1 M"]
+    for row in rows:
+        assert row["ddp"]["percent_over_ddp"] == [0.0, 0.0, 0.0]
+        assert row["everstep"]["steps_a_second"] > 0
+        assert row["everstep"]["processor_ms"] > 0
+        assert row["vote_ms"] > 0
 
 
 @pytest.mark.soak
