@@ -53,3 +53,21 @@ def test_a_history_that_begins_before_a_damaged_checkpoint_is_seen_to_move_at_on
         pace.heard(Heartbeat(step=step), float(now))
     status = pace.status(7.0)
     assert (status["step"], status["steps_per_s"]) == (1008, 2.0)
+
+
+def test_steps_of_half_a_minute_have_a_speed_too() -> None:
+    pace = Pace()
+    for second in range(200):
+        pace.heard(Heartbeat(step=second // 30), float(second))
+    status = pace.status(199.0)
+    assert status["steps_per_s"] == status["usual_steps_per_s"] == round(1 / 30, 6)
+
+
+def test_the_usual_speed_is_that_of_all_groups_however_long_some_have_been_missing() -> None:
+    pace = Pace()
+    step = 0
+    for second in range(200):
+        step += 10 if second < 20 else 3
+        pace.heard(Heartbeat(step=step), float(second), groups=4 if second < 20 else 2)
+    status = pace.status(199.0)
+    assert (status["steps_per_s"], status["usual_steps_per_s"]) == (3.0, 10.0)

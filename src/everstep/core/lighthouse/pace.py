@@ -5,6 +5,7 @@ import collections
 import itertools
 import math
 import statistics
+from typing import NamedTuple
 
 import msgspec
 
@@ -20,6 +21,11 @@ RECENT_S = 15.0
 # The graph of the pace has at most so many points. When it is full, every other point is dropped,
 # and the next ones are twice as far apart.
 POINTS_MAX = 240
+# The usual pace is known from so many points, or from so many slow steps.
+POINTS_ENOUGH = 3
+# RECENT_S holds too few steps that take longer than this. Their pace comes from their durations.
+SLOW_STEP_S = 2.0
+DURATIONS_MAX = 200
 
 # A member's computing time is averaged over a window of this length.
 WINDOW_S = 60.0
@@ -29,6 +35,16 @@ STEPS_ENOUGH = 10
 SHARE = 0.1
 # The sections of a slow group are compared with those of at most so many others.
 PEERS_MAX = 100
+
+
+class _Point(NamedTuple):
+    """A point of the graph."""
+
+    at: float
+    step: int
+    loss: float | None
+    # So many groups trained then.
+    groups: int
 
 
 class Pace:
@@ -50,12 +66,13 @@ class Pace:
         self._recent: collections.deque[tuple[float, int]] = collections.deque(
             maxlen=round(RECENT_S / SAMPLE_S) + 1
         )
-        # These are the points of the graph, each a time, a step and a loss.
-        self._points: list[tuple[float, int, float | None]] = []
+        self._points: list[_Point] = []
+        # The latest steps took so many seconds each, as far as heartbeats show it.
+        self._durations: collections.deque[float] = collections.deque(maxlen=DURATIONS_MAX)
         self._interval_s = SAMPLE_S
 
-    def heard(self, beat: Heartbeat, now: float) -> None:
-        """Note the heartbeat of a member of the quorum."""
+    def heard(self, beat: Heartbeat, now: float, groups: int = 1) -> None:
+        """Note the heartbeat of a member of the quorum, which has so many `groups`."""
         if self._first_step < 0:
             self._first_step = beat.step
         has_not_stepped = self._step == self._first_step
@@ -66,6 +83,8 @@ class Pace:
             self._recent.clear()
             self._points.clear()
         if beat.step > self._step:
+            if self._step > self._first_step:
+                self._durations.append((now - self._stepped_at) / (beat.step - self._step))
             self._step = beat.step
             self._stepped_at = now
         if beat.step == self._step:
@@ -79,9 +98,9 @@ class Pace:
         if self._recent and now < self._recent[-1][0] + SAMPLE_S:
             return
         self._recent.append((now, self._step))
-        if not self._points or now >= self._points[-1][0] + self._interval_s:
+        if not self._points or now >= self._points[-1].at + self._interval_s:
             loss = self._loss[1] if self._loss is not None else None
-            self._points.append((now, self._step, loss))
+            self._points.append(_Point(now, self._step, loss, groups))
             if len(self._points) > POINTS_MAX:
                 del self._points[1::2]
                 self._interval_s *= 2
@@ -92,24 +111,52 @@ class Pace:
         `history` has the points of the graph, oldest first. Each says how many seconds ago it was,
         the steps a second up to then, and the loss.
         """
-        recent = [point for point in self._recent if now - point[0] <= RECENT_S]
-        pairs = zip(self._points, self._points[1:], strict=False)
-        history = [(after[0], _rate(before[:2], after[:2]), after[2]) for before, after in pairs]
-        # The usual pace is the median of the graph.
-        rates = sorted(rate for _, rate, _ in history)
-        usual = rates[len(rates) // 2] if len(rates) >= 3 else None
+        pairs = itertools.pairwise(self._points)
+        history = [(after, _rate(before[:2], after[:2])) for before, after in pairs]
+        if self._durations and statistics.median(self._durations) > SLOW_STEP_S:
+            current, usual = self._of_slow_steps(now)
+        else:
+            recent = [point for point in self._recent if now - point[0] <= RECENT_S]
+            current = _rate(recent[0], recent[-1]) if len(recent) > 1 else None
+            usual = _usual(history)
         return {
             "step": max(0, self._step),
             "step_s_ago": round(now - self._stepped_at, 1) if self._step >= 0 else None,
-            "steps_per_s": round(_rate(recent[0], recent[-1]), 3) if len(recent) > 1 else None,
-            "usual_steps_per_s": round(usual, 3) if usual is not None else None,
+            "steps_per_s": _rounded(current),
+            "usual_steps_per_s": _rounded(usual),
             "loss": _plain(self._loss[1]) if self._loss is not None else None,
             "saved_s_ago": round(now - self._saved_at, 1) if self._saved_at is not None else None,
             "time": msgspec.structs.asdict(self._time),
             "history": [
-                [round(now - at, 1), round(rate, 3), _plain(loss)] for at, rate, loss in history
+                [round(now - point.at, 1), round(rate, 3), _plain(point.loss)]
+                for point, rate in history
             ],
         }
+
+    def _of_slow_steps(self, now: float) -> tuple[float, float]:
+        """Return the current and the usual steps a second, from the durations of single steps."""
+        latest = list(self._durations)[-POINTS_ENOUGH:]
+        # The step under way counts once it has taken longer than the one before.
+        latest[-1] = max(latest[-1], now - self._stepped_at)
+        return 1 / statistics.mean(latest), 1 / statistics.median(self._durations)
+
+
+def _usual(history: list[tuple[_Point, float]]) -> float | None:
+    """Return the median of the graph, over the times when the job stepped with all its groups.
+
+    A job that has limped for most of its time must not be taken to go at its usual pace.
+    """
+    stepping = [(point.groups, rate) for point, rate in history if rate > 0]
+    if len(stepping) < POINTS_ENOUGH:
+        return None
+    all_groups = sorted(groups for groups, _ in stepping)[-POINTS_ENOUGH]
+    return statistics.median_high(rate for groups, rate in stepping if groups >= all_groups)
+
+
+def _rounded(steps_per_s: float | None) -> float | None:
+    if steps_per_s is None:
+        return None
+    return round(steps_per_s, 3 if steps_per_s >= 0.1 else 6)
 
 
 def _plain(loss: float | None) -> float | str | None:
