@@ -10,7 +10,7 @@ proposals to reconfiguration.py, the first quorum to founding.py, and agents' re
 
 import msgspec
 
-from everstep.core.lighthouse import way_out
+from everstep.core.lighthouse import leaving, way_out
 from everstep.core.lighthouse.admission import Admission
 from everstep.core.lighthouse.agents import Agents, WorkerBook
 from everstep.core.lighthouse.failure_detector import Doubt, Suspicion
@@ -220,10 +220,10 @@ class LighthouseMachine:
                     out += self._changes.propose(now)
                 # The step of a member that is recovering says nothing about the job's pace.
                 has_state = message.activity is not Activity.RECOVERING
-                if has_state and state.is_current(peer.member):
+                if has_state and state.current is not None and state.is_current(peer.member):
                     if self._pace.history != state.history:
                         self._pace = Pace(state.history)
-                    self._pace.heard(message, now)
+                    self._pace.heard(message, now, groups=len(state.current.members))
                     out += self._stragglers.heard(peer.member, message, state.current, now)
                 out += self._recoveries.heard(peer.member, message.recovery)
                 out += self._judge_progress(peer, message, now)
@@ -260,6 +260,10 @@ class LighthouseMachine:
             stuck = self._progress.judge_newcomer(
                 member, now, lambda: self._can_go_on_without(peer)
             )
+        if stuck is None:
+            stuck = leaving.holds_leavers_up(state, peer, is_stopped=self._changes.is_stopped)
+            if stuck is not None:
+                self._changes.await_no_joiner()
         if stuck is None:
             return []
         state.stuck[member] = stuck.cause
@@ -343,6 +347,8 @@ class LighthouseMachine:
         state = self._state
         name = request.replica_id
         out: list[Effect] = []
+        if request.is_stop and any(map(state.is_current, state.known_as(name))):
+            self._changes.stop()
         is_given_up = not request.is_stop and self.is_missed(name, now)
         if is_given_up and not state.known_as(name):
             state.note_gone(name)
@@ -369,7 +375,8 @@ class LighthouseMachine:
             # A joiner leaves by itself, and one that is being switched in asks again.
             return []
         if member in state.leaving:
-            if successor_s or self._changes.stays_until is None:
+            is_waiting = self._changes.stays_until is not None
+            if successor_s or not (is_waiting or self._changes.is_stopped):
                 return []
             # The job is stopped, or the machine is taken back: there is no time to wait.
             self._changes.stays_until = None
@@ -527,6 +534,10 @@ class LighthouseMachine:
         is_outside = group in state.missed and not state.known_as(group)
         return is_outside or group in way_out.missed_groups(state, now)
 
+    def drain_grace_s(self) -> float:
+        """Return how long the job's groups wait for each other when they are to leave."""
+        return max(map(leaving.grace_of, self._roster.peers()), default=leaving.GRACE_S)
+
     def can_keep(self, group: str, now: float) -> bool:
         """Return whether KeepState of this group would do anything."""
         return self._strangers.can_keep(group, now)
@@ -553,7 +564,11 @@ class LighthouseMachine:
                 for group, since in way_out.missed_groups(state, now).items()
             ],
             "strangers": [
-                {"group": group, "step": stranger.hello.report.step}
+                {
+                    "group": group,
+                    "step": stranger.hello.report.step,
+                    "is_training": not stranger.hello.report.is_unsettled,
+                }
                 for group, stranger in state.strangers.items()
                 if stranger.is_here(now)
             ],

@@ -5,7 +5,7 @@ These are rules G1 to G5 and G7 of docs/protocol.md.
 
 from collections.abc import Iterable
 
-from everstep.core.lighthouse import releases, way_out
+from everstep.core.lighthouse import leaving, releases, way_out
 from everstep.core.lighthouse.decision import (
     Lost,
     Pending,
@@ -66,6 +66,12 @@ class Reconfigurer:
         # The last holder of the state stays until this time though it is to leave, because a
         # successor may come.
         self.stays_until: float | None = None
+        # The last members wait once for joiners that cannot be proposed yet. That wait has begun,
+        # and lasts until this time. None says that it is over.
+        self._has_awaited_joiners = False
+        self._awaits_joiners_until: float | None = None
+        # The operator has asked this history to stop.
+        self._stopped_history: str | None = None
 
     # ---- suspicion and rounds (G1, G2)
 
@@ -503,32 +509,36 @@ class Reconfigurer:
 
     def next_deadline(self) -> float | None:
         """Return when to call `propose` for a proposal that was put off."""
-        return self._propose_at if self._is_put_off else self.stays_until
+        if self._is_put_off:
+            return self._propose_at
+        waits = (self.stays_until, self._awaits_joiners_until)
+        return min((until for until in waits if until is not None), default=None)
 
     def propose(self, now: float) -> list[Effect]:
         """Propose a quorum with the joiners and without the leavers (rule G5).
 
         Nothing happens if that quorum is proposed or current already. If all members want to leave
-        while others wait to join, they stay until the joiners have their state. If nobody waits,
-        the next quorum is empty: all leave at the same step, and the job ends.
+        while others wait to join, they stay until the joiners have their state. If nobody is ready
+        in time, or the job is stopped, the next quorum is empty: all leave at the same step, and
+        the job ends.
         """
         state = self._state
         current = state.current
         self._is_put_off = False
         if self.stays_until is not None and now >= self.stays_until:
             self.stays_until = None
+        if self._awaits_joiners_until is not None and now >= self._awaits_joiners_until:
+            self._awaits_joiners_until = None
+        if not state.leaving:
+            self._has_awaited_joiners = False
         if state.round is not None or current is None or not current.members:
             return []
-        if not self._joiners and not state.leaving and state.wanted is None:
+        if not (self._joiners or state.leaving or state.wanted or self.is_stopped):
             return []
         if now < self._propose_at:
             self._is_put_off = True
             return []
-        joiners = self._members_to_add(current)
-        members = {m.id: m for m in current.members if m.id not in state.leaving}
-        if not members and self._expects_successor():
-            members = {m.id: m for m in current.members}
-        members |= joiners
+        members = self._next_members(current, now)
         if len({m.replica_id for m in members}) < len(members):
             # An older incarnation of a joiner is still a member. The news of its death is on the
             # way.
@@ -555,10 +565,38 @@ class Reconfigurer:
         groups = self._roster.split_by_known(wanted, self._state.current, [member])
         return [Send(Proposal(wanted.id, change), links) for change, links in groups]
 
-    def _expects_successor(self) -> bool:
-        """Return whether a group waits, or may still come, to take over from the last members."""
+    def stop(self) -> None:
+        """Have every member leave, also one that is just being let in, and let nobody else in."""
+        self._stopped_history = self._state.history
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._stopped_history == self._state.history
+
+    def _next_members(self, current: Quorum, now: float) -> dict[MemberId, Member]:
+        if self.is_stopped:
+            return {}
+        joiners = self._members_to_add(current)
+        staying = {m.id: m for m in current.members if m.id not in self._state.leaving}
+        if not staying and (joiners or self._expects_successor(now)):
+            staying = {m.id: m for m in current.members}
+        return staying | joiners
+
+    def _expects_successor(self, now: float) -> bool:
+        """Return whether a group may still get ready to take over from the last members."""
         waiting = filter(None, map(self._roster.of, self._joiners))
-        return self.stays_until is not None or any(not peer.kept_out_for for peer in waiting)
+        if all(peer.kept_out_for for peer in waiting):
+            return self.stays_until is not None
+        # That group has started already, and may hang. So it gets one short wait.
+        if not self._has_awaited_joiners:
+            self._has_awaited_joiners = True
+            self._awaits_joiners_until = now + leaving.patience_s(self._state)
+        return self._awaits_joiners_until is not None
+
+    def await_no_joiner(self) -> None:
+        """Note that the leavers have used their wait up, for a member that is a joiner next."""
+        self._has_awaited_joiners = True
+        self._awaits_joiners_until = None
 
     def _runs_release(self, joiner: Peer, of_members: tuple[str, ...] | None) -> bool:
         return joiner.hello.releases == of_members

@@ -1,0 +1,54 @@
+"""How long groups that are to leave wait for a group that has come back (rule G5).
+
+Such a group may compile for minutes, or hang for ever. It holds leavers up in two ways. As a joiner
+it is the successor that the last members would hand their state to. As a member it keeps the others
+from the step boundary at which they leave. Neither lasts longer than the leavers' `drain_grace_s`.
+"""
+
+import itertools
+
+from everstep.core.lighthouse.lighthouse_state import JobState, Peer
+from everstep.core.lighthouse.progress import STEPS_ENOUGH, Stuck
+from everstep.core.messages import Activity, Cause
+
+# This is the Manager's default. It stands in for groups of release 0.2.0, which name no grace.
+GRACE_S = 20.0
+# The wait takes this share of the grace. In the rest, the leavers come to their step boundary.
+PATIENT_SHARE = 0.8
+# All leavers wait together, so a few of them tell how long that has lasted.
+ASKED_MAX = 8
+
+
+def grace_of(peer: Peer | None) -> float:
+    return peer.hello.drain_grace_s if peer is not None and peer.hello.drain_grace_s else GRACE_S
+
+
+def patience_s(state: JobState) -> float:
+    """Return how long the leavers wait for a group that does not get ready."""
+    return PATIENT_SHARE * max(map(grace_of, _some_leavers(state)), default=GRACE_S)
+
+
+def holds_leavers_up(state: JobState, newcomer: Peer, *, is_stopped: bool) -> Stuck | None:
+    """Judge after a heartbeat whether leavers have waited too long for this member's first steps.
+
+    A member that fetches the state may be its only heir, so only a stop cuts that short.
+    """
+    beat = newcomer.heartbeat
+    if not state.leaving or beat.steps >= STEPS_ENOUGH or beat.activity is Activity.WAITING:
+        return None
+    if beat.activity is Activity.RECOVERING and not is_stopped:
+        return None
+    limit_s = patience_s(state)
+    for leaver in _some_leavers(state):
+        theirs = leaver.heartbeat
+        # Groups that began together have made equally many steps, and none of them is late.
+        is_older = theirs.steps > beat.steps + 1
+        if is_older and theirs.activity is Activity.WAITING and theirs.activity_s >= limit_s:
+            detail = f"groups that are to leave have waited {limit_s:.0f} s for its first steps"
+            return Stuck(newcomer.member, detail, Cause.WARMING_UP)
+    return None
+
+
+def _some_leavers(state: JobState) -> list[Peer]:
+    peers = map(state.roster.of, itertools.islice(state.leaving, ASKED_MAX))
+    return [peer for peer in peers if peer is not None]

@@ -1,0 +1,98 @@
+"""A stop and a drain end the job, though a group that has come back hangs in its first step."""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from everstep.core.lighthouse.leaving import GRACE_S
+from everstep.core.lighthouse.lighthouse import DrainGroup, LighthouseMachine
+from everstep.core.lighthouse.lighthouse_state import JobConfig, Peer
+from everstep.core.messages import Effect, Heartbeat
+from tests.simulator.budgets import Faults
+from tests.simulator.process import Process
+from tests.simulator.schedules import LAN, at
+from tests.simulator.world import World
+
+FOR_EVER_S = 1e6
+
+
+class Hangs(Process):
+    """A process that was started again never ends its first computation."""
+
+    hangs = False
+
+    def wait_for(self, what: tuple[str, ...], delay: float, then: Callable[[], None]) -> None:
+        is_late = int(self.name.partition("@")[2]) > self._world.groups
+        if what == ("compute",) and is_late:
+            self.hangs = True
+            delay = FOR_EVER_S
+        super().wait_for(what, delay, then)
+
+
+class GoesOnWithoutIt(LighthouseMachine):
+    """The group that hangs is soon left out, and is a joiner from then on."""
+
+    def __init__(self, config: JobConfig, *args: Any, **more: Any) -> None:
+        config = dataclasses.replace(
+            config, min_replicas=1, stuck_floor_s=10.0, stuck_initial_s=300.0
+        )
+        super().__init__(config, *args, **more)
+
+
+class NeedsIt(GoesOnWithoutIt):
+    """The group that hangs stays a member, as under `min_replicas`."""
+
+    def _can_go_on_without(self, newcomer: Peer) -> bool:
+        return False
+
+
+class AwaitsAnyJoiner(GoesOnWithoutIt):
+    def __init__(self, *args: Any, **more: Any) -> None:
+        super().__init__(*args, **more)
+        self._changes._expects_successor = lambda now: bool(self._joiners)
+
+
+class AwaitsAnyMember(NeedsIt):
+    def _judge_progress(self, peer: Peer, beat: Heartbeat, now: float) -> list[Effect]:
+        return []
+
+
+def ends_in_time(seed: int, lighthouse: type[LighthouseMachine], *, is_stop: bool) -> bool:
+    world = World(
+        seed,
+        groups=2 + seed % 2,
+        steps=20,
+        faults=Faults(),
+        triggers=(at("VoteCast", "kill", nth=60, seconds=0.1),),
+        climate=LAN,
+        process_type=Hangs,
+        lighthouse_type=lighthouse,
+    )
+    world.aborts_on_notice = True
+    world._run_schedule()
+    assert world._run_until(lambda: any(it.hangs for it in world.living()), world.now + 60)
+    world._run_until(lambda: False, world.now + 0.7 * seed)
+    healthy = [process for process in world.living() if not process.hangs]
+    for group in world.lighthouse.machine.members():
+        world.lighthouse.ask(DrainGroup(group, is_stop=is_stop))
+    have_left = world._run_until(
+        lambda: all(process.replica.has_left for process in healthy), world.now + GRACE_S
+    )
+    assert len({process.replica.lineage for process in healthy}) == 1 or not have_left
+    return have_left
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("is_stop", [True, False])
+@pytest.mark.parametrize("lighthouse", [GoesOnWithoutIt, NeedsIt])
+def test_all_leave_after_one_step_within_their_grace(
+    lighthouse: type[LighthouseMachine], is_stop: bool, seed: int
+) -> None:
+    assert ends_in_time(seed, lighthouse, is_stop=is_stop)
+
+
+@pytest.mark.parametrize("lighthouse", [AwaitsAnyJoiner, AwaitsAnyMember])
+def test_without_those_limits_they_stay(lighthouse: type[LighthouseMachine]) -> None:
+    assert not ends_in_time(3, lighthouse, is_stop=False)
