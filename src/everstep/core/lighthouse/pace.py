@@ -113,6 +113,8 @@ class Pace:
         """
         pairs = itertools.pairwise(self._points)
         history = [(after, _rate(before[:2], after[:2])) for before, after in pairs]
+        current: float | None
+        usual: float | None
         if self._durations and statistics.median(self._durations) > SLOW_STEP_S:
             current, usual = self._of_slow_steps(now)
         else:
