@@ -14,10 +14,9 @@ from everstep.recovery.fit import check_fit
 from everstep.recovery.manifest import (
     ARRAY,
     CHUNK_BYTES_MIN,
-    COUNTER,
     FORMAT,
-    INTEGER,
     ORDERED,
+    RANGE,
     SHARDED,
     TENSOR,
     TUPLE,
@@ -110,7 +109,7 @@ def values() -> st.SearchStrategy[Any]:
     inner = st.recursive(
         plain, lambda some: st.lists(some, max_size=4) | st.dictionaries(st.text(max_size=1), some)
     )
-    codes = st.sampled_from([TENSOR, SHARDED, ARRAY, TUPLE, ORDERED, COUNTER, INTEGER, 99, -1])
+    codes = st.sampled_from([*range(RANGE + 1), 99, -1])
     return inner | st.builds(pack, codes, inner | st.builds(pack, codes, inner))
 
 
@@ -235,6 +234,10 @@ def test_a_mismatch_names_the_path_and_both_shapes_or_dtypes() -> None:
     [
         ({"model": {}}, {"model": {"w": torch.ones(1)}}, "model.w is missing there"),
         ({"model": {"w": torch.ones(1)}}, {"model": {}}, "model.w is unknown here"),
+        ({"model": {"1.w": 1}}, {"model": {"0.w": 1}}, "model.0.w is missing there"),
+        ({"a": {"x": torch.ones(1)}}, {"a": {"x": torch.ones(3)}}, "of shape (1,) there"),
+        ({"a": {"x": torch.ones(3, 3)}}, {"a": {"x": torch.ones(2, 2)}}, "of shape (3, 3) there"),
+        ({"model": {"w": torch.ones(3)}}, {"model": {"w": torch.ones(1)}}, "of shape (3,) there"),
         ({"model": {}}, {"model": {}, "ema": {}}, "ema is missing there"),
         ({"model": {"w": 1}}, {"model": {"w": torch.ones(1)}}, "here and a int there"),
         (
@@ -248,7 +251,7 @@ def test_a_mismatch_names_the_path_and_both_shapes_or_dtypes() -> None:
             "model.w has 2 elements here and 1 there",
         ),
         ({"model": {}, "a": 1}, {"model": {}, "a": {}}, "a is a dict here and a int there"),
-        ({"model": {str(i): 1 for i in range(20)}}, {"model": {}}, "and others"),
+        ({"model": {}}, {"model": {str(i): 1 for i in range(20)}}, "and others"),
     ],
 )
 def test_the_model_must_be_the_same_and_what_else_is_here_must_be_there(
@@ -257,6 +260,30 @@ def test_the_model_must_be_the_same_and_what_else_is_here_must_be_there(
     with pytest.raises(StateMismatch) as caught:
         fit(theirs, own)
     assert said in str(caught.value)
+
+
+def test_a_tensor_outside_of_the_model_may_have_grown() -> None:
+    fit({"replay": {"seen": torch.ones(9, 4)}}, {"replay": {"seen": torch.ones(1, 4)}})
+    fit({"replay": {"seen": torch.ones(9, 4).long()}}, {"replay": {"seen": torch.empty(0)}})
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["0.weight_orig", "0.weight_mask"],
+        ["0.parametrizations.weight.original"],
+        ["0.weight", "0.mask"],
+        ["0.weight", "target.0.weight"],
+    ],
+)
+def test_a_model_that_the_script_has_changed_meanwhile_is_fetched(names: list[str]) -> None:
+    own = {"model": {"0.weight": torch.ones(1)}, "model.trained": {"which": "1"}}
+    theirs = {**own, "model": dict.fromkeys(names, torch.ones(1))}
+    fit(theirs, own)
+    with pytest.raises(StateMismatch, match="is unknown here"):
+        fit({**theirs, "model.trained": {"which": "11"}}, own)
+    with pytest.raises(StateMismatch, match=r"model\.0\.weight is missing there"):
+        fit({**own, "model": {"1.weight": torch.ones(1)}}, own)
 
 
 def test_outside_of_the_model_and_in_extra_state_either_may_have_more() -> None:

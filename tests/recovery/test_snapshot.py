@@ -12,6 +12,7 @@ from hypothesis import given, settings
 
 from everstep.errors import ConfigError
 from everstep.recovery import Snapshot
+from everstep.recovery.layout import check_travels
 from everstep.recovery.manifest import DEPTH_MAX, DTYPES
 from everstep.train.manager import Manager
 from everstep.train.rng_state import RngState
@@ -168,8 +169,7 @@ def freed() -> torch.Tensor:
     ("value", "said"),
     [
         (object(), "object"),
-        ({1, 2}, "set"),
-        (1j, "complex"),
+        ({object()}, "the key <object"),
         (Colour.RED, "Colour"),
         (Named((1,)), "Named"),
         (torch.float32, "dtype"),
@@ -187,19 +187,43 @@ def freed() -> torch.Tensor:
         (np.datetime64("2020-01-01"), "datetime64"),
         (np.ma.masked_array([1]), "MaskedArray"),
         ("\ud800", "surrogates"),
-        ({None: 1}, "the key None"),
-        ({True: 1}, "the key True"),
-        ({1.5: 1}, "the key 1.5"),
-        ({1 << 64: 1}, "the key 18446744073709551616"),
+        ({torch.nn.ReLU(): 1}, "the key ReLU() of type ReLU; use text"),
+        ({("a", torch.ones(1)): 1}, "the key ('a', tensor([1.])) of type tuple; use text"),
         ({"\udfff": 1}, "surrogates"),
     ],
     ids=lambda value: value if isinstance(value, str) and value.isascii() else "",
 )
 def test_what_cannot_travel_is_named_with_its_path(value: object, said: str) -> None:
-    with pytest.raises(ConfigError) as caught:
-        Snapshot.lend({"model": {"fine": torch.ones(1), "list": [0, value]}})
-    assert "model.list.1" in str(caught.value)
-    assert said in str(caught.value)
+    for look in (Snapshot.lend, check_travels):
+        with pytest.raises(ConfigError) as caught:
+            look({"model": {"fine": torch.ones(1), "list": [0, value]}})
+        assert "model.list.1" in str(caught.value)
+        assert said in str(caught.value)
+
+
+def test_a_check_copies_no_array() -> None:
+    check_travels({"a terabyte": np.broadcast_to(np.float32(0), (1 << 38,))})
+
+
+@pytest.mark.parametrize("kind", [dict, collections.OrderedDict, collections.Counter])
+def test_keys_arrive_as_python_accepts_them(kind: type) -> None:
+    keys = [("a", 0), (("deep", 1.5), None), None, True, 2.5, 1 << 64, b"x", frozenset("ab"), 7, 1j]
+    state = {"factors": kind({key: torch.tensor(at) for at, key in enumerate(keys)})}
+    assert_same(carried(state), state)
+
+
+def test_pythons_other_containers_arrive_as_they_are() -> None:
+    state = {
+        "seen": {1, "two", (3, 4)},
+        "frozen": frozenset({1.5}),
+        "window": collections.deque([1.0, 2.0], maxlen=5),
+        "bytes": bytearray(b"abc"),
+        "order": range(1, 1 << 70, 3),
+    }
+    there = carried({**state, "replay": collections.deque([(torch.ones(2), 1)])})
+    assert_same(there.pop("replay")[0], (torch.ones(2), 1))
+    assert_same(there, state)
+    assert there["window"].maxlen == 5
 
 
 def test_a_quantized_tensor_is_named_with_its_path() -> None:

@@ -4,6 +4,7 @@
 job's state on disk. recovering.py lends this state, and loads that of others into it.
 """
 
+import logging
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
@@ -13,6 +14,11 @@ from everstep.errors import (
     ConfigError,
     RecoveryFailed,
 )
+from everstep.recovery import Snapshot
+from everstep.recovery.fit import REFUSAL, WHY_CHARS_MAX
+from everstep.recovery.layout import check_travels
+
+log = logging.getLogger("everstep")
 
 
 class Stateful(Protocol):
@@ -144,6 +150,47 @@ class LiveState:
     def save(self) -> dict[str, object]:
         return {name: dict(save()) for name, (save, _) in self._parts.items()}
 
+    @property
+    def has_checkpointer(self) -> bool:
+        return type(self.checkpoints) is not Checkpoints
+
+    def save_checked(self) -> dict[str, object]:
+        """Return what `save` does. Raises ConfigError if a value of it cannot be saved or sent."""
+        state = self.save()
+        try:
+            check_travels(state)
+        except ConfigError as error:
+            raise ConfigError(f"the registered state cannot be saved or sent: {error}") from None
+        return state
+
+    def check(self) -> None:
+        """Say now what a joiner or a checkpoint would find out later: that a value cannot travel.
+
+        With a Checkpointer this raises, as the first checkpoint would. Any other script trains to
+        its end if nothing fails, so it is only told.
+        """
+        try:
+            self.save_checked()
+        except Exception as error:
+            # The script's own `state_dict` functions may raise anything.
+            if self.has_checkpointer:
+                raise
+            log.error("after a failure no group could come back: %s", _why_it_stays(error))
+
+    def lend(self) -> Snapshot:
+        """Return a snapshot of the state for joiners, or else a refusal that makes them end.
+
+        This never raises. A group that trains well must not die because another one comes.
+        """
+        try:
+            return Snapshot.lend(self.save())
+        except Exception as error:
+            # The script's own `state_dict` functions run here, and may raise anything.
+            why = _why_it_stays(error)
+            is_foreign = not isinstance(error, ConfigError)
+            log.error("no group can join this one, which trains on: %s", why, exc_info=is_foreign)
+            return Snapshot.lend({REFUSAL: f"a member cannot lend its state: {why}"})
+
     def load(self, state: dict[str, object], *, is_from_checkpoint: bool = False) -> None:
         """Apply a state whose every byte is verified."""
         self.is_from_checkpoint = is_from_checkpoint
@@ -176,6 +223,14 @@ class LiveState:
                 f"the others' scripts have registered {unknown}, and this one has not: "
                 "run the same script everywhere"
             )
+
+
+def _why_it_stays(error: Exception) -> str:
+    """Return why the state cannot travel, as a text that can."""
+    why = str(error)
+    if not isinstance(error, ConfigError):
+        why = f"the script's state raises {type(error).__name__}: {why}"
+    return why[:WHY_CHARS_MAX].encode(errors="replace").decode()
 
 
 _GIVE_NAMES = "{!r} is registered already; give the second object a name of its own"

@@ -24,7 +24,7 @@ from everstep.core.recovery import (
     RecoveryPlan,
     RecoveryReport,
 )
-from everstep.core.types import NO_ROUND, Lineage, Quorum, QuorumId
+from everstep.core.types import NO_ROUND, Lineage, Quorum, QuorumId, genesis
 from everstep.engine.fetch_watch import first_line, watched
 from everstep.engine.journal import StepJournal
 from everstep.engine.live_state import Checkpoints, LiveState
@@ -44,6 +44,8 @@ WAIT_SLICE_S = 0.5
 # The pause after a failed fetch doubles with each failure, between these bounds.
 FETCH_AGAIN_MIN_S = 0.05
 FETCH_AGAIN_MAX_S = 2.0
+# After so many steps, optimizers and the script's own objects have made their state.
+CHECK_AFTER_STEPS = 2
 
 
 @contextlib.contextmanager
@@ -127,6 +129,7 @@ class Recovery:
         self._own_step = presence.replica.config.start_step
         # The step of the checkpoint that was read, while the machine does not know it yet.
         self._read_step: int | None = None
+        self._is_checked = False
         state.ranks = RankExchange(presence)
 
     # ---- disk
@@ -136,10 +139,17 @@ class Recovery:
         return self._state.checkpoints
 
     def save_if_due(self) -> None:
-        """Write a checkpoint if one is asked for. Call this between two steps."""
+        """Write a checkpoint if one is asked for. Call this between two steps.
+
+        Once, early in the training, this also checks that the state can travel.
+        """
+        if not self._is_checked and self._presence.replica.stopwatch.steps >= CHECK_AFTER_STEPS:
+            self._is_checked = True
+            if self._presence.replica.lighthouse or self._state.has_checkpointer:
+                self._state.check()
         if self.checkpoints.is_asked_for:
             with self._presence.timekeeper.section("checkpoint"):
-                self.checkpoints.save(self._state.save())
+                self.checkpoints.save(self._state.save_checked())
 
     def _hold(self, lineage: Lineage) -> None:
         """Make sure that this rank holds the state that its machine claims.
@@ -317,7 +327,7 @@ class Recovery:
                     transfers = [
                         self._transfer(plan.lineage, each, plan.donors_of(each)) for each in joiners
                     ]
-                    snapshot = Snapshot.lend(self._state.save())
+                    snapshot = self._snapshot(plan.lineage)
                     # Callbacks run in reverse order, so the snapshot is revoked first.
                     lent.callback(presence.transport.withdraw, transfers[0].key)
                     lent.callback(snapshot.revoke)
@@ -331,6 +341,12 @@ class Recovery:
             self._meet()
         if summary:
             presence.log.debug("sent %s send_ms=%.1f", summary, _ms_since(started_at))
+
+    def _snapshot(self, lineage: Lineage) -> Snapshot:
+        """Return what to lend. Only before a history's first step is a failure this rank's own."""
+        if lineage == genesis(lineage.history, lineage.step):
+            return Snapshot.lend(self._state.save())
+        return self._state.lend()
 
     # ---- a joiner
 

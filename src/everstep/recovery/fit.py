@@ -14,6 +14,9 @@ from everstep.recovery.sharded import is_sharded, local_of, sharded_node
 NAMED_MAX = 3
 # Within these parts of the state, a name too few or too many is a mistake.
 SAME_KEYS_UNDER = frozenset({"model"})
+# A donor that cannot lend its state lends one with this single part, which says why.
+REFUSAL = "everstep.refusal"
+WHY_CHARS_MAX = 2000
 # torch gives this ending to the names of modules' extra state.
 _EXTRA_STATE = "_extra_state"
 
@@ -21,7 +24,12 @@ _EXTRA_STATE = "_extra_state"
 def check_fit(
     theirs: Mapping[str, object], own: Mapping[str, object], same_keys_under: frozenset[str]
 ) -> None:
-    """Raise StateMismatch, which names what differs, unless a peer's state fits this member's."""
+    """Raise StateMismatch, which names what differs, unless a peer's state fits this member's.
+
+    It also raises if the peer could not lend its state, and has lent a refusal in its place.
+    """
+    if REFUSAL in theirs:
+        raise StateMismatch(f"this group cannot join: {str(theirs[REFUSAL])[:WHY_CHARS_MAX]}")
     if found := misfits(theirs, own, same_keys_under, where="there"):
         raise StateMismatch(f"the peer's state does not fit this member's: {found}")
 
@@ -37,9 +45,11 @@ def misfits(
     `theirs` is a tree with TensorNodes in the place of tensors. `where` says where it is, such as
     "in the checkpoint". The rules are:
 
-    - Wherever this member has a tensor, the peer's must have the same shape and dtype.
+    - Wherever this member has a tensor, the peer's must have the same shape and dtype. Outside the
+      model it may have grown, as a buffer of past samples does.
     - Each top-level part that this member has must be in the peer's state too.
-    - Within the parts named in `same_keys_under` (the model), both must have the same names.
+    - Within the parts named in `same_keys_under` (the model), both must have the same names,
+      apart from what a script changes while it trains.
     - Elsewhere either side may have more. The optimizer of a member that has not stepped yet is
       empty, and its script may be about to make another one.
     - What a module keeps as extra state is not compared.
@@ -58,10 +68,45 @@ def _top_differences(
     where: str,
 ) -> Iterator[str]:
     for name, value in own.items():
-        if name in theirs:
-            yield from _differences(theirs[name], value, name, name in same_keys_under, where)
-        else:
+        if name not in theirs:
             yield f"{name} is missing {where}"
+            continue
+        there = theirs[name]
+        here = value
+        is_exact = name in same_keys_under
+        if is_exact and _were_wrapped_alike(theirs, own, name):
+            there, here = _without_later_changes(there, here)
+        yield from _differences(there, here, name, is_exact, where)
+
+
+def _were_wrapped_alike(theirs: Mapping[str, object], own: Mapping[str, object], name: str) -> bool:
+    """Return whether both modules had equally many parameters when they were wrapped.
+
+    The wrapper's state has a digit for each of those (engine/reducer.py).
+    """
+    match theirs.get(f"{name}.trained"), own.get(f"{name}.trained"):
+        case {"which": str(there)}, {"which": str(here)}:
+            return len(there) == len(here)
+    return False
+
+
+def _without_later_changes(theirs: object, own: object) -> tuple[object, object]:
+    """Return two modules' states without the names that training may have added or replaced.
+
+    Pruning renames a weight, and a forward pass may register a mask. This member's script has not
+    come so far yet. The module's wrapper compares the names again at the first forward pass.
+    """
+    if not isinstance(theirs, Mapping) or not isinstance(own, Mapping):
+        return theirs, own
+    changed_layers = {_layer_of(key) for key in theirs if key not in own}
+    kept = [key for key in own if key in theirs or _layer_of(key) not in changed_layers]
+    return {key: theirs[key] for key in kept if key in theirs}, {key: own[key] for key in kept}
+
+
+def _layer_of(key: object) -> str:
+    """Return the path of the module that an entry of a state dict belongs to."""
+    path, is_parametrized, _ = f".{key}".partition(".parametrizations.")
+    return path if is_parametrized else path.rpartition(".")[0]
 
 
 def _differences(
@@ -71,7 +116,7 @@ def _differences(
     if isinstance(own, torch.Tensor):
         mine = _describe_own(own)
         there = _describe_theirs(theirs)
-        if there != mine:
+        if there != mine and (is_exact or not _has_grown(theirs, own)):
             yield f"{path} is a {mine} here and a {there} {where}"
     elif isinstance(own, Mapping) and isinstance(theirs, Mapping):
         if is_exact:
@@ -89,6 +134,17 @@ def _differences(
         is_exact and isinstance(theirs, TensorNode | Sharded | Mapping)
     ):
         yield f"{path} is a {type(own).__name__} here and a {_describe_theirs(theirs)} {where}"
+
+
+def _has_grown(theirs: object, own: torch.Tensor) -> bool:
+    """Return whether the peer's tensor may be this member's, after it has got more rows."""
+    if not isinstance(theirs, TensorNode) or is_sharded(own):
+        return False
+    if own.numel() == 0:
+        return True
+    has_same_rows = len(theirs.shape) == own.dim() and theirs.shape[1:] == tuple(own.shape[1:])
+    is_longer = theirs.shape[:1] > tuple(own.shape[:1])
+    return has_same_rows and is_longer and theirs.dtype == dtype_name(own.dtype)
 
 
 def _describe_own(own: torch.Tensor) -> str:

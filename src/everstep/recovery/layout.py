@@ -5,9 +5,10 @@ are sent. Overlapping views share memory again at the receiver, while separate v
 arrive as separate tensors.
 """
 
+import contextlib
 import sys
-from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Mapping
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Mapping
 
 import msgspec
 import torch
@@ -15,15 +16,22 @@ import torch
 from everstep.errors import ConfigError
 from everstep.recovery.manifest import (
     ARRAY,
+    BYTEARRAY,
+    COMPLEX,
     COUNTER,
     DEPTH_MAX,
+    DEQUE,
     DIMENSIONS_MAX,
     DTYPES,
     FORMAT,
+    FROZENSET,
     INTEGER,
     LARGE_ARRAY,
     NUMBER_KINDS,
     ORDERED,
+    PAIRS,
+    RANGE,
+    SET,
     SHARDED,
     TENSOR,
     TUPLE,
@@ -31,6 +39,7 @@ from everstep.recovery.manifest import (
     Manifest,
     TensorNode,
     dtype_name,
+    encode,
     pack,
 )
 from everstep.recovery.sharded import is_sharded, local_of, sharded_node
@@ -39,9 +48,15 @@ from everstep.recovery.sharded import is_sharded, local_of, sharded_node
 _INT64_MIN = -(1 << 63)
 _UINT64_MAX = (1 << 64) - 1
 _REMEDY = (
-    "only dict, list, tuple, None, bool, int, float, str, bytes, tensors and numpy numbers "
+    "only dict, list, tuple, set, deque, None, numbers, str, bytes, tensors and numpy numbers "
     "travel; register an object whose state_dict() is made of these"
 )
+_KEY_REMEDY = (
+    "use text, numbers or tuples of them. For a module or a parameter use its name, which is the "
+    "same in every process"
+)
+_KEY_CHARS_MAX = 80
+_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 CHUNK_BYTES = 4 << 20
 # A numpy array up to this size travels within the manifest, and a larger one as a tensor of bytes.
 ARRAY_BYTES_MAX = 4 << 10
@@ -66,13 +81,25 @@ def flatten(state: Mapping[str, object]) -> tuple[bytes, dict[str, torch.Tensor]
     return msgspec.msgpack.encode(_packed(dict(state), "", 0, tensors)), tensors
 
 
+class _Unread(dict[str, torch.Tensor]):
+    """The tensors of a state that is only checked. Its numpy arrays need not be copied."""
+
+
+def check_travels(state: Mapping[str, object]) -> None:
+    """Raise ConfigError as `lay_out` would. This copies no tensor and no large array."""
+    tensors = _Unread()
+    _packed(dict(state), "", 0, tensors)
+    for number, (path, tensor) in enumerate(tensors.items()):
+        _place(number, path, local_of(tensor))
+
+
 def join(path: str, key: object) -> str:
     return f"{path}.{key}" if path else str(key)
 
 
 def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tensor]) -> object:
     """Return the value as MessagePack can encode it. Its tensors are added to `tensors`."""
-    if depth > DEPTH_MAX - 1 and isinstance(value, dict | list | tuple):
+    if depth > DEPTH_MAX - 1 and isinstance(value, _CONTAINERS):
         raise ConfigError(f"{path[:200]}… is nested deeper than {DEPTH_MAX}, or contains itself")
     if value is None or type(value) in (bool, float, bytes):
         return value
@@ -88,10 +115,20 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
         return _packed_dict(value, path, depth, tensors)
     if type(value) in (list, tuple, torch.Size):
         assert isinstance(value, list | tuple)
-        items = [
-            _packed(item, join(path, index), depth + 1, tensors) for index, item in enumerate(value)
-        ]
+        items = _packed_items(value, path, depth, tensors)
         return items if type(value) is list else pack(TUPLE, items)
+    if type(value) is deque:
+        return pack(DEQUE, (_packed_items(value, path, depth, tensors), value.maxlen))
+    if type(value) is set or type(value) is frozenset:
+        # Equal sets get equal bytes, though each process has its own order of texts.
+        members = sorted((_packed_key(each, path, depth) for each in value), key=encode)
+        return pack(SET if type(value) is set else FROZENSET, members)
+    if type(value) is bytearray:
+        return pack(BYTEARRAY, value)
+    if type(value) is complex:
+        return pack(COMPLEX, (value.real, value.imag))
+    if type(value) is range:
+        return pack(RANGE, _packed_items((value.start, value.stop, value.step), path, 0, tensors))
     if isinstance(value, torch.Tensor):
         # Two tensors can have the same path, because a key may contain dots.
         while path in tensors:
@@ -105,19 +142,21 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
     return _packed_array(value, path, tensors)
 
 
+def _packed_items(
+    items: Iterable[object], path: str, depth: int, tensors: dict[str, torch.Tensor]
+) -> list[object]:
+    return [_packed(item, join(path, at), depth + 1, tensors) for at, item in enumerate(items)]
+
+
 def _packed_dict(
     value: dict[object, object], path: str, depth: int, tensors: dict[str, torch.Tensor]
 ) -> object:
-    packed: dict[object, object] = {}
-    for key, item in value.items():
-        if type(key) is str:
-            _checked_text(key, path)
-        elif type(key) is not int or not _INT64_MIN <= key <= _UINT64_MAX:
-            raise ConfigError(
-                f"{path or 'the state'} has the key {key!r} of type {type(key).__name__}; "
-                "use str or int"
-            )
-        packed[key] = _packed(item, join(path, key), depth + 1, tensors)
+    pairs = [
+        (_packed_key(key, path, depth), _packed(item, join(path, key), depth + 1, tensors))
+        for key, item in value.items()
+    ]
+    has_plain_keys = all(type(key) in (str, int) for key, _ in pairs)
+    packed = dict(pairs) if has_plain_keys else pack(PAIRS, pairs)
     if isinstance(value, OrderedDict):
         # torch attaches this attribute to a module's state_dict.
         metadata = getattr(value, "_metadata", None)
@@ -126,8 +165,24 @@ def _packed_dict(
     return pack(COUNTER, packed) if isinstance(value, Counter) else packed
 
 
+def _packed_key(key: object, path: str, depth: int) -> object:
+    """Pack a key of a dict, or a member of a set. It must equal its copy in another process."""
+    if type(key) is str:
+        return _checked_text(key, path)
+    tensors: dict[str, torch.Tensor] = {}
+    with contextlib.suppress(ConfigError):
+        packed = _packed(key, path, depth + 1, tensors)
+        # A tensor is hashed by its address.
+        if not tensors:
+            return packed
+    shown = " ".join(repr(key).split())[:_KEY_CHARS_MAX]
+    raise ConfigError(
+        f"{path or 'the state'} has the key {shown} of type {type(key).__name__}; {_KEY_REMEDY}"
+    )
+
+
 def _checked_text(text: str, path: str) -> str:
-    if any("\ud800" <= character <= "\udfff" for character in text):
+    if not text.isascii() and any("\ud800" <= character <= "\udfff" for character in text):
         raise ConfigError(
             f"{path or 'the state'} contains text with lone surrogates, {text[:40]!r}; use bytes"
         )
@@ -162,12 +217,15 @@ def _packed_array(value: object, path: str, tensors: dict[str, torch.Tensor]) ->
     if numpy is None or (type(value) is not numpy.ndarray and not isinstance(value, numpy.generic)):
         raise ConfigError(f"{path} is a {type(value).__name__}; {_REMEDY}")
     array = numpy.asarray(value)
-    little = array.astype(array.dtype.newbyteorder("<"), copy=False)
     itemsize_max = 16 if array.dtype.kind == "c" else 8
     if array.dtype.kind not in NUMBER_KINDS or array.dtype.itemsize > itemsize_max:
         raise ConfigError(
-            f"{path} is a numpy value of dtype {array.dtype}; only numbers, bool and complex travel"
+            f"{path} is a numpy value of dtype {array.dtype}; only numbers, bool and complex "
+            "travel, so register its tolist()"
         )
+    if isinstance(tensors, _Unread):
+        return None
+    little = array.astype(array.dtype.newbyteorder("<"), copy=False)
     if array.nbytes > ARRAY_BYTES_MAX:
         data = torch.from_numpy(little.flatten().view(numpy.uint8))
         packed_data = _packed(data, join(path, "bytes"), 0, tensors)

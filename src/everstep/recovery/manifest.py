@@ -5,7 +5,7 @@ another without gaps. A *region* is a run of bytes that one tensor views, or sev
 byte order is little endian. The payload travels in *chunks*.
 
 The tree is MessagePack. Values that MessagePack does not know stand in it as extensions, which
-`pack` makes: tensors, tuples, subclasses of dict, large integers and numpy values.
+`pack` makes: tensors, Python's other containers, large and complex numbers, and numpy values.
 
 `decode` trusts nothing. Any manifest that it returns can be built, and all its tensors lie wholly
 inside their regions.
@@ -15,7 +15,7 @@ import bisect
 import importlib
 import itertools
 import math
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -195,6 +195,7 @@ def decode(data: bytes | bytearray, limits: Limits) -> Manifest:
         ValueError,
         TypeError,
         LookupError,
+        OverflowError,
         RecursionError,
         MemoryError,
     ) as error:
@@ -208,6 +209,8 @@ def decode(data: bytes | bytearray, limits: Limits) -> Manifest:
 
 # These are the codes of the extensions. They are part of the format.
 TENSOR, SHARDED, ARRAY, TUPLE, ORDERED, COUNTER, INTEGER, LARGE_ARRAY = range(8)
+# PAIRS is a dict with other keys than text and small integers, as a list of keys and values.
+PAIRS, SET, FROZENSET, DEQUE, BYTEARRAY, COMPLEX, RANGE = range(8, 15)
 
 
 def pack(code: int, value: object) -> msgspec.msgpack.Ext:
@@ -236,6 +239,14 @@ def build(
         ORDERED: _ordered,
         COUNTER: Counter,
         INTEGER: lambda data: int.from_bytes(data, "little", signed=True),
+        PAIRS: dict,
+        SET: set,
+        FROZENSET: frozenset,
+        DEQUE: lambda parts: deque(*parts),
+        # `bytearray` itself would take a number for the size to allocate.
+        BYTEARRAY: lambda data: bytearray(memoryview(data)),
+        COMPLEX: lambda parts: complex(*parts),
+        RANGE: lambda parts: range(*parts),
     }
 
     def unpack(data: bytes | memoryview) -> Any:
