@@ -1,0 +1,45 @@
+"""Every loop goes through a kill and a return, with the default names and arguments."""
+
+import pytest
+import torch
+
+from tests.loops.habits import LOOPS
+from tests.loops.returns import STEPS_ALONE, kill_and_return
+
+SAMPLE = ("pruning", "a_gan", "OneCycleLR")
+# A group that returns begins an iteration of several steps while the other is within one.
+OUT_OF_STEP = ("ppo", "truncated_backpropagation_through_time")
+# This is the reason of a step that is none: torch makes an optimizer's state with it.
+NO_STEP = "this step changed no weight"
+
+
+def assert_same(one, other):
+    torch.testing.assert_close(one, other, rtol=0.0, atol=0.0, equal_nan=True)
+
+
+def check_return(loop, dies_at, folder):
+    stayed, returned = kill_and_return(loop, dies_at, folder / str(dies_at))
+    assert [why for why in stayed.aborts if not why.startswith(NO_STEP)] == []
+    together = sorted(stayed.weights.keys() & returned.weights.keys())
+    assert len(together) > 1
+    assert together[0] > STEPS_ALONE
+    for step in together:
+        assert_same(returned.weights[step], stayed.weights[step])
+    if loop not in OUT_OF_STEP:
+        assert returned.last_step == stayed.last_step
+        assert_same(returned.results, stayed.results)
+
+
+@pytest.mark.parametrize(
+    "loop",
+    [pytest.param(loop, marks=() if loop in SAMPLE else pytest.mark.soak) for loop in LOOPS],
+)
+def test_a_killed_group_returns_to_the_same_weights_and_costs_no_step(loop, tmp_path):
+    check_return(loop, 7, tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("loop", LOOPS)
+def test_it_may_be_killed_anywhere_in_its_first_steps(loop, tmp_path):
+    for dies_at in range(1, 7):
+        check_return(loop, dies_at, tmp_path)
