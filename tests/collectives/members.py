@@ -5,7 +5,6 @@ time (the link's part: it aborts). They are forked from a server that has import
 """
 
 import faulthandler
-import multiprocessing
 import os
 import queue
 import signal
@@ -27,10 +26,9 @@ from everstep.collectives.process_group import Membership, ReduceOp, Work
 from everstep.collectives.store import HostedStore, connect_store
 from everstep.core.types import QuorumId, host_and_port
 from everstep.errors import PeerLost
+from tests.kit.forks import Forked
 
 DEADLINE_S = 20.0
-_forks = multiprocessing.get_context("forkserver")
-_forks.set_forkserver_preload([__name__])
 
 
 @dataclass(frozen=True)
@@ -53,10 +51,9 @@ class Member:
     """The test's handle of one member process."""
 
     def __init__(self) -> None:
-        self._pipe, theirs = _forks.Pipe()
-        self._process = _forks.Process(target=_serve, args=(theirs,))
-        self._process.start()
-        theirs.close()
+        forked = Forked(_serve)
+        self._pipe = forked.pipe
+        self._process = forked.process
         self._answers: dict[int, Outcome] = {}
         self._orders = 0
 

@@ -18,6 +18,7 @@ from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined
 import everstep as es
 from everstep.inprocess.interrupt import fail_function
 from everstep.inprocess.leftovers import OBJECTS_MAX
+from tests.kit.loop import sgd, wrap
 
 Say = Callable[..., None]
 LONG_S = 1000.0
@@ -316,8 +317,7 @@ def train_as_group(say: Say, steps: int) -> float:
             if attempt.number
             else contextlib.nullcontext(es.Manager().start()) as manager
         ):
-            ddp = es.DistributedDataParallel(manager, model)
-            optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
+            ddp, optimizer = wrap(manager, model, sgd(model, lr=0.01))
             begun_at = None
             while manager.current_step() < steps:
                 optimizer.zero_grad()

@@ -229,25 +229,21 @@ IN_A_GROUP = """
 import os
 import torch
 import everstep as es
+from tests.kit.loop import make_step, sgd, wrap
 
 net = torch.nn.Linear(4, 1)  # made once, and wrapped anew in each attempt
 
 @es.restartable()
 def train(attempt):
     with es.Manager() as manager:
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.01))
+        model, optimizer = wrap(manager, net, sgd(net, lr=0.01))
         step = 0
         while step < 20 or manager.num_participants() < 2 or attempt.number < int(os.environ["REPLICA_GROUP_ID"]):
-            optimizer.zero_grad()
-            model(torch.ones(2, 4)).square().mean().backward()
-            step = optimizer.step().step
+            step = make_step(model, optimizer, torch.ones(2, 4)).step
             if step == 10 and attempt.number == 0 and os.environ["REPLICA_GROUP_ID"] == "1":
                 raise ValueError("bad record")
         for _ in range(1000):  # an agent that would end this process has time to do it
-            optimizer.zero_grad()
-            model(torch.ones(2, 4)).square().mean().backward()
-            optimizer.step()
+            make_step(model, optimizer, torch.ones(2, 4))
 
 train()
 print("trained", flush=True)

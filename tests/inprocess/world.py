@@ -1,7 +1,6 @@
 """Ranks that call one function, each a process of its own, forked from one that has imported torch."""
 
 import logging
-import multiprocessing
 import os
 import threading
 import traceback
@@ -10,13 +9,11 @@ from contextlib import ExitStack, closing
 from multiprocessing.connection import Connection
 from typing import Any
 
+from tests.kit.forks import forks
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 30.0
-
-_context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(["tests.train.preloaded"])
 
 
 class _Said(logging.Handler):
@@ -56,10 +53,8 @@ class Rank:
         self.logs: list[str] = []
         self.result: Any = None
         self.error = ""
-        self._pipe, theirs = _context.Pipe(duplex=False)
-        self.process = _context.Process(
-            target=_live, args=(theirs, environment, function, arguments)
-        )
+        self._pipe, theirs = forks.Pipe(duplex=False)
+        self.process = forks.Process(target=_live, args=(theirs, environment, function, arguments))
         self.process.start()
         theirs.close()
         self._reader = threading.Thread(target=self._read, daemon=True)

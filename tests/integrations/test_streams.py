@@ -10,9 +10,9 @@ import pytest
 import torch
 
 import everstep as es
+from tests.kit.groups import run_groups
 from tests.test_docs import ROOT, fences
 from tests.train.counting import Counting
-from tests.train.pair import groups_of
 
 pytestmark = pytest.mark.extra
 
@@ -88,6 +88,6 @@ def test_every_sample_counts_once(kind: Callable[..., Any], tmp_path: Path) -> N
             script.step([batch])
         return script.counts
 
-    assert all(counts == [1.0] * SAMPLES for counts in groups_of(3, run))
+    assert all(counts == [1.0] * SAMPLES for counts in run_groups(3, run))
     assert len(deaths[1]) < 2, "it may have come back too late for its second"
     assert not deaths[2]

@@ -109,6 +109,7 @@ class _Ending:
 
     result: object = None
     traceback: str = ""
+    has_raised: bool = False
     is_drained: bool = False
 
 
@@ -150,6 +151,11 @@ class _Start:
     def endings(self):
         return [self._endings[rank] for rank in self._ranks]
 
+    def assert_no_other_fault(self):
+        """The ranks beside a killed one may end only because their group has failed."""
+        for ending in self.endings:
+            assert not ending.has_raised or "GroupFailed" in ending.traceback, ending.traceback
+
     def hear(self):
         """Take the endings that have come, and wait for their processes."""
         for rank in self._ranks:
@@ -176,6 +182,7 @@ def _in_processes(job, on):
             for group, start in enumerate(starts):
                 start.hear()
                 if start.was_killed and not start.open_pipes:
+                    start.assert_no_other_fault()
                     crashed.add(group)
                     starts[group] = _Start(job, on, group, stack)
     endings = [
@@ -203,6 +210,7 @@ def _run_rank(job, on, group, environment, pipe):
                 os.kill(os.getpid(), signal.SIGKILL)
     except BaseException as error:
         ending.traceback = traceback.format_exc()
+        ending.has_raised = True
         ending.is_drained = isinstance(error, es.GroupDrained)
     # A pipe would send tensors as shared memory, which ends with this process.
     packed = io.BytesIO()

@@ -53,10 +53,10 @@ def test_ctrl_c_lets_a_script_without_groups_save_its_last_checkpoint(
 import sys
 import torch
 import everstep as es
+from tests.kit.loop import wrap
 net = torch.nn.Linear(4, 1)
 with es.Manager() as manager:
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+    model, optimizer = wrap(manager, net)
     es.Checkpointer(manager, sys.argv[1])
     while True:
         optimizer.zero_grad()
@@ -77,10 +77,10 @@ STANDS_STILL = """
 import signal
 import torch
 import everstep as es
+from tests.kit.loop import wrap
 net = torch.nn.Linear(4, 1)
 with es.Manager() as manager:
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+    model, optimizer = wrap(manager, net)
     while True:
         optimizer.zero_grad()
         model(torch.ones(8, 4)).sum().backward()
@@ -196,13 +196,13 @@ DIES_BEFORE_THE_END = """
 import os, signal, sys, time
 import torch
 import everstep as es
+from tests.kit.loop import wrap
 is_first_life, finished = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0", sys.argv[1]
 while not is_first_life and not os.path.exists(finished):
     time.sleep(0.005)
 net = torch.nn.Linear(4, 1)
 with es.Manager() as manager:
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+    model, optimizer = wrap(manager, net)
     while manager.current_step() < 20:
         optimizer.zero_grad()
         model(torch.ones(8, 4)).sum().backward()
@@ -232,11 +232,11 @@ def test_a_group_that_dies_just_before_the_end_does_not_train_again_from_the_beg
 TRAINS_TWICE = """
 import torch
 import everstep as es
+from tests.kit.loop import wrap
 for phase in ("first", "second"):
     net = torch.nn.Linear(4, 1)
     with es.Manager() as manager:
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+        model, optimizer = wrap(manager, net)
         while manager.current_step() < 20:
             optimizer.zero_grad()
             model(torch.ones(8, 4)).sum().backward()
@@ -259,10 +259,10 @@ FAILS_TO_SAVE = """
 import os
 import torch
 import everstep as es
+from tests.kit.loop import wrap
 net = torch.nn.Linear(4, 1)
 with es.Manager() as manager:
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+    model, optimizer = wrap(manager, net)
     while manager.current_step() < 20:
         optimizer.zero_grad()
         model(torch.ones(8, 4)).sum().backward()

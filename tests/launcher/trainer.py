@@ -7,6 +7,7 @@ from pathlib import Path
 import torch
 
 import everstep as es
+from tests.kit.loop import sgd, wrap
 
 
 def say(line: str) -> None:
@@ -22,8 +23,7 @@ def main() -> None:
     inputs = torch.randn(32, 16)
     last = sys.maxsize
     with es.Manager() as manager:
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
+        model, optimizer = wrap(manager, net, sgd(net, lr=0.01))
         while manager.current_step() < last:
             optimizer.zero_grad()
             torch.nn.functional.mse_loss(model(inputs), inputs.sum(1, keepdim=True)).backward()  # type: ignore[no-untyped-call]

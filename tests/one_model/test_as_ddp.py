@@ -12,7 +12,8 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 import everstep as es
-from tests.one_model.ranks import Ranks, assert_same_bits, run_ranks
+from tests.kit.groups import Processes, run_groups
+from tests.kit.loop import assert_same_weights
 from tests.one_model.recipe import (
     BATCH_SIZE,
     Net,
@@ -28,13 +29,13 @@ PLAIN = Recipe()
 EVERYTHING = Recipe(seed=None, batches_a_step=2, batch_norm=True, unused=True, width=600)
 
 
-def readme_loop(recipe, folder, dies_in_step=None):
+def readme_loop(manager, group, recipe, folder, dies_in_step=None, victim=""):
     """Each rank notes the samples of its committed steps in a file, which outlives it."""
-    name = f"{os.environ.get('REPLICA_GROUP_ID', '0')}-{os.environ['RANK']}"
+    name = f"{group}-{os.environ['RANK']}"
     net, data = make_net(recipe), make_data()
     if name == "0-0" and not (folder / "initial.pt").exists():
         torch.save(net.state_dict(), folder / "initial.pt")
-    with es.Manager() as manager, open(folder / f"steps-{name}", "a", buffering=1) as notes:
+    with open(folder / f"steps-{name}", "a", buffering=1) as notes:
         model = es.DistributedDataParallel(manager, net, find_unused_parameters=recipe.unused)
         optimizer = es.Optimizer(manager, make_optimizer(model))
         sampler = es.DistributedSampler(manager, data, batch_size=BATCH_SIZE)
@@ -44,7 +45,8 @@ def readme_loop(recipe, folder, dies_in_step=None):
         for step in manager.steps(end):
             batches = [next(stream) for _ in range(recipe.batches_a_step)]
             optimizer.zero_grad()
-            if step == dies_in_step and name == os.environ.get("VICTIM"):
+            if step == dies_in_step and name == victim and not (folder / "killed").exists():
+                (folder / "killed").touch()
                 net.first.weight.register_hook(lambda _: os.kill(os.getpid(), signal.SIGKILL))
             accumulate(model, batches)
             result = optimizer.step()
@@ -62,8 +64,8 @@ def _is_whole_again(manager, result, step, dies_in_step):
     return is_back and step % 5 == 0
 
 
-def with_torchs_ddp(recipe, initial, steps):
-    dist.init_process_group("gloo")
+def with_torchs_ddp(manager, group, recipe, initial, steps):
+    """The Manager has no part in this."""
     net, data = Net(recipe), make_data()
     net.load_state_dict(initial)
     model = torch.nn.parallel.DistributedDataParallel(net, find_unused_parameters=recipe.unused)
@@ -100,15 +102,16 @@ def sizes():
 
 @pytest.mark.parametrize(("groups", "ranks", "recipe"), list(sizes()))
 def test_all_ranks_end_with_the_weights_of_torchs_ddp(tmp_path, groups, ranks, recipe):
-    states = run_ranks(tmp_path, groups, ranks, readme_loop, recipe, tmp_path)
-    assert_same_bits(states)
+    states = run_groups(groups, readme_loop, recipe, tmp_path, on=Processes(ranks=ranks))
+    assert_same_weights(states)
     steps, mains = committed(tmp_path)
     assert mains == [["0-0"]] * recipe.steps
     samples = [sample for step in steps for own in step for ids in own for sample in ids]
     assert len(set(samples)) == recipe.steps * len(states) * recipe.batches_a_step * BATCH_SIZE
 
     initial = torch.load(tmp_path / "initial.pt")
-    of_torch = run_ranks(tmp_path, 0, len(states), with_torchs_ddp, recipe, initial, steps)
+    one_world = Processes(ranks=len(states), has_process_group=True)
+    of_torch = run_groups(0, with_torchs_ddp, recipe, initial, steps, on=one_world)
     torch.testing.assert_close(states[0], of_torch[0])
 
 
@@ -126,14 +129,10 @@ def test_all_ranks_end_with_the_weights_of_torchs_ddp(tmp_path, groups, ranks, r
 def test_through_a_kill_and_a_return_they_end_as_a_replay_of_the_committed_batches(
     tmp_path, groups, ranks, victim
 ):
-    dead_group = int(victim.partition("-")[0])
-    with Ranks(tmp_path, groups, ranks) as job:
-        for group in range(groups):
-            job.start(group, readme_loop, EVERYTHING, tmp_path, 3, VICTIM=victim)
-        assert all(ended is None or "GroupFailed" in ended for ended in job.wait(dead_group))
-        job.start(dead_group, readme_loop, EVERYTHING, tmp_path, 3)
-        states = [state for group in range(groups) for state in job.wait(group)]
-    assert_same_bits(states)
+    on = Processes(ranks=ranks)
+    states = run_groups(groups, readme_loop, EVERYTHING, tmp_path, 3, victim, on=on)
+    assert len(states) == groups * ranks
+    assert_same_weights(states)
     steps, mains = committed(tmp_path)
     assert [len(steps[step]) for step in (2, 3, -1)] == [
         groups * ranks,

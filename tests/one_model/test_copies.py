@@ -5,15 +5,17 @@ import os
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader
 
 import everstep as es
-from tests.one_model.ranks import assert_same_bits, run_ranks
+from tests.kit.groups import Processes, run_groups
+from tests.kit.loop import assert_same_weights, make_step
 from tests.one_model.recipe import Recipe, make_data, make_net, make_optimizer
 
 UNSEEDED = Recipe(seed=None)
+TWO_RANKS = Processes(ranks=2)
+FAILING = Processes(ranks=2, may_fail=True)
 
 
 def rank():
@@ -28,9 +30,7 @@ def worker():
 def train(manager, model, optimizer, steps, after_step=lambda step: None):
     for step in manager.steps(steps):
         x = torch.randn(4, 3, generator=torch.Generator().manual_seed(100 * step + worker()))
-        optimizer.zero_grad()
-        model(x).square().mean().backward()
-        optimizer.step()
+        make_step(model, optimizer, x)
         after_step(step)
 
 
@@ -39,17 +39,14 @@ def wrapped(manager, net, **options):
     return model, es.Optimizer(manager, make_optimizer(model))
 
 
-def holds(ranks, has_process_group=False, widths=(8, 8)):
+def holds(manager, group, ranks, widths):
     """Return the weights, and what was logged."""
     said = []
     handler = logging.Handler()
     handler.emit = lambda record: said.append(record.getMessage())
     logging.getLogger("everstep").addHandler(handler)
-    if has_process_group:
-        dist.init_process_group("gloo")
     net = make_net(Recipe(seed=None, width=widths[rank()]))
-    with es.Manager() as manager:
-        train(manager, *wrapped(manager, net, ranks=ranks), steps=4)
+    train(manager, *wrapped(manager, net, ranks=ranks), steps=4)
     return net.last.bias.item(), "\n".join(said)
 
 
@@ -68,15 +65,15 @@ def holds(ranks, has_process_group=False, widths=(8, 8)):
 def test_ranks_are_one_model_only_where_that_is_said_or_certain_and_a_guess_is_named(
     tmp_path, ranks, has_process_group, widths, grouping, models, is_named
 ):
-    found = run_ranks(
-        tmp_path, 1, 2, holds, ranks, has_process_group, widths, EVERSTEP_GROUPING=grouping
-    )
+    environment = {"EVERSTEP_GROUPING": grouping}
+    on = Processes(ranks=2, environment=environment, has_process_group=has_process_group)
+    found = run_groups(1, holds, ranks, widths, on=on)
     assert len({bias for bias, _ in found}) == models
     assert ('ranks="parts"' in found[0][1]) == is_named
 
 
-def test_copies_of_different_shapes_are_refused_on_every_rank(tmp_path):
-    for said in run_ranks(tmp_path, 0, 2, holds, "copies", False, (8, 9)):
+def test_copies_of_different_shapes_are_refused_on_every_rank():
+    for said in run_groups(0, holds, "copies", (8, 9), on=FAILING):
         assert "other names or shapes on rank 1" in said
 
 
@@ -85,121 +82,117 @@ def test_an_unknown_word_for_ranks_is_refused_with_the_known_ones():
         es.DistributedDataParallel(es.Manager(), nn.Linear(1, 1), ranks="replicas")
 
 
-def changes_weights_on_rank_1(on_difference):
+def changes_weights_on_rank_1(manager, group):
     net = make_net(UNSEEDED)
 
     def after_step(step):
         if step == 2 and rank() == 1:
             net.late.weight.data[0, 0] += 1.0
 
-    with es.Manager(on_difference=on_difference) as manager:
-        train(manager, *wrapped(manager, net), steps=8, after_step=after_step)
+    train(manager, *wrapped(manager, net), steps=8, after_step=after_step)
     return net.state_dict()
 
 
-def test_copies_that_come_to_differ_within_a_group_stop_the_job(tmp_path):
+def test_copies_that_come_to_differ_within_a_group_stop_the_job():
     """Rank 1 is wrong alike in both groups, so only the comparison within a group can see it."""
-    for said in run_ranks(tmp_path, 2, 2, changes_weights_on_rank_1, "stop"):
+    for said in run_groups(2, changes_weights_on_rank_1, on=FAILING, on_difference="stop"):
         assert "ReplicasDiffer" in said
         assert "late.weight of 'model' differs" in said
 
 
 @pytest.mark.soak
-def test_or_they_take_over_the_weights_of_rank_0_where_the_script_says_so(tmp_path):
-    assert_same_bits(run_ranks(tmp_path, 2, 2, changes_weights_on_rank_1, "level"))
+def test_or_they_take_over_the_weights_of_rank_0_where_the_script_says_so():
+    assert_same_weights(
+        run_groups(2, changes_weights_on_rank_1, on=TWO_RANKS, on_difference="level")
+    )
 
 
-def evaluates_and_reduces():
+def evaluates_and_reduces(manager, group):
     measured = []
 
     def measure(batch):
         measured.append(batch.item())
         return batch
 
-    with es.Manager() as manager:
-        train(manager, *wrapped(manager, make_net(UNSEEDED)), steps=2)
-        total = manager.evaluate(DataLoader(torch.arange(10.0)), measure)
-        reduced = {op: torch.tensor(float(worker())) for op in ("avg", "sum", "max")}
-        for op, tensor in reduced.items():
-            manager.allreduce(tensor, op=op).wait()
+    train(manager, *wrapped(manager, make_net(UNSEEDED)), steps=2)
+    total = manager.evaluate(DataLoader(torch.arange(10.0)), measure)
+    reduced = {op: torch.tensor(float(worker())) for op in ("avg", "sum", "max")}
+    for op, tensor in reduced.items():
+        manager.allreduce(tensor, op=op).wait()
     return measured, total.item(), {op: tensor.item() for op, tensor in reduced.items()}
 
 
 @pytest.mark.parametrize(("groups", "ranks"), [(2, 2), pytest.param(0, 4, marks=pytest.mark.soak)])
-def test_evaluate_and_allreduce_span_all_ranks_of_all_groups(tmp_path, groups, ranks):
-    found = run_ranks(tmp_path, groups, ranks, evaluates_and_reduces)
+def test_evaluate_and_allreduce_span_all_ranks_of_all_groups(groups, ranks):
+    found = run_groups(groups, evaluates_and_reduces, on=Processes(ranks=ranks))
     assert sorted(batch for measured, _, _ in found for batch in measured) == list(range(10))
     for _, total, reduced in found:
         assert (total, reduced) == (45.0, {"avg": 1.5, "sum": 6.0, "max": 3.0})
 
 
-def saves(folder, steps):
+def saves(manager, group, folder, steps):
     net = make_net(Recipe(batch_norm=True))
-    with es.Manager() as manager:
-        model, optimizer = wrapped(manager, net)
-        es.Checkpointer(manager, folder, every_steps=2)
-        train(manager, model, optimizer, steps)
+    model, optimizer = wrapped(manager, net)
+    es.Checkpointer(manager, folder, every_steps=2)
+    train(manager, model, optimizer, steps)
     return net.state_dict()
 
 
 def test_a_job_of_copies_resumes_from_its_checkpoint_as_if_it_had_never_stopped(tmp_path):
-    undisturbed = run_ranks(tmp_path, 2, 2, saves, tmp_path / "one", 6)
-    run_ranks(tmp_path, 2, 2, saves, tmp_path / "two", 3)
-    assert_same_bits([*undisturbed, *run_ranks(tmp_path, 2, 2, saves, tmp_path / "two", 6)])
+    undisturbed = run_groups(2, saves, tmp_path / "one", 6, on=TWO_RANKS)
+    run_groups(2, saves, tmp_path / "two", 3, on=TWO_RANKS)
+    assert_same_weights([*undisturbed, *run_groups(2, saves, tmp_path / "two", 6, on=TWO_RANKS)])
 
 
-def saves_a_model_on_each_rank(folder, ranks, steps):
+def saves_a_model_on_each_rank(manager, group, folder, ranks, steps):
     net = make_net(UNSEEDED)
-    with es.Manager() as manager:
-        model, optimizer = wrapped(manager, net, ranks=ranks)
-        es.Checkpointer(manager, folder)
-        train(manager, model, optimizer, steps)
+    model, optimizer = wrapped(manager, net, ranks=ranks)
+    es.Checkpointer(manager, folder)
+    train(manager, model, optimizer, steps)
     return net.state_dict()
 
 
 @pytest.mark.soak
 def test_a_checkpoint_with_a_model_for_each_rank_goes_on_as_the_model_of_rank_0(tmp_path):
     """Release 0.2 wrote such checkpoints, where it should have trained one model."""
-    run_ranks(tmp_path, 1, 2, saves_a_model_on_each_rank, tmp_path / "old", "parts", 3)
-    assert_same_bits(
-        run_ranks(tmp_path, 1, 2, saves_a_model_on_each_rank, tmp_path / "old", None, 9)
+    run_groups(1, saves_a_model_on_each_rank, tmp_path / "old", "parts", 3, on=TWO_RANKS)
+    assert_same_weights(
+        run_groups(1, saves_a_model_on_each_rank, tmp_path / "old", None, 9, on=TWO_RANKS)
     )
 
 
-def with_diloco():
+def with_diloco(manager, group):
     net = make_net(UNSEEDED)
-    with es.Manager() as manager:
-        sgd = make_optimizer(net)
-        diloco = es.DiLoCo(manager, net, sgd, sync_every=3)
-        for step in range(6):
-            sgd.zero_grad()
-            net(torch.full((4, 3), float(step + worker()))).square().mean().backward()
-            diloco.step()
+    sgd = make_optimizer(net)
+    diloco = es.DiLoCo(manager, net, sgd, sync_every=3)
+    for step in range(6):
+        sgd.zero_grad()
+        net(torch.full((4, 3), float(step + worker()))).square().mean().backward()
+        diloco.step()
     return net.state_dict()
 
 
-def averages_by_hand():
+def averages_by_hand(manager, group):
     net = make_net(UNSEEDED)
     sgd = make_optimizer(net)
-    with es.Manager() as manager:
-        manager.register("model", net)
-        manager.register("optimizer", sgd)
-        for step in manager.steps(4):
-            sgd.zero_grad()
-            net(torch.full((4, 3), float(step + worker()))).square().mean().backward()
-            for parameter in net.parameters():
-                manager.allreduce(parameter.grad)
-            if manager.should_commit():
-                sgd.step()
+    manager.register("model", net)
+    manager.register("optimizer", sgd)
+    for step in manager.steps(4):
+        sgd.zero_grad()
+        net(torch.full((4, 3), float(step + worker()))).square().mean().backward()
+        for parameter in net.parameters():
+            manager.allreduce(parameter.grad)
+        if manager.should_commit():
+            sgd.step()
     return net.state_dict()
 
 
 @pytest.mark.parametrize("script", [with_diloco, averages_by_hand])
-def test_scripts_that_wrap_no_module_train_one_model_too(tmp_path, script):
-    assert_same_bits(run_ranks(tmp_path, 2, 2, script))
+def test_scripts_that_wrap_no_module_train_one_model_too(script):
+    assert_same_weights(run_groups(2, script, on=TWO_RANKS))
 
 
-def odd_gradients(dtype):
+def odd_gradients(manager, group, dtype):
     """Sparse ones, a parameter that only one rank uses, and a layout that is not contiguous."""
     torch.manual_seed(0)
     table, convolution = nn.Embedding(9, 2, sparse=True), nn.Conv2d(2, 3, 2)
@@ -215,10 +208,9 @@ def odd_gradients(dtype):
         backward(of_worker)
     wanted = [parameter.grad / 4 for parameter in net.parameters()]
     net.zero_grad()
-    with es.Manager() as manager:
-        es.DistributedDataParallel(manager, net)
-        backward(worker())
-        manager.should_commit()
+    es.DistributedDataParallel(manager, net)
+    backward(worker())
+    manager.should_commit()
     assert table.weight.grad.is_sparse
     found = [parameter.grad.to_dense() for parameter in net.parameters()]
     torch.testing.assert_close(found, [it.to_dense() for it in wanted], rtol=0.03, atol=0.01)
@@ -228,49 +220,47 @@ def odd_gradients(dtype):
 @pytest.mark.parametrize(
     "dtype", [torch.float32, pytest.param(torch.bfloat16, marks=pytest.mark.soak)]
 )
-def test_gradients_of_every_kind_are_averaged_over_all_ranks(tmp_path, dtype):
-    assert_same_bits(run_ranks(tmp_path, 2, 2, odd_gradients, dtype))
+def test_gradients_of_every_kind_are_averaged_over_all_ranks(dtype):
+    assert_same_weights(run_groups(2, odd_gradients, dtype, on=TWO_RANKS))
 
 
-def with_global_batch(global_batch_size):
+def with_global_batch(manager, group, global_batch_size):
     net, data = make_net(Recipe(unused=True)), make_data()
-    with es.Manager() as manager:
-        model, optimizer = wrapped(manager, net)
-        sampler = es.DistributedSampler(
-            manager, data, batch_size=1, global_batch_size=global_batch_size
-        )
-        steps = sampler.steps(DataLoader(data, batch_sampler=sampler), endless=True)
-        for _, batches in zip(manager.steps(8), steps, strict=False):
-            optimizer.zero_grad()
-            for x, y, _ in batches:
-                nn.functional.mse_loss(model(x), y).backward()
-            optimizer.step()
+    model, optimizer = wrapped(manager, net)
+    sampler = es.DistributedSampler(
+        manager, data, batch_size=1, global_batch_size=global_batch_size
+    )
+    steps = sampler.steps(DataLoader(data, batch_sampler=sampler), endless=True)
+    for _, batches in zip(manager.steps(8), steps, strict=False):
+        optimizer.zero_grad()
+        for x, y, _ in batches:
+            nn.functional.mse_loss(model(x), y).backward()
+        optimizer.step()
     return net.state_dict()
 
 
 @pytest.mark.parametrize("global_batch_size", [2, pytest.param(6, marks=pytest.mark.soak)])
 def test_a_global_batch_gives_the_weights_of_one_process_however_unevenly_it_divides(
-    tmp_path, global_batch_size
+    global_batch_size,
 ):
     """With 2, one group has no batch of its own. With 6, one group has two."""
-    states = run_ranks(tmp_path, 2, 2, with_global_batch, global_batch_size)
-    assert_same_bits(states)
-    (alone,) = run_ranks(tmp_path, 0, 1, with_global_batch, global_batch_size)
+    states = run_groups(2, with_global_batch, global_batch_size, on=TWO_RANKS)
+    assert_same_weights(states)
+    (alone,) = run_groups(0, with_global_batch, global_batch_size, on=Processes())
     torch.testing.assert_close(states[0], alone)
 
 
-def reduces_on_rank_0_alone():
-    with es.Manager() as manager:
-        model, optimizer = wrapped(manager, make_net(UNSEEDED))
+def reduces_on_rank_0_alone(manager, group):
+    model, optimizer = wrapped(manager, make_net(UNSEEDED))
 
-        def after_step(_):
-            if rank() == 0:
-                manager.allreduce(torch.ones(3)).wait()
+    def after_step(_):
+        if rank() == 0:
+            manager.allreduce(torch.ones(3)).wait()
 
-        train(manager, model, optimizer, steps=3, after_step=after_step)
+    train(manager, model, optimizer, steps=3, after_step=after_step)
 
 
-def test_ranks_whose_scripts_differ_are_told_so_and_do_not_hang(tmp_path):
-    said = run_ranks(tmp_path, 0, 2, reduces_on_rank_0_alone)
+def test_ranks_whose_scripts_differ_are_told_so_and_do_not_hang():
+    said = run_groups(0, reduces_on_rank_0_alone, on=FAILING)
     assert all("on all ranks alike" in each or "GroupFailed" in each for each in said)
     assert any("on all ranks alike" in each for each in said)

@@ -20,14 +20,14 @@ import hashlib, os, sys
 from pathlib import Path
 import torch
 import everstep as es
+from tests.kit.loop import sgd, wrap
 
 folder = Path(sys.argv[1])
 if "own-group" in sys.argv:
     torch.distributed.init_process_group("gloo")
 with es.Manager() as manager:
     net = torch.nn.Linear(4, 1)
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
+    model, optimizer = wrap(manager, net, sgd(net, lr=0.01))
     name = f"{os.environ.get('REPLICA_GROUP_ID')}-{os.environ['RANK']}"
     for step in manager.steps(int(sys.argv[2])):
         optimizer.zero_grad()

@@ -5,8 +5,8 @@ import importlib.util
 import pytest
 import torch
 
+from tests.kit.loop import assert_same_weights
 from tests.launcher.agents import ROOT, start_agent, stderr_of
-from tests.one_model.ranks import assert_same_bits
 from tests.one_model.recipe import replay
 from tests.one_model.test_as_ddp import committed
 from tests.one_model.trainers import RECIPE
@@ -28,7 +28,7 @@ def assert_one_model(folder, workers):
     """All ranks have the same bits, those of a replay, and each sample was trained on once."""
     finals = [torch.load(file) for file in sorted(folder.glob("final-*"))]
     assert [is_main for _, is_main in finals] == [True] + [False] * (workers - 1)
-    assert_same_bits([state for state, _ in finals])
+    assert_same_weights([state for state, _ in finals])
     steps, _ = committed(folder)
     assert len(steps) == RECIPE.steps
     assert len(steps[0]) == len(steps[-1]) == workers

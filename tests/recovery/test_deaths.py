@@ -11,17 +11,19 @@ import torch
 from everstep.errors import RecoveryFailed
 from everstep.recovery import Snapshot
 from everstep.recovery.http_fetch import Fetch
-from tests.recovery.far import CHUNK_BYTES, START_S, Far, far_donors, join_and_die
+from tests.kit.forks import Forked
+from tests.recovery.far import CHUNK_BYTES, far_donors, join_and_die
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import TOKEN, Proxy, Running, fetching, flipping, serving, state_of
 from tests.support.proc import stat_of
 from tests.support.waiting import wait_until
 
+START_S = 60.0
 MIB = 16.0
 
 
 def fetch_from(
-    donors: list[tuple[Far, str]], on_progress: Callable[[int, int], None], **fields: Any
+    donors: list[tuple[Forked, str]], on_progress: Callable[[int, int], None], **fields: Any
 ) -> Fetch:
     return fetching(*(url for _, url in donors), token=TOKEN, on_progress=on_progress, **fields)
 
@@ -30,7 +32,7 @@ class Striking:
     """Sends each donor its signal, once so much of the state has arrived."""
 
     def __init__(
-        self, donors: list[tuple[Far, str]], shares: dict[int, float], number: signal.Signals
+        self, donors: list[tuple[Forked, str]], shares: dict[int, float], number: signal.Signals
     ) -> None:
         self.struck: list[int] = []
         self._donors = donors
@@ -41,7 +43,7 @@ class Striking:
         for victim, share in self._shares.items():
             if done >= share * total and victim not in self.struck:
                 self.struck.append(victim)
-                self._donors[victim][0].send(self._number)
+                self._donors[victim][0].signal(self._number)
 
 
 @pytest.mark.parametrize("victim", [0, 1])
@@ -97,13 +99,13 @@ def test_the_only_donor_may_stand_still_for_a_while() -> None:
         fetch = fetch_from(donors, strike)
         with Running(fetch) as running:
             wait_until(lambda: bool(strike.struck) and is_stopped(donor), 10.0)
-            donor.send(signal.SIGCONT)
+            donor.signal(signal.SIGCONT)
             running.wait()
             assert running.state is not None
             assert_same(running.state, state_of(MIB))
 
 
-def is_stopped(donor: Far) -> bool:
+def is_stopped(donor: Forked) -> bool:
     assert donor.process.pid is not None
     stat = stat_of(donor.process.pid)
     return stat is not None and stat.state == "T"
@@ -112,7 +114,7 @@ def is_stopped(donor: Far) -> bool:
 def test_a_joiner_killed_in_the_middle_costs_the_donor_nothing_and_may_come_back() -> None:
     state = state_of(MIB)
     with serving(Snapshot.lend(state, CHUNK_BYTES), TOKEN) as (server, url):
-        with Far(join_and_die, url, TOKEN) as joiner:
+        with Forked(join_and_die, url, TOKEN) as joiner:
             joiner.process.join(START_S)
             assert joiner.process.exitcode == -signal.SIGKILL
         wait_until(lambda: len(server.list_fds()) == 1, 10.0)

@@ -30,9 +30,10 @@ from everstep.link.node import NodeClient
 from everstep.monitor import RankMonitorClient
 from everstep.monitor.beats import Beats
 from everstep.recovery import Place
+from tests.kit.groups import run_groups
+from tests.kit.loop import wrap
 from tests.support.ports import reserved_port
 from tests.support.processes import Spawner
-from tests.train.pair import groups_of, pair
 
 DEADLINE_S = 120.0
 
@@ -56,9 +57,8 @@ def test_before_step_sees_the_average_and_its_change_counts(
             seen.append((net.weight.grad.item(), own.item()))
             net.weight.grad.clamp_(max=1.0)
 
-        model = es.DistributedDataParallel(manager, net)
         sgd = torch.optim.SGD(net.parameters(), lr=1.0)
-        optimizer = es.Optimizer(manager, sgd, before_step=clip)
+        model, optimizer = wrap(manager, net, sgd, before_step=clip)
         for _ in range(2):
             optimizer.zero_grad()
             model(torch.tensor([2.0 + 4 * group])).backward()
@@ -67,7 +67,7 @@ def test_before_step_sees_the_average_and_its_change_counts(
             assert optimizer.step()
         return seen, net.weight.item()
 
-    assert pair(script) == (([(4.0, 1.0)] * 2, -2.0),) * 2
+    assert run_groups(2, script) == [([(4.0, 1.0)] * 2, -2.0)] * 2
     assert "between backward() and step()" in caplog.text
 
 
@@ -91,7 +91,7 @@ def test_a_group_knows_when_it_has_been_drained() -> None:
                 manager.should_commit()
         return before, manager.has_been_drained()
 
-    assert groups_of(1, script) == [(False, True)]
+    assert run_groups(1, script) == [(False, True)]
 
 
 def test_generators_without_a_manager_go_on_with_the_numbers_of_any_group() -> None:

@@ -5,7 +5,8 @@ from collections.abc import Iterable
 import torch
 
 import everstep as es
-from tests.train.pair import Crash
+from tests.kit.groups import Crash
+from tests.kit.loop import sgd, wrap
 
 
 class Counting:
@@ -16,8 +17,7 @@ class Counting:
         self._deaths = [] if deaths is None else deaths
         self.net = torch.nn.Linear(samples, 1, bias=False)
         torch.nn.init.zeros_(self.net.weight)
-        self.model = es.DistributedDataParallel(manager, self.net)
-        self.optimizer = es.Optimizer(manager, torch.optim.SGD(self.net.parameters(), lr=1.0))
+        self.model, self.optimizer = wrap(manager, self.net, sgd(self.net, lr=1.0))
         self.sizes: list[int] = []  # of the committed steps that this life has made, in samples
         self._samples = samples
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import multiprocessing
 import os
 import signal
 import time
@@ -20,15 +19,13 @@ from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
 from everstep.settings.config import LighthouseSettings, lighthouse_url
 from tests.checkers.history import Failure, History, violations
+from tests.kit.forks import Forked
 from tests.train.namespaces import Hosts, inside
 from tests.train.scripts import Plan, train
 
 DEADLINE_S = 120.0
 BACKLOG_MAX = 10_000
 STEPS_TO_END = 20
-
-_context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(["tests.train.preloaded"])
 
 
 @dataclasses.dataclass(frozen=True)
@@ -121,7 +118,6 @@ class Job:
             return self._stack.enter_context(Lighthouse.in_thread(self._settings)).address
 
     def start(self, group: int, **plan: Any) -> Running:
-        ours, theirs = _context.Pipe()
         if self._network is not None:
             plan["namespace"] = self._network.hosts.file(str(group))
         if self._token_file is not None:
@@ -133,10 +129,8 @@ class Job:
             "number": len(self.all),
         }
         made = Plan(**(place | plan))
-        process = _context.Process(target=train, args=(made, theirs))
-        process.start()
-        theirs.close()
-        running = self.running[group] = Running(made, process, ours)
+        forked = Forked(train, made)
+        running = self.running[group] = Running(made, forked.process, forked.pipe)
         self.all.append(running)
         return running
 

@@ -9,7 +9,6 @@ There is no lighthouse, no vote, no failure and no recovery of state. Writes FOL
 
 import dataclasses
 import itertools
-import multiprocessing
 import os
 import sys
 import time
@@ -32,6 +31,7 @@ from everstep.engine.engine import Engine
 from everstep.engine.header import Contribution, StepHeader
 from everstep.engine.journal import Reduction, StepJournal, TensorReduction
 from tests.checkers.history import History, Record, draws_of, entries_of, entry_of, load, members_of
+from tests.kit.forks import forks
 from tests.train.recording import HistoryFile, digest_of, lineage_text
 from tests.train.scripts import Plan
 from tests.train.task import LEARNING_RATE, MOMENTUM, clip, loss_of, make_dataset, make_net
@@ -263,12 +263,10 @@ def replay(folder: Path) -> int:
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
     steps = read_course(folder).steps
     (folder / "replay.jsonl").unlink(missing_ok=True)
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["tests.train.preloaded"])
     with HostedStore(HOST) as store:
         ranks = range(max(len(step.quorum.members) for step in steps))
         processes = [
-            context.Process(target=run_rank, args=(rank, folder, store.address)) for rank in ranks
+            forks.Process(target=run_rank, args=(rank, folder, store.address)) for rank in ranks
         ]
         try:
             for process in processes:

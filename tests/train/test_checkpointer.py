@@ -15,9 +15,10 @@ import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import everstep as es
+from tests.kit.groups import run_groups
+from tests.kit.loop import make_step, wrap
 from tests.support.processes import Spawner
 from tests.train.checkpoints.training import Training, make_net, same, saved
-from tests.train.pair import groups_of
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
@@ -105,20 +106,17 @@ def test_groups_that_leave_one_after_the_other_write_a_last_checkpoint(tmp_path:
     def run(manager: es.Manager, group: int) -> int:
         managers[group] = manager
         net = torch.nn.Linear(4, 1)
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+        model, optimizer = wrap(manager, net)
         es.Checkpointer(manager, tmp_path, every_steps=1000)
         try:
             while True:
-                optimizer.zero_grad()
-                model(torch.randn(6, 4)).square().mean().backward()
-                if optimizer.step().step == 3 and group == 0:
+                if make_step(model, optimizer, torch.randn(6, 4)).step == 3 and group == 0:
                     manager.drain()
         except es.GroupDrained:
             managers[1].drain()
             return manager.current_step()
 
-    last = max(groups_of(2, run, min_replicas=2))
+    last = max(run_groups(2, run, min_replicas=2))
     assert saved(tmp_path) == [last]
 
 

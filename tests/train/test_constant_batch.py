@@ -9,8 +9,9 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import everstep as es
+from tests.kit.groups import DEADLINE_S, Crash, run_groups
+from tests.kit.loop import sgd, wrap
 from tests.train.counting import Counting
-from tests.train.pair import DEADLINE_S, Crash, groups_of
 
 SAMPLES = 48
 
@@ -22,8 +23,7 @@ def job(manager: es.Manager, steps: int) -> tuple[list[int], torch.Tensor]:
     net = torch.nn.Linear(4, 1)
     for parameter in net.parameters():  # the groups are threads, and share torch's random numbers
         torch.nn.init.constant_(parameter, 0.1)
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+    model, optimizer = wrap(manager, net)
     sampler = es.DistributedSampler(manager, dataset, batch_size=4, global_batch_size=16)
     loader = DataLoader(dataset, batch_sampler=sampler, num_workers=0)
     seen: list[int] = []
@@ -43,7 +43,7 @@ def job(manager: es.Manager, steps: int) -> tuple[list[int], torch.Tensor]:
 def test_any_number_of_groups_makes_the_same_steps(groups: int) -> None:
     with es.Manager() as manager:
         alone, weights = job(manager, steps=8)
-    together = groups_of(groups, lambda manager, _: job(manager, steps=8))
+    together = run_groups(groups, lambda manager, _: job(manager, steps=8))
     for _, found in together:
         torch.testing.assert_close(found, weights, rtol=1e-5, atol=1e-6)
     if groups <= 4:
@@ -65,7 +65,7 @@ def test_a_step_is_as_large_as_before_from_the_first_one_after_a_death() -> None
                 script.step(samples for (samples,) in batches)
         return script.sizes, script.counts
 
-    (sizes, counts), *others = groups_of(3, run)
+    (sizes, counts), *others = run_groups(3, run)
     assert len(deaths[1]) < 2, "it may have come back too late for its second"
     assert not deaths[2]
     assert all(counts == theirs for _, theirs in others)
@@ -82,8 +82,7 @@ def curve(
     net = copy.deepcopy(begin_with)
     inputs = torch.randn(512, 8, generator=torch.Generator().manual_seed(1))
     targets = inputs.prod(1, keepdim=True).tanh() + inputs.sum(1, keepdim=True)
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.02, momentum=0.5))
+    model, optimizer = wrap(manager, net, sgd(net, lr=0.02, momentum=0.5))
     dataset = TensorDataset(inputs, targets)
     sampler = es.DistributedSampler(manager, dataset, batch_size=8, global_batch_size=96)
     loader = DataLoader(dataset, batch_sampler=sampler)
@@ -110,7 +109,7 @@ def test_the_loss_falls_as_without_deaths() -> None:
     with es.Manager() as manager:
         undisturbed = curve(manager, net, [])
     deaths: dict[int, list[int]] = {0: [], 1: [5, 20], 2: [12]}
-    disturbed, *_ = groups_of(3, lambda manager, group: curve(manager, net, deaths[group]))
+    disturbed, *_ = run_groups(3, lambda manager, group: curve(manager, net, deaths[group]))
     assert not deaths[2]
     assert disturbed == pytest.approx(undisturbed, rel=0.1)
 
@@ -151,7 +150,7 @@ def test_a_group_that_joins_after_a_step_that_a_grad_scaler_skipped_costs_no_sam
                         return trained
         raise AssertionError
 
-    one, other = groups_of(2, run)
+    one, other = run_groups(2, run)
     counts = Counter(one + other)
     assert len(counts) == SAMPLES
     assert max(counts.values()) - min(counts.values()) <= 1

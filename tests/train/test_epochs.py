@@ -12,10 +12,11 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 import everstep as es
 from everstep.errors import ConfigError
 from everstep.settings.config import LighthouseSettings
+from tests.kit.groups import Crash, run_groups
+from tests.kit.loop import wrap
 from tests.launcher.agents import script, start_agent, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
-from tests.train.pair import Crash, groups_of, pair
 
 SAMPLES, BATCH = 12, 4
 START_S = 60.0
@@ -27,8 +28,7 @@ class Loop:
     def __init__(self, manager: es.Manager, samples: int = SAMPLES) -> None:
         dataset = TensorDataset(torch.arange(samples))
         self.net = torch.nn.Linear(1, 1)
-        self.model = es.DistributedDataParallel(manager, self.net)
-        self.optimizer = es.Optimizer(manager, torch.optim.SGD(self.net.parameters(), lr=0.1))
+        self.model, self.optimizer = wrap(manager, self.net)
         self.sampler = es.DistributedSampler(manager, dataset, batch_size=BATCH)
         self.loader = DataLoader(dataset, batch_sampler=self.sampler)
         self.seen: list[int] = []
@@ -68,7 +68,7 @@ def test_the_length_of_a_loader_counts_all_groups_before_the_first_step_as_in_th
             loop.epoch()
         return [*lengths, manager.current_step()]
 
-    assert pair(train) == ([5, 5, 5], [5, 5, 5])
+    assert run_groups(2, train) == [[5, 5, 5], [5, 5, 5]]
 
 
 def test_an_epoch_that_the_loop_leaves_early_is_over() -> None:
@@ -114,7 +114,7 @@ def test_a_group_that_is_busy_after_the_last_step_holds_nobody_up_though_another
         is_over.set()
         return manager.participating_rank()
 
-    assert groups_of(3, train) == [0, 1]
+    assert run_groups(3, train) == [0, 1]
 
 
 def test_each_batch_counts_once_where_several_backward_passes_of_a_step_are_reduced() -> None:
@@ -159,7 +159,7 @@ def test_each_sample_counts_once_however_many_backward_passes_a_step_has(parts: 
                     assert loop.optimizer.step()
         return seen
 
-    one, other = pair(train)
+    one, other = run_groups(2, train)
     assert len(one) == len(other)
     assert sorted(one + other) == list(range(4 * SAMPLES))
 
@@ -241,6 +241,7 @@ DIES_IN_A_VALIDATION = """
 import json, os, signal, sys
 import torch
 import everstep as es
+from tests.kit.loop import make_step, sgd, wrap
 from torch.utils.data import DataLoader, TensorDataset
 group, life = os.environ["REPLICA_GROUP_ID"], os.environ["TORCHELASTIC_RESTART_COUNT"]
 inputs = torch.randn(120, 4, generator=torch.Generator().manual_seed(0))
@@ -253,15 +254,12 @@ def loss_of(batch):
     return net(batch[0]).square().sum()
 
 with es.Manager() as manager:
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.001))
+    model, optimizer = wrap(manager, net, sgd(net, lr=0.001))
     sampler = es.DistributedSampler(manager, dataset, batch_size=2)
     loader = DataLoader(dataset, batch_sampler=sampler)
     for epoch in sampler.epochs(10_000):
         for batch, in sampler.batches(loader):
-            optimizer.zero_grad()
-            model(batch).square().mean().backward()
-            result = optimizer.step()
+            result = make_step(model, optimizer, batch)
         model.eval()
         shared = manager.evaluate(DataLoader(dataset, batch_size=7), loss_of).item()
         alone = net(inputs).square().sum().item()
@@ -306,19 +304,17 @@ VALIDATES_FOR_LONG = """
 import os, sys, time
 import torch
 import everstep as es
+from tests.kit.loop import make_step, sgd, wrap
 from torch.utils.data import DataLoader, TensorDataset
 dataset = TensorDataset(torch.ones(400, 4))
 net = torch.nn.Linear(4, 1)
 with es.Manager() as manager:
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.001))
+    model, optimizer = wrap(manager, net, sgd(net, lr=0.001))
     sampler = es.DistributedSampler(manager, dataset, batch_size=4)
     loader = DataLoader(dataset, batch_sampler=sampler)
     for epoch in sampler.epochs(2):
         for batch, in sampler.batches(loader):
-            optimizer.zero_grad()
-            model(batch).square().mean().backward()
-            optimizer.step()
+            make_step(model, optimizer, batch)
         if manager.participating_rank() == 0:
             model.eval()
             until = time.monotonic() + 25.0

@@ -1,7 +1,6 @@
 """Presences of one replica group: a wish to leave is kept from the start on, and a script that goes on is ended."""
 
 import contextlib
-import multiprocessing
 import os
 import signal
 import threading
@@ -9,7 +8,6 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Connection
-from multiprocessing.context import ForkServerProcess
 
 import pytest
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
@@ -19,15 +17,12 @@ from everstep.core.member.replica_events import ReplicaConfig
 from everstep.engine.group_presence import EXIT_GRACE_S, FollowerPresence, make_presence
 from everstep.engine.presence import Presence
 from everstep.settings.config import GroupSettings, ManagerSettings
+from tests.kit.forks import Forked
 from tests.support.waiting import wait_until
-from tests.train import job
 
 DEADLINE_S = 20.0
 LATE_S = 15.0  # of a process on a busy machine
 RANKS = 3
-
-_context = multiprocessing.get_context("forkserver")
-assert job._context is not None, "it has told the forkserver what to import"
 
 
 @contextlib.contextmanager
@@ -84,33 +79,15 @@ def obstinate(rank: int, port: int, pipe: Connection) -> None:
 
 @pytest.mark.parametrize("victim", [2, pytest.param(0, marks=pytest.mark.soak)])
 def test_a_script_that_does_not_react_to_the_failure_of_its_group_is_ended(victim: int) -> None:
-    started: list[tuple[ForkServerProcess, Connection]] = []
-    try:
-        store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-        for rank in range(RANKS):
-            ours, theirs = _context.Pipe()
-            process = _context.Process(target=obstinate, args=(rank, store.port, theirs))
-            process.start()
-            theirs.close()
-            started.append((process, ours))
-        for _, pipe in started:
-            assert pipe.poll(DEADLINE_S)
-            assert pipe.recv() == "in"
-        pid = started[victim][0].pid
-        assert pid is not None
-        os.kill(pid, signal.SIGKILL)
+    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    with contextlib.ExitStack() as stack:
+        team = [stack.enter_context(Forked(obstinate, rank, store.port)) for rank in range(RANKS)]
+        assert [rank.hear() for rank in team] == ["in"] * RANKS
+        team[victim].signal(signal.SIGKILL)
         killed_at = time.monotonic()
-        for rank, (process, _) in enumerate(started):
-            process.join(killed_at + EXIT_GRACE_S + LATE_S - time.monotonic())
-            assert process.exitcode == (-signal.SIGKILL if rank == victim else 1), (
-                f"rank {rank}: {process.exitcode}"
-            )
+        for rank, forked in enumerate(team):
+            forked.process.join(killed_at + EXIT_GRACE_S + LATE_S - time.monotonic())
+            assert forked.process.exitcode == (-signal.SIGKILL if rank == victim else 1), rank
         assert time.monotonic() - killed_at > EXIT_GRACE_S / 2, (
             "the scripts had time to end by themselves"
         )
-    finally:
-        for process, pipe in started:
-            if process.is_alive():
-                process.kill()
-            process.join(10)
-            pipe.close()

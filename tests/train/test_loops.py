@@ -9,7 +9,8 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.utils.checkpoint import checkpoint
 
 import everstep as es
-from tests.train.pair import pair
+from tests.kit.groups import run_groups
+from tests.kit.loop import wrap
 
 STEPS = 4
 Loss = Callable[[Any, torch.Tensor], torch.Tensor]  # of a model, on a batch
@@ -186,10 +187,9 @@ def test_a_loop_learns_in_two_groups_what_plain_torch_learns(kind: type[Loop]) -
 
     def train(manager: es.Manager, group: int) -> None:
         loop, net = kind(), nets[group]
-        model = es.DistributedDataParallel(manager, net)
-        loop.steps(net, model, es.Optimizer(manager, loop.optimizer(net)), groups=[group])
+        loop.steps(net, *wrap(manager, net, loop.optimizer(net)), groups=[group])
 
-    pair(train)
+    run_groups(2, train)
     for one, other, expected in zip(*(net.parameters() for net in nets), strict=True):
         assert torch.equal(one, other)
         torch.testing.assert_close(one, expected, rtol=kind.tolerance, atol=kind.tolerance)
@@ -201,8 +201,7 @@ def test_a_joiner_takes_the_state_over_before_its_first_forward_pass_whatever_co
     def train(manager: es.Manager, group: int) -> list[torch.Tensor]:
         # of its own weights
         net = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1))
-        es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+        _, optimizer = wrap(manager, net)
         for step in range(STEPS):
             loss = mean_square(net, torch.randn(6, 4, generator=random(step, group)))
             optimizer.zero_grad()
@@ -210,7 +209,7 @@ def test_a_joiner_takes_the_state_over_before_its_first_forward_pass_whatever_co
             assert optimizer.step()
         return [parameter.detach() for parameter in net.parameters()]
 
-    for one, other in zip(*pair(train), strict=True):
+    for one, other in zip(*run_groups(2, train), strict=True):
         assert torch.equal(one, other)
 
 
@@ -239,7 +238,7 @@ def test_a_module_wrapped_while_the_job_runs_begins_with_the_first_groups_weight
             value.detach() for layer in layers for value in layer.state_dict().values()
         ], wrapped_with
 
-    (one, first_wrapped), (other, _) = pair(train)
+    (one, first_wrapped), (other, _) = run_groups(2, train)
     for of_one, of_other in zip(one, other, strict=True):
         assert torch.equal(of_one, of_other)
     assert (one[7] - first_wrapped).abs().max() < 0.2, "not the first group's"
@@ -250,9 +249,8 @@ def test_one_group_asks_torchs_checkpoint_functions_for_the_optimizers_state_and
 ):
     def train(manager: es.Manager, group: int) -> torch.Tensor:
         net = torch.nn.Linear(4, 1)
-        model = es.DistributedDataParallel(manager, net)
-        # has no state, ever
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+        # This optimizer never has any state.
+        model, optimizer = wrap(manager, net)
         for step in range(STEPS):
             if group == 0:
                 get_optimizer_state_dict(net, optimizer)
@@ -261,4 +259,4 @@ def test_one_group_asks_torchs_checkpoint_functions_for_the_optimizers_state_and
             assert optimizer.step().step == step + 1
         return net.weight.detach()
 
-    assert torch.equal(*pair(train))
+    assert torch.equal(*run_groups(2, train))

@@ -8,6 +8,7 @@ import torch
 
 import everstep as es
 from everstep.collectives.torch_private import load_module_state
+from tests.kit.loop import wrap
 
 FEW = 150
 
@@ -43,8 +44,7 @@ def calls_of(action: Callable[[], object]) -> int:
 def first_step_and_load(count: int) -> tuple[int, int]:
     net = Experts(count)
     with es.Manager() as manager:
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+        model, optimizer = wrap(manager, net)
 
         def step() -> None:
             optimizer.zero_grad()

@@ -9,7 +9,7 @@ from torch.distributed import HashStore  # type: ignore[attr-defined]
 from torch.distributed import _functional_collectives as functional
 
 import everstep as es
-from tests.train.pair import Crash, groups_of, pair
+from tests.kit.groups import Crash, run_groups
 
 
 def test_who_fails_is_left_out_of_a_reduction_replaced_in_an_all_gather_and_missed_as_the_root_of_a_broadcast() -> (
@@ -33,7 +33,7 @@ def test_who_fails_is_left_out_of_a_reduction_replaced_in_an_all_gather_and_miss
         dist.broadcast(torch.zeros(1), min(1, size - 1), group=group)
         return size, rank, torch.stack(rows).tolist(), output.item(), manager.should_commit()
 
-    found = [each[1:] for each in groups_of(3, script) if each[0] == 3]
+    found = [each[1:] for each in run_groups(3, script) if each[0] == 3]
     gathered = [[1.0, 0.0], [1.0, 0.0], [3.0, 0.0]]
     assert sorted(found, key=repr) == [(0, gathered, 0.0, False), (2, gathered, 4.0, False)]
 
@@ -50,7 +50,7 @@ def test_a_broadcast_is_the_roots_bits() -> None:
         assert manager.should_commit()
         return tensor.view(torch.int32).tolist()
 
-    first, second = pair(script)
+    first, second = run_groups(2, script)
     assert first == second == torch.tensor([-0.0, float("nan")]).view(torch.int32).tolist()
 
 
@@ -87,6 +87,6 @@ def test_get_rank_tells_members_apart_that_are_each_rank_0_of_a_world_of_their_o
 
     dist.init_process_group("gloo", store=HashStore(), rank=0, world_size=1)
     try:
-        assert sorted(pair(rank_and_place)) == [(0, 0, 1), (1, 1, 1)]
+        assert sorted(run_groups(2, rank_and_place)) == [(0, 0, 1), (1, 1, 1)]
     finally:
         dist.destroy_process_group()

@@ -3,7 +3,8 @@
 import torch
 
 import everstep as es
-from tests.train.pair import pair
+from tests.kit.groups import run_groups
+from tests.kit.loop import make_step, wrap
 
 TABLES = {
     "causal mask": torch.ones(6, 6, dtype=torch.bool).tril(),
@@ -30,12 +31,9 @@ class Net(torch.nn.Module):
 
 
 def train(manager: es.Manager, net: torch.nn.Module, xs: list[torch.Tensor]) -> None:
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+    model, optimizer = wrap(manager, net)
     for x in xs:
-        optimizer.zero_grad()
-        model(x).square().mean().backward()
-        result = optimizer.step()
+        result = make_step(model, optimizer, x)
         assert result, result.why
 
 
@@ -45,7 +43,9 @@ def bytes_of(tensor: torch.Tensor) -> list[int]:
 
 def test_buffers_of_every_dtype_stay_as_they_are() -> None:
     nets = [Net(**TABLES) for _ in range(2)]
-    pair(lambda manager, group: train(manager, nets[group], [torch.randn(8, 4) for _ in range(3)]))
+    run_groups(
+        2, lambda manager, group: train(manager, nets[group], [torch.randn(8, 4) for _ in range(3)])
+    )
     for net in nets:
         for name, value in TABLES.items():
             assert bytes_of(net.get_buffer(name.replace(" ", "_"))) == bytes_of(value), name
@@ -60,7 +60,7 @@ def test_batch_norm_has_the_first_members_statistics() -> None:
         train(manager, nets[group], batches[group])
         ranks[group] = manager.participating_rank() or 0
 
-    pair(script)
+    run_groups(2, script)
     alone = torch.nn.BatchNorm1d(4)
     for x in batches[ranks.index(0)]:
         alone(x)
@@ -80,10 +80,11 @@ def test_a_cache_that_grows_is_each_members_own() -> None:
             return super().forward(x)
 
     nets = [Growing(cache=torch.zeros(1, 4)) for _ in range(2)]
-    pair(
+    run_groups(
+        2,
         lambda manager, group: train(
             manager, nets[group], [torch.randn(8 + group, 4) for _ in range(3)]
-        )
+        ),
     )
     assert [len(net.cache) for net in nets] == [1 + 3 * 8, 1 + 3 * 9]
 
@@ -92,9 +93,8 @@ def test_a_graph_that_is_kept_outlives_a_commit() -> None:
     """As in GANs: one optimizer's step lies between a forward pass and its backward pass."""
     with es.Manager() as manager:
         net = Net().eval()  # then the statistics are part of the graph
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(
-            manager, torch.optim.SGD(torch.nn.Linear(1, 1).parameters(), lr=0.1)
+        model, optimizer = wrap(
+            manager, net, torch.optim.SGD(torch.nn.Linear(1, 1).parameters(), lr=0.1)
         )
         loss = model(torch.randn(8, 4)).sum()
         manager.start_step()
@@ -106,8 +106,7 @@ def test_a_graph_that_is_kept_outlives_a_commit() -> None:
 def test_a_group_that_leaves_out_a_backward_pass_has_the_history_of_the_others() -> None:
     def script(manager: es.Manager, group: int) -> list[str]:
         net = Net()
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+        model, optimizer = wrap(manager, net)
         lineages = []
         for step in range(3):
             optimizer.zero_grad()
@@ -118,5 +117,5 @@ def test_a_group_that_leaves_out_a_backward_pass_has_the_history_of_the_others()
             lineages.append(manager.lineage())
         return lineages
 
-    one, other = pair(script)
+    one, other = run_groups(2, script)
     assert one == other

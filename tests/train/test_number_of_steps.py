@@ -7,8 +7,8 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import everstep as es
+from tests.kit.groups import run_groups
 from tests.train.counting import Counting
-from tests.train.pair import groups_of
 
 EPOCHS = 2
 
@@ -40,7 +40,7 @@ def run_job(samples, leaves_at, global_batch_size=12, workers=0):
             return None
         return ends, script.sizes, script.counts
 
-    return groups_of(3, run)[0]
+    return run_groups(3, run)[0]
 
 
 @pytest.mark.parametrize(

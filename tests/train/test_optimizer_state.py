@@ -5,7 +5,8 @@ import torch
 from torch.optim.lr_scheduler import CosineAnnealingLR, OneCycleLR, ReduceLROnPlateau
 
 import everstep as es
-from tests.train.pair import Crash, pair
+from tests.kit.groups import Crash, run_groups
+from tests.kit.loop import make_step, wrap
 
 
 class Momentum(torch.optim.Optimizer):
@@ -28,13 +29,10 @@ class Momentum(torch.optim.Optimizer):
 def make(manager):
     net = torch.nn.Linear(4, 4, bias=False).bfloat16()
     torch.nn.init.constant_(net.weight, 0.3)
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, Momentum(net.parameters()))
+    model, optimizer = wrap(manager, net, Momentum(net.parameters()))
 
     def step():
-        optimizer.zero_grad()
-        model(torch.ones(2, 4).bfloat16()).square().mean().backward()
-        return optimizer.step()
+        return make_step(model, optimizer, torch.ones(2, 4).bfloat16())
 
     def described():
         state = optimizer.state[net.weight]
@@ -69,17 +67,16 @@ def test_a_group_that_returns_has_that_state_as_the_others_have_it():
             if result.step > 3 and result.participants == 2:
                 return described()
 
-    stayed, returned = pair(script)
+    stayed, returned = run_groups(2, script)
     assert returned == stayed
 
 
 def start(folder, steps, lr=0.1, schedule=lambda sgd: None, then=lambda sgd, step: None):
     net = torch.nn.Linear(4, 1)
     with es.Manager() as manager:
-        model = es.DistributedDataParallel(manager, net)
         sgd = torch.optim.SGD(net.parameters(), lr=lr, momentum=0.9)
         scheduler = schedule(sgd)
-        optimizer = es.Optimizer(manager, sgd)
+        model, optimizer = wrap(manager, net, sgd)
         es.Checkpointer(manager, folder)
         for step in manager.steps(steps):
             then(sgd, step)
@@ -136,8 +133,7 @@ def test_a_group_that_returns_with_an_edited_learning_rate_is_told(caplog):
 
     def script(manager, group):
         net = torch.nn.Linear(4, 1)
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=rates[group]))
+        model, optimizer = wrap(manager, net, torch.optim.SGD(net.parameters(), lr=rates[group]))
         while True:
             optimizer.zero_grad()
             model(torch.zeros(2, 4)).sum().backward()
@@ -148,7 +144,7 @@ def test_a_group_that_returns_with_an_edited_learning_rate_is_told(caplog):
             if result.step > 3 and result.participants == 2:
                 return
 
-    pair(script)
+    run_groups(2, script)
     assert "those of the running job count: lr=0.5 (the job has 0.1)" in caplog.text
 
 

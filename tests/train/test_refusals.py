@@ -6,12 +6,11 @@ import pytest
 import torch
 
 import everstep as es
-from tests.train.pair import pair
+from tests.kit.groups import run_groups
+from tests.kit.loop import make_step, wrap
 
 
-def step_once(
-    manager: es.Manager, optimizer: es.Optimizer, loss: Callable[[], torch.Tensor]
-) -> None:
+def step_once(optimizer: es.Optimizer, loss: Callable[[], torch.Tensor]) -> None:
     optimizer.zero_grad()
     loss().backward()  # type: ignore[no-untyped-call]
     optimizer.step()
@@ -22,18 +21,17 @@ def test_a_model_that_is_not_wrapped() -> None:
     with es.Manager() as manager:
         optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
         with pytest.raises(es.ConfigError, match="wrap the model"):
-            step_once(manager, optimizer, lambda: net(torch.ones(2, 4)).sum())
+            step_once(optimizer, lambda: net(torch.ones(2, 4)).sum())
 
 
 def test_a_loss_whose_weights_nobody_averages() -> None:
     net, scale = torch.nn.Linear(4, 1), torch.nn.Parameter(torch.ones(3))
     with es.Manager() as manager:
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD([*net.parameters(), scale], lr=0.1))
+        model, optimizer = wrap(manager, net, torch.optim.SGD([*net.parameters(), scale], lr=0.1))
         with pytest.raises(
             es.ConfigError, match=r"shape \(3,\) that no DistributedDataParallel averages"
         ):
-            step_once(manager, optimizer, lambda: (model(torch.ones(2, 4)) * scale).sum())
+            step_once(optimizer, lambda: (model(torch.ones(2, 4)) * scale).sum())
 
 
 def test_gradients_that_the_script_averages_itself_are_well() -> None:
@@ -60,13 +58,12 @@ def test_an_optimizer_that_is_not_wrapped() -> None:
 def test_an_optimizer_whose_name_another_has_taken() -> None:
     net = torch.nn.Linear(4, 1)
     with es.Manager() as manager:
-        model = es.DistributedDataParallel(manager, net)
-        first = es.Optimizer(manager, torch.optim.SGD([net.weight], lr=0.1))
-        step_once(manager, first, lambda: model(torch.ones(2, 4)).sum())
+        model, first = wrap(manager, net, torch.optim.SGD([net.weight], lr=0.1))
+        make_step(model, first, torch.ones(2, 4))
         second = es.Optimizer(manager, torch.optim.SGD([net.bias], lr=0.1))
-        step_once(manager, second, lambda: model(torch.ones(2, 4)).sum())
+        make_step(model, second, torch.ones(2, 4))
         with pytest.raises(es.ConfigError, match="give the second object a name of its own"):
-            step_once(manager, first, lambda: model(torch.ones(2, 4)).sum())
+            make_step(model, first, torch.ones(2, 4))
 
 
 def test_an_optimizer_that_steps_within_the_backward_pass() -> None:
@@ -99,10 +96,9 @@ def test_a_loop_that_changes_the_weights_itself_is_told_to_ask(
 def test_a_loop_without_a_batch_is_told_so(caplog: pytest.LogCaptureFixture) -> None:
     net = torch.nn.Linear(4, 1)
     with es.Manager() as manager:
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+        model, optimizer = wrap(manager, net)
         for x in torch.utils.data.DataLoader(torch.ones(5, 4), batch_size=16, drop_last=True):  # type: ignore[arg-type]
-            step_once(manager, optimizer, lambda x=x: model(x).sum())  # type: ignore[misc]
+            make_step(model, optimizer, x)
     assert "the script ends without a step: its loop got no batch" in caplog.text
 
 
@@ -115,14 +111,13 @@ def test_a_buffer_whose_size_differs_between_groups() -> None:
     def train(manager: es.Manager, group: int) -> None:
         net = torch.nn.Linear(4, 1)
         net.register_buffer("positions", torch.arange(5 + group), persistent=False)
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
-        step_once(manager, optimizer, lambda: model(torch.ones(2, 4)).square().sum())
+        model, optimizer = wrap(manager, net)
+        make_step(model, optimizer, torch.ones(2, 4))
 
     with pytest.raises(
         es.ConfigError, match=r"'positions' is int64 \[[56]\] in this replica group, and int64"
     ):
-        pair(train)
+        run_groups(2, train)
 
 
 @pytest.mark.parametrize(
@@ -146,8 +141,7 @@ def test_a_script_that_does_something_in_one_group_only(what: str, said: str, wi
 
     def train(manager: es.Manager, group: int) -> None:
         net = torch.nn.Sequential(torch.nn.Linear(4, width), torch.nn.Linear(width, 1))
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+        model, optimizer = wrap(manager, net)
         for number in range(4):
             is_odd = number == 2 and group == 1
             if is_odd and what == "freezes":
@@ -160,7 +154,7 @@ def test_a_script_that_does_something_in_one_group_only(what: str, said: str, wi
             optimizer.step()
 
     with pytest.raises(es.ConfigError, match=said):
-        pair(train)
+        run_groups(2, train)
 
 
 def test_other_settings_in_one_group_give_way_to_those_of_the_first_and_that_is_said_once(
@@ -169,15 +163,14 @@ def test_other_settings_in_one_group_give_way_to_those_of_the_first_and_that_is_
     def train(manager: es.Manager, group: int) -> tuple[bool, float]:
         first = torch.nn.Linear(4, 2).requires_grad_(group == 0)
         net = torch.nn.Sequential(first, torch.nn.Linear(2, 1))
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(
-            manager, torch.optim.SGD(net.parameters(), lr=0.1 if group == 0 else 0.2)
+        model, optimizer = wrap(
+            manager, net, torch.optim.SGD(net.parameters(), lr=0.1 if group == 0 else 0.2)
         )
         for _ in range(3):
-            step_once(manager, optimizer, lambda: model(torch.ones(2, 4)).square().sum())
+            make_step(model, optimizer, torch.ones(2, 4))
         return first.weight.requires_grad, float(optimizer.param_groups[0]["lr"])
 
-    one, other = pair(train)
+    one, other = run_groups(2, train)
     assert one == other
     said = [
         record.getMessage() for record in caplog.records if "other settings" in record.getMessage()
@@ -192,14 +185,13 @@ def test_a_learning_rate_that_the_script_sets_in_one_group_only_gives_way_and_th
 ) -> None:
     def train(manager: es.Manager, group: int) -> torch.Tensor:
         net = torch.nn.Linear(4, 1)
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+        model, optimizer = wrap(manager, net)
         for number in range(5):
             optimizer.param_groups[0]["lr"] = 0.1 / (1 + group * number)
-            step_once(manager, optimizer, lambda: model(torch.ones(2, 4)).square().sum())
+            make_step(model, optimizer, torch.ones(2, 4))
         return net.weight.detach()
 
-    one, other = pair(train)
+    one, other = run_groups(2, train)
     assert torch.equal(one, other)
     (said,) = [
         record.getMessage() for record in caplog.records if "would step with" in record.getMessage()
@@ -216,13 +208,12 @@ def test_groups_that_train_on_the_same_batches_are_told_so(
     def train(manager: es.Manager, group: int) -> None:
         random = torch.Generator().manual_seed(seeds[group])
         net = torch.nn.Linear(4, 1)
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+        model, optimizer = wrap(manager, net)
         for _ in range(8):
             # as a critic's
-            step_once(manager, optimizer, lambda: model(torch.randn(2, 4, generator=random)).mean())
+            step_once(optimizer, lambda: model(torch.randn(2, 4, generator=random)).mean())
 
-    pair(train)
+    run_groups(2, train)
     said = [
         record
         for record in caplog.records

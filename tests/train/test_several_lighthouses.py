@@ -25,17 +25,15 @@ TRAINS = """
 import os
 import torch
 import everstep as es
+from tests.kit.loop import make_step, sgd, wrap
 
 torch.set_num_threads(1)
 net = torch.nn.Linear(4, 1)
 with es.Manager() as manager:
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
+    model, optimizer = wrap(manager, net, sgd(net, lr=0.01))
     together = 0
     while True:
-        optimizer.zero_grad()
-        model(torch.ones(8, 4)).square().mean().backward()
-        participants = optimizer.step().participants
+        participants = make_step(model, optimizer, torch.ones(8, 4)).participants
         if participants != together:
             together = participants
             print(f"pid {os.getpid()} trains with {together}", flush=True)

@@ -13,10 +13,10 @@ from torch.utils.data import DataLoader, IterableDataset
 import everstep as es
 from everstep.errors import ConfigError
 from everstep.train.open_shard import pack, unpack
+from tests.kit.groups import run_groups
 from tests.launcher.agents import script, start_agent
 from tests.support.processes import Spawner
 from tests.train.counting import Counting
-from tests.train.pair import groups_of
 
 SHARDS = [range(0, 23), range(23, 23), range(23, 61), range(61, 62), range(62, 80), range(80, 110)]
 SAMPLES = 110
@@ -113,7 +113,7 @@ def test_groups_share_the_shards_and_end_after_the_same_step(
             script.step(batches)
         return manager.current_step(), script.counts
 
-    results = groups_of(groups, run)
+    results = run_groups(groups, run)
     assert len({steps for steps, _ in results}) == 1
     assert [counts for _, counts in results] == [[1.0] * SAMPLES] * groups
 
@@ -141,7 +141,7 @@ def test_every_sample_counts_once_while_groups_die_and_return(
             script.step(batches)
         return script.counts
 
-    assert all(counts == [1.0] * SAMPLES for counts in groups_of(3, run))
+    assert all(counts == [1.0] * SAMPLES for counts in run_groups(3, run))
     assert len(deaths[1]) < 2, "it may have come back too late for its second"
     assert not deaths[2]
 
@@ -299,7 +299,7 @@ def test_a_step_that_a_grad_scaler_skips_is_as_large_as_any_and_so_is_the_next(m
                 script.step(batches)
         return script.counts, script.sizes
 
-    (counts, sizes), other = groups_of(2, run)
+    (counts, sizes), other = run_groups(2, run)
     assert (counts, sizes) == other
     assert sizes == [6] * 7
     assert sorted(counts) == [0.0] * 18 + [1.0] * 42

@@ -10,6 +10,7 @@ from torch.optim import lr_scheduler
 
 import everstep as es
 from everstep.train.script_schedulers import ScriptSchedulers
+from tests.kit.loop import make_step, sgd, wrap
 
 
 @pytest.fixture
@@ -30,10 +31,6 @@ def batch(seed: int = 0, size: int = 6) -> torch.Tensor:
     return torch.randn(size, 4, generator=torch.Generator().manual_seed(seed))
 
 
-def backward(loss: torch.Tensor) -> None:
-    loss.backward()  # type: ignore[no-untyped-call]
-
-
 def parameters(module: torch.nn.Module) -> list[torch.Tensor]:
     return [parameter.detach().clone() for parameter in module.parameters()]
 
@@ -45,15 +42,12 @@ def same(left: list[torch.Tensor], right: list[torch.Tensor]) -> bool:
 def test_alone_it_trains_as_plain_torch_does(manager: es.Manager) -> None:
     plain, wrapped = net(), net()
     reference = torch.optim.AdamW(plain.parameters())
-    model = es.DistributedDataParallel(manager, wrapped)
-    optimizer = es.Optimizer(manager, torch.optim.AdamW(wrapped.parameters()))
+    model, optimizer = wrap(manager, wrapped, torch.optim.AdamW(wrapped.parameters()))
     for step in range(4):
         reference.zero_grad()
-        backward(plain(batch(step)).square().mean())
+        plain(batch(step)).square().mean().backward()
         reference.step()
-        optimizer.zero_grad()
-        backward(model(batch(step)).square().mean())
-        assert optimizer.step()
+        assert make_step(model, optimizer, batch(step))
     assert same(parameters(plain), parameters(wrapped))
     assert manager.current_step() == 4
     assert manager.batches_committed() == 4
@@ -61,11 +55,10 @@ def test_alone_it_trains_as_plain_torch_does(manager: es.Manager) -> None:
 
 def test_a_step_with_a_reported_error_changes_nothing_and_says_why(manager: es.Manager) -> None:
     module = net()
-    model = es.DistributedDataParallel(manager, module)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(module.parameters(), lr=0.1))
+    model, optimizer = wrap(manager, module)
     before = parameters(module)
     optimizer.zero_grad()
-    backward(model(batch()).square().mean())
+    model(batch()).square().mean().backward()
     manager.report_error(ValueError("a bad batch"))
     assert isinstance(manager.errored(), ValueError)
     result = optimizer.step()
@@ -73,20 +66,17 @@ def test_a_step_with_a_reported_error_changes_nothing_and_says_why(manager: es.M
     assert "a bad batch" in result.why
     assert manager.errored() is None
     assert same(before, parameters(module))
-    optimizer.zero_grad()
-    backward(model(batch()).square().mean())
-    assert optimizer.step().step == 1
+    assert make_step(model, optimizer, batch()).step == 1
 
 
 def test_no_sync_accumulates_to_the_gradient_of_the_joint_batch(manager: es.Manager) -> None:
     module, joint = net(), net()
-    model = es.DistributedDataParallel(manager, module)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(module.parameters(), lr=0.1))
+    model, optimizer = wrap(manager, module)
     optimizer.zero_grad()
     with model.no_sync():
-        backward(model(batch(1)).square().sum())
-    backward(model(batch(2)).square().sum())
-    backward(joint(torch.cat([batch(1), batch(2)])).square().sum())
+        model(batch(1)).square().sum().backward()
+    model(batch(2)).square().sum().backward()
+    joint(torch.cat([batch(1), batch(2)])).square().sum().backward()
     for ours, theirs in zip(module.parameters(), joint.parameters(), strict=True):
         assert ours.grad is not None
         assert theirs.grad is not None
@@ -108,11 +98,10 @@ def test_a_parameter_that_nobody_used_keeps_no_gradient(manager: es.Manager) -> 
             result: torch.Tensor = self.parts["used"](x)
             return result
 
-    model = es.DistributedDataParallel(manager, Half())
-    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.1, weight_decay=0.5))
+    model, optimizer = wrap(manager, Half(), sgd(module, weight_decay=0.5))
     before = unused.weight.detach().clone()
     optimizer.zero_grad()
-    backward(model(batch()).sum())
+    model(batch()).sum().backward()
     assert unused.weight.grad is None
     assert optimizer.step()
     assert torch.equal(before, unused.weight)
@@ -120,13 +109,12 @@ def test_a_parameter_that_nobody_used_keeps_no_gradient(manager: es.Manager) -> 
 
 def test_schedulers_advance_on_commit_alone(manager: es.Manager) -> None:
     module = net()
-    inner = torch.optim.SGD(module.parameters(), lr=1.0)
+    inner = sgd(module, lr=1.0)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(inner, gamma=0.5)
-    model = es.DistributedDataParallel(manager, module)
-    optimizer = es.Optimizer(manager, inner, schedulers=[scheduler])
+    model, optimizer = wrap(manager, module, inner, schedulers=[scheduler])
     for is_bad in (True, False):
         optimizer.zero_grad()
-        backward(model(batch()).square().mean())
+        model(batch()).square().mean().backward()
         if is_bad:
             manager.report_error(ValueError("no"))
         optimizer.step()
@@ -155,11 +143,10 @@ def test_gradients_clipped_between_backward_and_step_are_what_the_optimizer_appl
     manager: es.Manager,
 ) -> None:
     module = net()
-    model = es.DistributedDataParallel(manager, module)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(module.parameters(), lr=1.0))
+    model, optimizer = wrap(manager, module, sgd(module, lr=1.0))
     before = parameters(module)
     optimizer.zero_grad()
-    backward(model(batch()).square().sum() * 100)
+    (model(batch()).square().sum() * 100).backward()
     torch.nn.utils.clip_grad_norm_(module.parameters(), 1e-3)
     assert optimizer.step()
     moved = torch.sqrt(
@@ -170,13 +157,12 @@ def test_gradients_clipped_between_backward_and_step_are_what_the_optimizer_appl
 
 def test_a_grad_scaler_that_skips_the_step_aborts_it(manager: es.Manager) -> None:
     module = net()
-    model = es.DistributedDataParallel(manager, module)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(module.parameters(), lr=0.1))
+    model, optimizer = wrap(manager, module)
     scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
     before = parameters(module)
     for scale in (float("inf"), 1.0):
         optimizer.zero_grad()
-        backward(scaler.scale(model(batch()).square().mean() * scale))
+        scaler.scale(model(batch()).square().mean() * scale).backward()
         scaler.step(optimizer)
         scaler.update()
         if scale != 1.0:
@@ -187,12 +173,11 @@ def test_a_grad_scaler_that_skips_the_step_aborts_it(manager: es.Manager) -> Non
 
 def test_buffers_of_an_aborted_step_return_to_what_was_committed(manager: es.Manager) -> None:
     module = net(batch_norm=True)
-    model = es.DistributedDataParallel(manager, module)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(module.parameters(), lr=0.1))
+    model, optimizer = wrap(manager, module)
     states = []
     for is_bad in (False, True, False):
         optimizer.zero_grad()
-        backward(model(batch(3)).square().mean())
+        model(batch(3)).square().mean().backward()
         if is_bad:
             manager.report_error(ValueError("no"))
         optimizer.step()
@@ -203,12 +188,9 @@ def test_buffers_of_an_aborted_step_return_to_what_was_committed(manager: es.Man
 
 def test_not_finite_gradients_abort_the_step_where_that_is_asked_for(manager: es.Manager) -> None:
     module = net()
-    model = es.DistributedDataParallel(manager, module)
-    optimizer = es.Optimizer(
-        manager, torch.optim.SGD(module.parameters(), lr=0.1), skip_nonfinite=True
-    )
+    model, optimizer = wrap(manager, module, skip_nonfinite=True)
     optimizer.zero_grad()
-    backward(model(batch()).square().mean() * float("nan"))
+    (model(batch()).square().mean() * float("nan")).backward()
     result = optimizer.step()
     assert not result.committed
     assert "not finite" in result.why
@@ -216,15 +198,14 @@ def test_not_finite_gradients_abort_the_step_where_that_is_asked_for(manager: es
 
 def test_a_closure_computes_the_loss_once_before_the_vote(manager: es.Manager) -> None:
     module = net()
-    model = es.DistributedDataParallel(manager, module)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(module.parameters(), lr=0.1))
+    model, optimizer = wrap(manager, module)
     calls = []
 
     def closure() -> torch.Tensor:
         calls.append(1)
         optimizer.zero_grad()
         loss: torch.Tensor = model(batch()).square().mean()
-        backward(loss)
+        loss.backward()
         return loss
 
     result = optimizer.step(closure)
@@ -278,16 +259,14 @@ def test_what_has_no_state_dict_is_refused_with_the_remedy() -> None:
 
 
 def test_a_scheduler_that_the_script_steps_as_well_is_an_error(manager: es.Manager) -> None:
-    net = es.DistributedDataParallel(manager, torch.nn.Linear(1, 1))
-    sgd = torch.optim.SGD(net.parameters(), lr=0.1)
-    scheduler = torch.optim.lr_scheduler.ExponentialLR(sgd, gamma=0.9)
-    optimizer = es.Optimizer(manager, sgd, schedulers=[scheduler])
+    module = net()
+    inner = sgd(module)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(inner, gamma=0.9)
+    model, optimizer = wrap(manager, module, inner, schedulers=[scheduler])
 
     def train(steps: int) -> None:
         for _ in range(steps):
-            optimizer.zero_grad()
-            net(torch.ones(1, 1)).sum().backward()
-            optimizer.step()
+            make_step(model, optimizer, batch())
             scheduler.step()
 
     train(3)

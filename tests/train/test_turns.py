@@ -8,7 +8,8 @@ import torch
 
 import everstep as es
 from everstep.engine.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS, STEPS_KEPT, Turns
-from tests.train.pair import Crash, groups_of, pair
+from tests.kit.groups import Crash, run_groups
+from tests.kit.loop import wrap
 
 
 def ends(iteration: str, steps: int, skipped: Container[int] = ()) -> list[int]:
@@ -125,7 +126,7 @@ def test_a_group_that_is_left_out_within_an_iteration_comes_back_at_the_next() -
                 net.weight.data[0, 0] += 1
         return taken, net.weight.detach()
 
-    (first, weight), *others = groups_of(3, train, min_replicas=3)
+    (first, weight), *others = run_groups(3, train, min_replicas=3)
     assert set(first.values()) == {0, 1}
     for taken, other in others:
         assert torch.equal(other, weight)
@@ -142,11 +143,8 @@ def test_a_group_returns_at_once_to_a_loop_that_votes_by_should_commit(
         nonlocal has_died, last_step
         torch.manual_seed(0)
         net = torch.nn.Linear(4, 2)
-        model, sgd = (
-            es.DistributedDataParallel(manager, net),
-            torch.optim.SGD(net.parameters(), lr=0.01),
-        )
-        optimizer = es.Optimizer(manager, sgd)
+        sgd = torch.optim.SGD(net.parameters(), lr=0.01)
+        model, optimizer = wrap(manager, net, sgd)
         while manager.current_step() < last_step:
             optimizer.zero_grad()
             model(torch.ones(3, 4)).square().sum().backward()
@@ -159,6 +157,6 @@ def test_a_group_returns_at_once_to_a_loop_that_votes_by_should_commit(
                 last_step = min(last_step, manager.current_step() + 2)
         return net.weight.detach()
 
-    first, second = pair(train)
+    first, second = run_groups(2, train)
     assert torch.equal(first, second)
     assert "has waited 200 steps" not in caplog.text

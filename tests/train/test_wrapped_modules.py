@@ -13,6 +13,7 @@ import torch
 from torch.utils.checkpoint import checkpoint
 
 import everstep as es
+from tests.kit.loop import make_step, sgd, wrap
 from tests.support.processes import Spawner
 
 
@@ -29,11 +30,8 @@ def make_net() -> torch.nn.Sequential:
 
 def train(model: torch.nn.Module, optimizer: Any, steps: int = 3) -> None:
     for step in range(steps):
-        optimizer.zero_grad()
-        model(
-            torch.randn(8, 4, generator=torch.Generator().manual_seed(step))
-        ).square().mean().backward()
-        result = optimizer.step()
+        x = torch.randn(8, 4, generator=torch.Generator().manual_seed(step))
+        result = make_step(model, optimizer, x)
         assert result is None or result.committed, result.why
 
 
@@ -46,14 +44,9 @@ def pickled(module: torch.nn.Module) -> torch.nn.Module:
     return loaded
 
 
-def sgd(net: torch.nn.Module) -> torch.optim.Optimizer:
-    return torch.optim.SGD(net.parameters(), lr=0.1)
-
-
 def test_copies_and_pickles_train_by_themselves(manager: es.Manager) -> None:
     net = make_net()
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, sgd(net))
+    model, optimizer = wrap(manager, net)
     train(model, optimizer)
     average = torch.optim.swa_utils.AveragedModel(model)
     average.update_parameters(model)
@@ -80,7 +73,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 import everstep as es
-from tests.train.test_wrapped_modules import make_net, sgd, train
+from tests.kit.loop import sgd
+from tests.train.test_wrapped_modules import make_net, train
 
 torch.distributed.init_process_group("gloo", init_method=f"file://{sys.argv[1]}", rank=0, world_size=1)
 plain = make_net()
@@ -110,7 +104,7 @@ def test_torchs_ddp_and_fsdp_inside_learn_as_the_module_alone(
 def test_a_wrapped_module_is_freed_with_its_manager() -> None:
     with es.Manager() as manager:
         net = make_net()
-        train(es.DistributedDataParallel(manager, net), es.Optimizer(manager, sgd(net)))
+        train(*wrap(manager, net))
     is_alive = weakref.ref(net)
     del net, manager
     gc.collect()
@@ -119,8 +113,7 @@ def test_a_wrapped_module_is_freed_with_its_manager() -> None:
 
 def test_a_backward_pass_that_raises_costs_its_own_batch_at_most(manager: es.Manager) -> None:
     net = make_net()
-    es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, sgd(net))
+    _, optimizer = wrap(manager, net)
 
     def run_out_of_memory(_: torch.Tensor) -> None:
         raise MemoryError
@@ -141,8 +134,7 @@ def test_a_backward_pass_that_raises_costs_its_own_batch_at_most(manager: es.Man
 def test_gradients_keep_their_identity(manager: es.Manager) -> None:
     """Scripts and fused optimizers hold on to them."""
     net = make_net()
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, sgd(net))
+    model, optimizer = wrap(manager, net)
     train(model, optimizer, steps=1)
     before = [parameter.grad for parameter in net.parameters()]
     for _ in range(2):
@@ -157,8 +149,7 @@ def test_gradients_keep_their_identity(manager: es.Manager) -> None:
 
 def test_a_module_that_is_cast_after_it_was_wrapped_goes_on(manager: es.Manager) -> None:
     net = make_net()
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, sgd(net))
+    model, optimizer = wrap(manager, net)
     train(model, optimizer)
     net.double()
     optimizer.zero_grad()
@@ -192,15 +183,13 @@ def test_gradients_that_begin_to_come_in_parts_cost_one_step_and_never_a_wrong_o
 ) -> None:
     net, plain = MaybeCheckpointed(), MaybeCheckpointed()
     plain.load_state_dict(net.state_dict())
-    model = es.DistributedDataParallel(manager, net)
-    optimizer, reference = es.Optimizer(manager, sgd(net)), sgd(plain)
+    model, optimizer = wrap(manager, net)
+    reference = sgd(plain)
     committed = []
     for step in range(6):
         net.has_checkpoints = step >= 3
         x = torch.randn(8, 4)
-        optimizer.zero_grad()
-        model(x).square().mean().backward()
-        result = optimizer.step()
+        result = make_step(model, optimizer, x)
         committed.append(result.committed)
         if result:
             reference.zero_grad()

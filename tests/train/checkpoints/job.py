@@ -19,6 +19,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import everstep as es
+from tests.kit.loop import make_step, wrap
 from tests.train.checkpoints.faulty import FAULTS
 
 ERRORS = (
@@ -91,8 +92,7 @@ def main(folder, steps, fault="", number="0"):
     numbers = torch.arange(4096)
     dataset = TensorDataset(torch.stack([numbers % n / n for n in (2, 3, 5, 7)], 1), numbers)
     with es.Manager() as manager:
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.AdamW(net.parameters()))
+        model, optimizer = wrap(manager, net, torch.optim.AdamW(net.parameters()))
         sampler = es.DistributedSampler(manager, dataset, batch_size=2)
         loader = DataLoader(dataset, batch_sampler=sampler)
         es.RngState(manager)
@@ -102,9 +102,7 @@ def main(folder, steps, fault="", number="0"):
         if manager.current_step() >= int(steps):
             return
         for inputs, samples in sampler.batches(loader):
-            optimizer.zero_grad()
-            model(inputs).square().mean().backward()
-            if optimizer.step():
+            if make_step(model, optimizer, inputs):
                 tell("step", manager, net, samples=samples.tolist(), drawn=torch.rand(1).item())
             if manager.current_step() >= int(steps):
                 return

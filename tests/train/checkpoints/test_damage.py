@@ -13,6 +13,8 @@ import torch.distributed.checkpoint as dcp
 
 import everstep as es
 from everstep.train.checkpoints import files, tree
+from tests.kit.groups import DEADLINE_S, run_groups
+from tests.kit.loop import make_step, wrap
 from tests.support.waiting import wait_until
 from tests.train.checkpoints.training import (
     Drifting,
@@ -25,7 +27,6 @@ from tests.train.checkpoints.training import (
     saved,
     wait_for_saves,
 )
-from tests.train.pair import DEADLINE_S, groups_of
 
 DATA = "__0_0.distcp"
 
@@ -139,20 +140,17 @@ def test_all_groups_begin_at_the_step_before_a_damaged_one(tmp_path, nets, init_
 
     def script(manager, group):
         net = make_net()
-        model = es.DistributedDataParallel(manager, net)
         adam = torch.optim.AdamW(net.parameters())
         scheduler = torch.optim.lr_scheduler.MultiStepLR(adam, [3, 6])
-        optimizer = es.Optimizer(manager, adam, schedulers=[scheduler])
+        model, optimizer = wrap(manager, net, adam, schedulers=[scheduler])
         es.Checkpointer(manager, tmp_path)
         manager.register_state_dict_fn("rng", lambda _: None, dict)
         for step in manager.steps(2):
             began = step, same(net, nets[1])
-            optimizer.zero_grad()
-            model(torch.randn(6, 4)).square().mean().backward()
-            optimizer.step()
+            make_step(model, optimizer, torch.randn(6, 4))
         return *began, manager.current_step()
 
-    assert groups_of(3, script, init_sync=init_sync) == [(1, True, 2)] * 3
+    assert run_groups(3, script, init_sync=init_sync) == [(1, True, 2)] * 3
 
 
 def test_a_group_that_leaves_while_the_damage_is_found_changes_nothing(tmp_path, faulty):
@@ -178,7 +176,7 @@ def test_a_group_that_leaves_while_the_damage_is_found_changes_nothing(tmp_path,
         return None
 
     faulty.before = send_other_away
-    assert set(groups_of(2, script, drain_grace_s=0.1)) == {None, (True, 2, True)}
+    assert set(run_groups(2, script, drain_grace_s=0.1)) == {None, (True, 2, True)}
 
 
 # ---- other versions

@@ -7,8 +7,9 @@ import torch
 
 import everstep as es
 from everstep.train.checkpoints.ownership import CLAIMS_KEPT
+from tests.kit.groups import run_groups
+from tests.kit.loop import make_step, wrap
 from tests.train.checkpoints.training import Drifting, contents, same, saved, wait_for_saves
-from tests.train.pair import pair
 
 
 def elsewhere(run):
@@ -103,22 +104,19 @@ def test_old_claims_do_not_pile_up(tmp_path):
 
 def make_job(manager, folder):
     net = torch.nn.Linear(4, 1)
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+    model, optimizer = wrap(manager, net)
     es.Checkpointer(manager, folder, every_steps=1, keep=1)
 
     def train(steps):
         for _ in manager.steps(steps):
             wait_for_saves()
-            optimizer.zero_grad()
-            model(torch.randn(6, 4)).square().mean().backward()
-            optimizer.step()
+            make_step(model, optimizer, torch.randn(6, 4))
 
     return train
 
 
 def test_groups_that_name_different_folders_are_told(tmp_path, caplog):
-    pair(lambda manager, group: make_job(manager, tmp_path / f"12-00-0{group}")(1))
+    run_groups(2, lambda manager, group: make_job(manager, tmp_path / f"12-00-0{group}")(1))
     said = f"name different folders for checkpoints: {tmp_path}/12-00-00 here, {tmp_path}/12-00-01"
     assert said in caplog.text
 
@@ -128,6 +126,6 @@ def test_a_group_that_writes_in_place_of_another_is_the_same_job(tmp_path, caplo
         make_job(manager, tmp_path)(4 if group else 2)
         wait_for_saves()
 
-    pair(script)
+    run_groups(2, script)
     assert saved(tmp_path) == [4]
     assert "another job" not in caplog.text

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import everstep as es
+from tests.kit.groups import run_groups
 from tests.train.checkpoints.training import (
     Drifting,
     contents,
@@ -18,7 +19,6 @@ from tests.train.checkpoints.training import (
     saved,
     wait_for_saves,
 )
-from tests.train.pair import groups_of
 
 STALE = OSError(errno.ESTALE, "Stale file handle")
 
@@ -82,7 +82,7 @@ def test_a_checkpoint_that_is_gone_when_the_job_begins_is_an_error(tmp_path):
         manager.start_step()
 
     with pytest.raises(es.EverstepError, match="was to begin at step 2"):
-        groups_of(2, script, init_sync=False)
+        run_groups(2, script, init_sync=False)
 
 
 @pytest.mark.parametrize("times", [1, 3, 1000])

@@ -9,6 +9,7 @@ import torch
 from torch.distributed.checkpoint import FileSystemReader
 
 import everstep as es
+from tests.kit.loop import make_step, wrap
 
 
 def make_net() -> torch.nn.Module:
@@ -35,18 +36,15 @@ class Training:
         """Train up to step `steps`."""
         net = net or make_net()
         with es.Manager() as manager:
-            model = es.DistributedDataParallel(manager, net)
             adam = torch.optim.AdamW(net.parameters())
             # its state has integers for keys
             scheduler = torch.optim.lr_scheduler.MultiStepLR(adam, [3, 6])
-            optimizer = es.Optimizer(manager, adam, schedulers=[scheduler])
+            model, optimizer = wrap(manager, net, adam, schedulers=[scheduler])
             es.RngState(manager)
             es.Checkpointer(manager, self.folder, **self.options)
             self.began_at = manager.current_step()
             for _ in manager.steps(steps):
-                optimizer.zero_grad()
-                model(torch.randn(6, 4)).square().mean().backward()
-                result = optimizer.step()
+                result = make_step(model, optimizer, torch.randn(6, 4))
                 self.seen.append((result.step, next(net.parameters()).detach().clone()))
                 after_step(result.step)
         return net
