@@ -53,6 +53,7 @@ from everstep.core.restarts.restart_events import (
 )
 from everstep.core.restarts.restart_policy import BudgetPolicy, RestartConfig, RestartMachine
 from everstep.errors import ConfigError, RendezvousEnded
+from everstep.exit_codes import ExitCode
 from everstep.launcher import automatic_groups
 from everstep.launcher.cordon import cordon_if_excluded
 from everstep.launcher.embedded import (
@@ -333,14 +334,16 @@ class Agent:
             self._look_for_manager()
         if last_line := agent_notes.last_line(self.scratch):
             sys.stderr.write(f"everstep: {last_line}\n")
+        if unsaved := agent_notes.unsaved(self.scratch):
+            sys.stderr.write(f"everstep: {unsaved}\n")
         if len(self._signals) > 1:
             # A shell gives this code to a program that a signal has ended.
             return 128 + self._signals[-1]
         # One group may have failed for good while another has completed the training. A user who
         # allows restarts expects failures, so that is a success.
         if self._finished and code == CODE_DO_NOT_RESTART:
-            return CODE_OK
-        return code
+            code = CODE_OK
+        return ExitCode.USER_CODE if unsaved and code == CODE_OK else code
 
     def _start(self) -> None:
         settings = self.settings

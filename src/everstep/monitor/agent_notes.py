@@ -12,6 +12,7 @@ from everstep.settings.worker_environment import agent_folder, show_once_steps_f
 
 _WANTS_GROUPS = "wants-groups"
 _LAST_LINE = "last-line"
+_UNSAVED = "unsaved"
 _SHOWN = "shown-"
 
 
@@ -26,6 +27,11 @@ def ask_for_groups() -> bool:
 def leave_last_line(text: str) -> bool:
     """Have the agent print this when all workers have ended. Return whether it was asked."""
     return _write(_LAST_LINE, text)
+
+
+def note_unsaved(text: str) -> None:
+    """Say why the job's last checkpoint is missing, or with "" that it has been written."""
+    _write(_UNSAVED, text)
 
 
 def was_shown_before(error: BaseException) -> bool:
@@ -77,7 +83,16 @@ def wants_groups(folder: os.PathLike[str]) -> bool:
 
 def last_line(folder: os.PathLike[str]) -> str:
     """Return what a worker wants people to read at the end of the job, or ""."""
+    return _read(folder, _LAST_LINE)
+
+
+def unsaved(folder: os.PathLike[str]) -> str:
+    """Return why the job's last checkpoint is missing, or "" if no worker has said that it is."""
+    return _read(folder, _UNSAVED)
+
+
+def _read(folder: os.PathLike[str], name: str) -> str:
     with contextlib.suppress(FileNotFoundError):
-        with open(os.path.join(folder, _LAST_LINE), encoding="utf-8") as file:
+        with open(os.path.join(folder, name), encoding="utf-8") as file:
             return file.read()
     return ""

@@ -18,6 +18,7 @@ from everstep.core.types import Lineage
 from everstep.engine.live_state import Checkpoints
 from everstep.engine.recovering import WAIT_SLICE_S
 from everstep.errors import ConfigError
+from everstep.monitor import agent_notes
 from everstep.monitor.beats import here
 from everstep.settings.config import check_count
 from everstep.train.checkpoints import files, resuming
@@ -308,6 +309,18 @@ class Checkpointer(Checkpoints):
                 self._begin_save(state(), is_last=True)
             while self._save is not None and not self._save.wait(WAIT_SLICE_S):
                 here.heartbeat()
+        if state is not None and self._step is not None and self._rank == 0:
+            self._tell_agent()
+
+    def _tell_agent(self) -> None:
+        """Have `everstep run` fail if the last step has no checkpoint.
+
+        Nothing is raised here, since the script may still save its model after the `with` block.
+        """
+        if self._save is not None:
+            why = self._save.failure
+            text = f"the job's last checkpoint, of step {self._step}, was not written: {why}"
+            agent_notes.note_unsaved(text if why else "")
 
     @property
     def _has_news(self) -> bool:

@@ -41,7 +41,7 @@ def test_a_job_that_is_killed_at_each_file_boundary_goes_on_from_the_last_whole_
 def test_a_last_save_that_hangs_is_no_hang_of_the_rank(spawn, tmp_path):
     starts = Starts(spawn, f"faulty://{tmp_path}/run")
     limits = ["--ft-rank-out-of-section-timeout", "20", "--ft-rank-heartbeat-timeout", "20"]
-    assert starts.run(7, "hang", 7, ranks=2, options=limits) == 0, starts.log
+    assert starts.run(7, "hang", 7, ranks=2, options=limits) == 1, starts.log
     assert "the checkpoint of step 7 was not written (it was given up" in starts.log
     assert starts.last_saved == 5
 

@@ -31,6 +31,8 @@ class BackgroundSave:
         on_complete: Callable[[float], None],
     ) -> None:
         self.was_given_up = False
+        # If the checkpoint was not written, this says why.
+        self.failure = ""
         self._step = step
         self._rank = writer.rank
         self._copy = copy
@@ -123,7 +125,9 @@ class BackgroundSave:
     def _say_failed(self, why: str) -> None:
         if self._is_complete:
             log.warning("old checkpoints cannot be deleted now (%s)", why)
-        elif self._is_last:
+            return
+        self.failure = why
+        if self._is_last:
             log.error("%s was not written (%s), and the job ends without it", self._what, why)
         else:
             log.error("%s was not written (%s); training goes on", self._what, why)

@@ -1,0 +1,44 @@
+"""A job whose last checkpoint is missing does not look like a success."""
+
+import pytest
+
+from tests.launcher.agents import QUIET
+
+START_S = 200.0
+SCRIPT = """
+import sys
+import torch
+import everstep as es
+
+with es.Manager() as manager:
+    manager.register("model", torch.nn.Linear(4, 1))
+    es.Checkpointer(manager, sys.argv[1], every_steps=int(sys.argv[2]), retry_s=0)
+    for step in manager.steps(4):
+        manager.should_commit()
+print("after the block")
+"""
+
+
+@pytest.mark.parametrize(
+    ("groups", "every_steps", "blocked", "code"),
+    [
+        (1, 100, 4, 1),
+        pytest.param(2, 4, 4, 1, marks=pytest.mark.soak),
+        pytest.param(1, 3, 3, 0, marks=pytest.mark.soak),
+    ],
+)
+def test_the_script_runs_to_its_end_and_the_exit_code_tells_of_the_last_checkpoint(
+    spawn, tmp_path, groups, every_steps, blocked, code
+):
+    script = tmp_path / "train.py"
+    script.write_text(SCRIPT)
+    folder = tmp_path / "checkpoints"
+    folder.mkdir()
+    (folder / f"step-{blocked}").write_text("a file where a folder is to be")
+    launcher = f"-m everstep.cli run --standalone --no-standby --replica-groups {groups}".split()
+    job = spawn([*launcher, str(script), str(folder), str(every_steps)], env=QUIET)
+    assert job.wait(START_S) == code
+    assert job.stdout_path.read_text().count("after the block") == groups
+    last_line = job.stderr_path.read_text().splitlines()[-1]
+    is_told = last_line.startswith("everstep: the job's last checkpoint, of step 4, was not")
+    assert is_told == bool(code)
