@@ -102,6 +102,8 @@ class WorkerBook:
         # so, or "" if none has asked yet.
         self._missing: dict[str, str] = {}
         self._missing_until = 0.0
+        # The agents of these members have not connected since a failover (successor.py).
+        self.without_agent: set[MemberId] = set()
 
     def runs(self, link: int, workers: tuple[str, ...]) -> None:
         """Note that the agent on this link runs exactly these workers."""
@@ -410,8 +412,8 @@ class Agents:
         if workers:
             self._went_on[group] = self._state.went_on, link
         # A member that never said Hello to this lighthouse may have ended and restarted unheard.
-        was_here = self._roster.of(member) is not None
-        if workers and was_here and link is None and not self._book.why_ended(workers):
+        is_known = self._roster.of(member) is not None or member in self._book.without_agent
+        if workers and is_known and link is None and not self._book.why_ended(workers):
             self._say_gone(group)
 
     def _say_gone(self, group: str) -> None:

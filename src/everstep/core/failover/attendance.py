@@ -1,0 +1,66 @@
+"""What a leader knows of the other agents: who answers, who is willing to vote, and who is gone."""
+
+from collections.abc import Iterable
+
+import msgspec
+
+from everstep.core.failover.letters import Peer
+
+# An agent that was heard within this time counts as answering. Each one asks twice a second.
+ANSWERING_S = 1.2
+# A voter keeps its place through a silence of this length.
+GONE_S = 5.0
+# The leader keeps track of at most so many agents.
+AGENTS_MAX = 20_000
+
+
+class _Heard(msgspec.Struct):
+    at: float
+    volunteers: bool
+
+
+class Attendance:
+    """The agents that one leader has heard, in the order of their arrival."""
+
+    def __init__(self, voters: Iterable[Peer], now: float) -> None:
+        """The other voters count as willing. Until they are heard, they do not answer."""
+        self._heard = {voter: _Heard(now - ANSWERING_S, volunteers=True) for voter in voters}
+
+    def heard(self, peer: Peer, now: float, volunteers: bool | None = None) -> None:
+        """Note a letter of this peer. `volunteers` is None if the letter does not say."""
+        known = self._heard.get(peer)
+        if known is not None:
+            known.at = now
+            known.volunteers = known.volunteers if volunteers is None else volunteers
+        elif len(self._heard) < AGENTS_MAX:
+            self._heard[peer] = _Heard(now, bool(volunteers))
+
+    def forget(self, peer_id: str) -> None:
+        self._heard = {peer: heard for peer, heard in self._heard.items() if peer.id != peer_id}
+
+    def remove_gone(self, now: float) -> list[Peer]:
+        """Forget the agents that have been silent for too long, and return them."""
+        gone = [peer for peer, heard in self._heard.items() if now >= heard.at + GONE_S]
+        for peer in gone:
+            del self._heard[peer]
+        return gone
+
+    def answering(self, now: float) -> set[Peer]:
+        return {peer for peer, heard in self._heard.items() if now < heard.at + ANSWERING_S}
+
+    def volunteers(self, voters: Iterable[Peer], now: float, *, is_hurried: bool) -> list[Peer]:
+        """Return who could vote: first the present voters, and then the others that answer.
+
+        A silent voter is left out at once if `is_hurried`, or if another voter wants to leave.
+        """
+        answering = self.answering(now)
+        known = [voter for voter in voters if voter in self._heard]
+        staying = [voter for voter in known if self._heard[voter].volunteers]
+        if is_hurried or staying != known:
+            staying = [voter for voter in staying if voter in answering]
+        others = [
+            peer
+            for peer, heard in self._heard.items()
+            if heard.volunteers and peer in answering and peer not in staying
+        ]
+        return staying + others

@@ -1,0 +1,408 @@
+"""One agent's part in the council of its job (rules V1 to V10 of docs/protocol.md).
+
+A council is the agents that have agreed on one lighthouse. Up to five of them are voters, and run
+Raft (raft.py). The others only ask who leads. This file adds what Raft leaves to its user:
+
+    finding       A new agent asks every address that it knows, and joins the council that answers.
+    founding      If none does, the agent at the endpoint founds one (search.py).
+    inviting      A leader keeps asking at the endpoint, and wherever a node was lost.
+    giving way    Of two councils that meet, one whose job holds no state yet is given up.
+    the voters    A leader replaces voters that are gone or leaving (voters.py).
+    forcing       One agent takes the lead of a council that has lost its majority for good.
+"""
+
+import dataclasses
+import hashlib
+
+import msgspec
+
+from everstep.core.failover.attendance import Attendance
+from everstep.core.failover.letters import (
+    Entry,
+    JobPhase,
+    Letter,
+    NotHere,
+    Peer,
+    Position,
+    Post,
+    RaftMessage,
+    View,
+)
+from everstep.core.failover.raft import Out, Raft
+from everstep.core.failover.search import Search
+from everstep.core.failover.voters import next_voters, wanted_voters
+from everstep.core.messages import JournalRecord
+from everstep.core.types import Newest, host_and_port
+
+# An agent asks its leader this often, and all that it knows twice as often while that is silent.
+ASK_S = 0.5
+INVITE_S = 1.0
+# An agent forces the lead by itself only after this long without a leader. A council that has moved
+# on to other voters has invited it by then.
+FORCE_S = 3.0
+ABSENT_MAX = 16
+HINTS_MAX = 16
+# A forced lead skips to the next multiple of this term, which no election reaches.
+ERA = 1 << 32
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class CouncilConfig:
+    """Who this agent is, and where it looks for the others. Addresses are host:port."""
+
+    me: Peer
+    # The addresses that every node's command names.
+    endpoints: tuple[str, ...]
+    # The scheduler says that the job has nodes at these addresses.
+    listed: tuple[str, ...] = ()
+    # This node has seen the job's voters at these addresses.
+    remembered: tuple[str, ...] = ()
+    # This agent is at an endpoint, and founds a council after so long. With None it never does.
+    founds_after_s: float | None = None
+    volunteers: bool = True
+    # This node has finished the job with this council, whose last agents may still be ending.
+    finished_with: str = ""
+
+
+class NoAnswer(msgspec.Struct, frozen=True):
+    """No agent of this job could be reached at the address."""
+
+    address: str
+    # The host has answered, so no agent of this job is there. Otherwise it may be cut off.
+    is_certain: bool
+
+
+class Leave(msgspec.Struct, frozen=True):
+    """This agent is about to end. It should wait until `is_released`."""
+
+
+class ForceLead(msgspec.Struct, frozen=True):
+    """The operator says that the other voters are gone for good. Ignored while somebody leads."""
+
+
+Event = Letter | NoAnswer | Leave | ForceLead
+
+
+class Council:
+    """The state machine of one agent. After each call, look whether `raft.leader` has changed."""
+
+    def __init__(self, config: CouncilConfig, now: float, raft_type: type[Raft] = Raft) -> None:
+        self._config = config
+        self._raft_type = raft_type
+        self._volunteers = config.volunteers
+        self._started_at = now
+        self._ask_at = now
+        self._invite_at = now
+        # Other agents have written from these addresses, or have named them as a leader's.
+        self._hints: dict[str, None] = Newest(HINTS_MAX)
+        known = dict.fromkeys((*config.endpoints, *config.remembered, *config.listed))
+        self._contacts = [address for address in known if address != config.me.address]
+        remembered = [address for address in config.remembered if address in self._contacts]
+        self.search = Search(self._contacts, remembered)
+        self._enter("", config.me, now)
+
+    def _enter(self, council: str, me: Peer, now: float) -> None:
+        """Know nothing but the council's id. With "" this agent is in none."""
+        self.id = council
+        self.raft = self._raft_type(me, now)
+        # These two are of the newest entry that this agent has heard of, which is at `_position`.
+        self.voters: tuple[Peer, ...] = ()
+        self.phase = JobPhase.NEW
+        self._position: Position = (0, 0)
+        # The term in which this agent has last begun to lead, and whom it has heard since.
+        self._led_in = 0
+        self._attendance = Attendance((), now)
+        # When a leader was last known.
+        self.led_at = now
+        # For each voter that was heard of since then, this says whether it is proved to be dead.
+        self._is_dead: dict[str, bool] = {}
+
+    @property
+    def me(self) -> Peer:
+        return self.raft.me
+
+    @property
+    def missing_voters(self) -> list[Peer]:
+        """The voters that are dead, or have not been heard since the leader was lost."""
+        return [v for v in self.voters if v != self.me and self._is_dead.get(v.id, True)]
+
+    def is_released(self, now: float) -> bool:
+        """Say whether this agent can end without costing the others their majority."""
+        if self.raft.leads:
+            return self.voters == (self.me,) and not self._successors(now)
+        is_in_vain = self.raft.leader is None and now >= self.led_at + 2 * ASK_S
+        return is_in_vain or self.me not in self.voters
+
+    def receive(self, event: Event, now: float) -> list[Post]:
+        out: list[Post] = []
+        match event:
+            case Letter():
+                out += self._read(event, now)
+            case NoAnswer(address, is_certain=True):
+                self.search.note_empty(address)
+            case NoAnswer(address):
+                self.search.note_silent(address)
+            case Leave():
+                self._volunteers = False
+                self._ask_at = now
+            case ForceLead() if self.raft.leader is None:
+                self._force_lead(now, is_operators_wish=True)
+        self._found_if_due(now)
+        self._note_entry(now)
+        return out
+
+    def write(self, record: JournalRecord, now: float) -> list[Post]:
+        """Add the record, as `Raft.write` does. Only a leader may."""
+        out = self._posts(self.raft.write(record, now))
+        self._note_entry(now)
+        return out
+
+    def tick(self, now: float) -> list[Post]:
+        out = self._posts(self.raft.tick(now))
+        self._note_entry(now)
+        if now < self._ask_at:
+            return out
+        self._found_if_due(now)
+        if self._is_majority_dead(now):
+            self._force_lead(now, is_operators_wish=False)
+        self._note_entry(now)
+        out += self._look_after_council(now) if self.raft.leads else self._ask_around(now)
+        self._note_entry(now)
+        return out
+
+    def next_deadline(self) -> float:
+        return min(self.raft.next_deadline(), self._ask_at)
+
+    def _note_entry(self, now: float) -> None:
+        """Draw the consequences of what Raft has just done."""
+        raft = self.raft
+        if raft.entry.position > self._position:
+            self._position = raft.entry.position
+            self.voters = raft.entry.voters
+            self.phase = _phase_of(raft.entry)
+        if raft.leader is not None:
+            self.led_at = now
+            self._is_dead.clear()
+        if raft.leads and self._led_in != raft.term:
+            self._led_in = raft.term
+            self._attendance = Attendance([v for v in self.voters if v != self.me], now)
+
+    # ---- letters
+
+    def _read(self, letter: Letter, now: float) -> list[Post]:
+        sender = letter.sender
+        body = letter.body
+        if isinstance(body, NotHere):
+            self._attendance.forget(body.id)
+            if any(voter.id == body.id for voter in self.voters):
+                self._is_dead[body.id] = True
+            return []
+        out = []
+        is_for_another = letter.to not in ("", self.me.id)
+        if is_for_another:
+            out.append(self._post(sender.address, "", NotHere(letter.to)))
+        if isinstance(body, View):
+            return out + self._read_view(letter, body, now)
+        if is_for_another or letter.council != self.id:
+            self._hints[sender.address] = None
+            return out
+        self._attendance.heard(sender, now)
+        was_settled = self.raft.may_change_voters
+        out += self._posts(self.raft.receive(sender, body, now))
+        if self.raft.may_change_voters and not was_settled:
+            # The next change need not wait for the next round of questions.
+            self._ask_at = now
+        return out
+
+    def _read_view(self, letter: Letter, view: View, now: float) -> list[Post]:
+        sender = letter.sender
+        if sender.id == self.me.id:
+            # This agent has asked at another of its own addresses.
+            self.search.note_silent(view.asked_at)
+            return []
+        if letter.council != self.id and self._gives_way_to(letter.council, view):
+            # What this agent has promised in its old council must not count if it ever returns.
+            me = Peer(f"{self.me.id}+", self.me.address) if self.id else self.me
+            self._enter(letter.council, me, now)
+            self._ask_at = now
+        out: list[Post] = []
+        if self.id and letter.council == self.id:
+            self._learn(sender, view, now)
+            self._attendance.heard(sender, now, view.volunteers)
+            if view.is_answer:
+                out += self._change_voters(now, just_heard=sender)
+        elif not self.id:
+            self.search.note_empty(view.asked_at if view.is_answer else sender.address)
+        if not view.is_answer:
+            out.append(self._post(sender.address, "", self._view(view.asked_at, is_answer=True)))
+        return out
+
+    def _learn(self, sender: Peer, view: View, now: float) -> None:
+        """Learn what another agent of this council knows better."""
+        self.raft.see_term(view.term, now)
+        if view.position > self._position and not self.raft.leads:
+            self._position = view.position
+            self.voters = view.voters
+            self.phase = view.phase
+        if view.leader == sender:
+            self.raft.hear_leader(sender, view.term, now)
+        elif view.leader is not None:
+            self._hints[view.leader.address] = None
+        if sender in self.voters:
+            self._is_dead.setdefault(sender.id, False)
+
+    def _gives_way_to(self, council: str, view: View) -> bool:
+        """Say whether to leave this agent's council, if it has one, for that of the view."""
+        trains = view.phase is JobPhase.TRAINS
+        has_leader = view.leader is not None
+        if council in ("", self._config.finished_with) or not (trains or has_leader):
+            return False
+        if not self.id:
+            return True
+        if self.phase is not JobPhase.NEW or view.phase is JobPhase.ENDED:
+            return False
+        # Both sides compare alike, so that one of them stays. The older council mostly wins.
+        ours = (False, self.raft.leader is not None, self.raft.term, len(self.voters), self.id)
+        return (trains, has_leader, view.term, len(view.voters), council) > ours
+
+    def _view(self, asked_at: str, *, is_answer: bool = False) -> View:
+        return View(
+            asked_at=asked_at,
+            is_answer=is_answer,
+            term=self.raft.term,
+            leader=self.raft.leader,
+            voters=self.voters,
+            position=self._position,
+            phase=self.phase,
+            volunteers=self._volunteers,
+        )
+
+    def _question(self, address: str, to: str = "") -> Post:
+        return self._post(address, to, self._view(address))
+
+    def _post(self, address: str, to: str, body: RaftMessage | View | NotHere) -> Post:
+        return Post(address, Letter(self.me, self.id, to, body))
+
+    def _posts(self, out: Out) -> list[Post]:
+        return [self._post(peer.address, peer.id, message) for peer, message in out]
+
+    # ---- without the lead
+
+    def _ask_around(self, now: float) -> list[Post]:
+        """Ask the leader. If it has missed an answer, ask everybody who may know the next one."""
+        leader = self.raft.leader
+        if leader is not None and now < self.raft.leader_heard_at + 1.5 * ASK_S:
+            self._ask_at = now + ASK_S
+            self._hints.clear()
+            return [self._question(leader.address, leader.id)]
+        self._ask_at = now + ASK_S / 2
+        # A voter is asked by its id, so that another agent at its address can prove it dead.
+        whom = dict.fromkeys((*self._contacts, *self._hints), "")
+        whom.pop(self.me.address, None)
+        whom |= {voter.address: voter.id for voter in self.voters if voter != self.me}
+        return [self._question(address, to) for address, to in whom.items()]
+
+    def _found_if_due(self, now: float) -> None:
+        after_s = self._config.founds_after_s
+        if self.id or after_s is None or now < self._started_at + after_s:
+            return
+        if self.search.allows_founding:
+            self.id = self.me.id
+            self.raft.lead_alone(1, Entry(), now)
+
+    def _is_majority_dead(self, now: float) -> bool:
+        """Say whether this agent is to force the lead, since no election can ever succeed.
+
+        That needs an answer from every voter's address, and proof that too few of them live.
+        """
+        after_s = self._config.founds_after_s
+        if after_s is None or not self._volunteers or not self.voters:
+            return False
+        if now < self.led_at + FORCE_S + after_s:
+            return False
+        others = [voter.id for voter in self.voters if voter != self.me]
+        if not all(voter in self._is_dead for voter in others):
+            return False
+        return 2 * sum(self._is_dead[voter] for voter in others) >= len(self.voters)
+
+    def _force_lead(self, now: float, *, is_operators_wish: bool) -> None:
+        """Become the only voter, in a term that every agent of the old council will follow.
+
+        The dead voters may have committed a newer record than this agent's. Unless the operator
+        has spoken, the lighthouse therefore begins without one, and waits to hear every group.
+        """
+        entry = self.raft.entry
+        has_record = is_operators_wish and self.me in self.voters
+        if not has_record:
+            entry = Entry(is_record_lost=self.phase is JobPhase.TRAINS)
+        lost = tuple(voter.address for voter in self.voters if voter != self.me)
+        entry = msgspec.structs.replace(entry, absent=self._with_absent(entry.absent, lost))
+        # Two agents that force the lead at once must not get the same term.
+        digest = hashlib.blake2b(self.me.id.encode(), digest_size=3).digest()
+        term = (self.raft.term // ERA + 1) * ERA + int.from_bytes(digest, "big")
+        self.id = self.id or self.me.id
+        self.raft.lead_alone(term, entry, now)
+
+    # ---- with the lead
+
+    def _look_after_council(self, now: float) -> list[Post]:
+        self._ask_at = now + ASK_S / 2
+        out = self._note_absent(now) + self._change_voters(now, just_heard=None)
+        if not self._volunteers:
+            ready = [voter for voter in self._successors(now) if voter in self.voters]
+            out += self._posts(self.raft.hand_over(ready[0])) if ready else []
+        elif now >= self._invite_at and self.phase is not JobPhase.ENDED:
+            self._invite_at = now + INVITE_S
+            invited = dict.fromkeys((*self._config.endpoints, *self.raft.entry.absent))
+            out += [self._question(address) for address in invited if address != self.me.address]
+        return out
+
+    def _note_absent(self, now: float) -> list[Post]:
+        """Write down where nodes were lost, so that later leaders invite them too."""
+        before = self.raft.entry.absent
+        lost = tuple(peer.address for peer in self._attendance.remove_gone(now))
+        present = {peer.address for peer in (self.me, *self._attendance.answering(now))}
+        absent = tuple(each for each in self._with_absent(before, lost) if each not in present)
+        return self._posts(self.raft.write_absent(absent, now)) if absent != before else []
+
+    def _with_absent(self, absent: tuple[str, ...], lost: tuple[str, ...]) -> tuple[str, ...]:
+        """Add the addresses at which an agent would listen again. Other ports pass to anybody."""
+        ports = {host_and_port(endpoint)[1] for endpoint in self._config.endpoints}
+        kept = [address for address in lost if host_and_port(address)[1] in ports]
+        return tuple(dict.fromkeys((*absent, *kept)))[-ABSENT_MAX:]
+
+    def _successors(self, now: float) -> list[Peer]:
+        return self._attendance.volunteers(self.voters, now, is_hurried=True)
+
+    def _change_voters(self, now: float, just_heard: Peer | None) -> list[Post]:
+        """Make the next change of the voters, if one is due.
+
+        A new voter that has just died could cost the majority. So it is asked first, and added
+        when its answer comes.
+        """
+        if not self.raft.may_change_voters:
+            return []
+        current = self.raft.entry.voters
+        if self._volunteers:
+            volunteers = self._attendance.volunteers(current, now, is_hurried=False)
+            wanted = wanted_voters(self.me, volunteers)
+        else:
+            # This agent leaves, and needs one voter to hand over to.
+            successors = self._successors(now)
+            staying = [peer for peer in successors if peer in current]
+            wanted = [self.me, *(staying or successors[:1])]
+        voters = next_voters(current, wanted, {self.me, *self._attendance.answering(now)})
+        if voters is None:
+            return []
+        if len(voters) < len(current) or voters[-1] == just_heard:
+            return self._posts(self.raft.change_voters(voters, now))
+        return [] if just_heard else [self._question(voters[-1].address, voters[-1].id)]
+
+
+def _phase_of(entry: Entry) -> JobPhase:
+    record = entry.record
+    if record is None:
+        return JobPhase.TRAINS if entry.is_record_lost else JobPhase.NEW
+    if record.ended:
+        return JobPhase.ENDED
+    return JobPhase.TRAINS if record.history or record.forgotten is not None else JobPhase.NEW

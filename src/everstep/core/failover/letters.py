@@ -1,0 +1,135 @@
+"""Everything that the agents of a job say to each other about its lighthouse.
+
+A letter may be lost, delayed or delivered twice. Releases stay compatible by the rules of
+core/messages.py.
+"""
+
+import enum
+
+import msgspec
+
+from everstep.core.messages import JournalRecord
+
+# An entry's term and index. Of two entries, the one with the higher position is the newer.
+Position = tuple[int, int]
+
+
+class Peer(msgspec.Struct, frozen=True, array_like=True):
+    """One process of an agent. No other process ever has its id, even at the same address."""
+
+    id: str
+    address: str  # host:port
+
+
+class Entry(msgspec.Struct, frozen=True, kw_only=True):
+    """An entry of Raft's log. It holds the whole state, so only the newest one is kept."""
+
+    term: int = 0
+    index: int = 0
+    voters: tuple[Peer, ...] = ()
+    record: JournalRecord | None = None
+    # The job may have had a record, which the voters that held it have taken with them.
+    is_record_lost: bool = False
+    # Nodes have been lost at these addresses. The oldest comes first.
+    absent: tuple[str, ...] = ()
+
+    @property
+    def position(self) -> Position:
+        return self.term, self.index
+
+
+class JobPhase(enum.Enum):
+    """What a council's record says of its job."""
+
+    # No group holds state yet.
+    NEW = "new"
+    TRAINS = "trains"
+    ENDED = "ended"
+
+
+# ---- Raft
+
+
+class AskVote(msgspec.Struct, frozen=True, kw_only=True, tag="ask_vote"):
+    """The sender wants to lead in this term."""
+
+    term: int
+    newest: Position
+    # The sender only asks whether it would get the vote, and nobody changes anything for that.
+    is_trial: bool = False
+    # The leader has asked the sender to succeed it.
+    is_handover: bool = False
+
+
+class Vote(msgspec.Struct, frozen=True, kw_only=True, tag="vote"):
+    """The answer to AskVote. `term` is the voter's own."""
+
+    term: int
+    asked: AskVote
+    is_granted: bool
+
+
+class Append(msgspec.Struct, frozen=True, tag="append"):
+    """The sender leads. It adds its newest entry unless the receiver is known to have that."""
+
+    term: int
+    entry: Entry | None = None
+
+
+class Appended(msgspec.Struct, frozen=True, tag="appended"):
+    """The answer to Append. The sender holds the entry of this index and term, or none with 0."""
+
+    term: int
+    index: int
+
+
+class TakeLead(msgspec.Struct, frozen=True, tag="take_lead"):
+    """The leader is about to leave, and the receiver is to begin an election at once."""
+
+    term: int
+
+
+RaftMessage = AskVote | Vote | Append | Appended | TakeLead
+
+
+# ---- finding each other
+
+
+class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
+    """What the sender knows of its council. The receiver of a question answers with its own."""
+
+    # The question was sent to this address. An answer repeats it.
+    asked_at: str
+    is_answer: bool = False
+    term: int = 0
+    leader: Peer | None = None
+    # These are the voters of the entry at `position`.
+    voters: tuple[Peer, ...] = ()
+    position: Position = (0, 0)
+    phase: JobPhase = JobPhase.NEW
+    # The sender is willing to be a voter. One that is about to end is not.
+    volunteers: bool = False
+
+
+class NotHere(msgspec.Struct, frozen=True, tag="not_here"):
+    """The sender has got a letter for this id. It has that peer's address, so the peer is dead."""
+
+    id: str
+
+
+class Letter(msgspec.Struct, frozen=True):
+    """One message between two agents."""
+
+    sender: Peer
+    # The id of the sender's council, or "" while the sender has found none.
+    council: str
+    # The id of the receiver, or "" for whoever listens at the address.
+    to: str
+    body: AskVote | Vote | Append | Appended | TakeLead | View | NotHere
+
+
+class Post(msgspec.Struct, frozen=True):
+    """Send the letter to this address, if that can be done without waiting."""
+
+    address: str
+    letter: Letter

@@ -1,0 +1,345 @@
+"""Raft, as one agent runs it (rules V1 to V6 of docs/protocol.md).
+
+It follows Ongaro and Ousterhout's paper. From Ongaro's dissertation it takes the trial election
+("pre-vote"), the change of one voter at a time, the handover, and the leader that resigns without a
+majority. Two things are simpler here:
+
+- Each entry holds the whole state, so the log is its newest entry. It is as if a snapshot were made
+  and installed for every entry.
+- Nothing is written to a disk. A process that starts again has a new id, so nobody counts on a vote
+  or an entry that it has forgotten.
+
+Clocks only say when to try something. No guarantee depends on them.
+"""
+
+import enum
+
+import msgspec
+
+from everstep.core.failover.letters import (
+    Append,
+    Appended,
+    AskVote,
+    Entry,
+    Peer,
+    RaftMessage,
+    TakeLead,
+    Vote,
+)
+from everstep.core.messages import JournalRecord
+
+# A leader sends to its voters this often, and a candidate asks them again this often.
+BEAT_S = 0.2
+# A voter that has heard its leader within this time helps nobody to replace it.
+LOYAL_S = 0.9
+# A leader that has been silent for this long counts as lost.
+SILENCE_S = 1.2
+# Each voter waits this much longer than the one before it in the list, so that votes do not split.
+STAGGER_S = 0.15
+# A candidate that has not won within this time begins again.
+CAMPAIGN_S = 0.7
+# A leader resigns when it has not heard a majority for this long.
+ALONE_S = 4.0
+# If a tick is this late, the process itself stood still, and the silence of others means nothing.
+LATE_S = 0.3
+
+Out = list[tuple[Peer, RaftMessage]]
+
+
+class Role(enum.Enum):
+    """What this agent is in its term."""
+
+    FOLLOWER = enum.auto()
+    # It asks whether it would be elected.
+    TRYING = enum.auto()
+    CANDIDATE = enum.auto()
+    LEADER = enum.auto()
+
+
+class Progress(msgspec.Struct):
+    """What a leader knows of one voter."""
+
+    heard_at: float
+    # The voter holds the entry of this index, which is of the leader's term.
+    index: int = 0
+
+
+class Raft:
+    """One agent's term, vote and newest entry. Each method returns the messages to send."""
+
+    def __init__(self, me: Peer, now: float) -> None:
+        self.me = me
+        self.term = 0
+        self.entry = Entry()
+        self.role = Role.FOLLOWER
+        # The leader of this term, unless it is unknown or has fallen silent.
+        self.leader: Peer | None = None
+        self.leader_heard_at = now
+        self._voted_for = ""
+        # The next election begins at this time, unless a leader is heard before.
+        self._election_at = now + SILENCE_S
+        self._has_waited_longer = False
+        # A leader or a candidate sends again at this time.
+        self._beat_at = now
+
+        # A candidate's question, and the ids of those who have said yes.
+        self._question: AskVote | None = None
+        self._granted: set[str] = set()
+
+        # While this agent leads, a majority holds its entries up to this index.
+        self.committed = 0
+        self._progress: dict[str, Progress] = {}
+        # The voters may change once the entry of this index is committed.
+        self._settled_at_index = 0
+
+    @property
+    def leads(self) -> bool:
+        return self.role is Role.LEADER
+
+    def receive(self, sender: Peer, message: RaftMessage, now: float) -> Out:
+        match message:
+            case AskVote():
+                return [(sender, self._answer(sender, message, now))]
+            case Vote():
+                return self._count(sender, message, now)
+            case Append():
+                return [(sender, self._append(sender, message, now))]
+            case Appended():
+                self._note_progress(sender, message, now)
+                return []
+            case TakeLead(term):
+                is_wanted = term == self.term and self.me in self.entry.voters
+                return self._stand(now, is_handover=True) if is_wanted else []
+
+    def tick(self, now: float) -> Out:
+        lateness = now - self.next_deadline()
+        if lateness < 0:
+            return []
+        if self.leads:
+            return self._beat(now, lateness)
+        if now < self._election_at:
+            return self._ask_voters(now)
+        if lateness > LATE_S and not self._has_waited_longer:
+            # The leader's letters may be waiting to be read.
+            self._has_waited_longer = True
+            self._election_at = now + 2 * BEAT_S
+            return []
+        return self._try(now)
+
+    def next_deadline(self) -> float:
+        if self.leads:
+            return self._beat_at
+        if self.role is Role.FOLLOWER:
+            return self._election_at
+        return min(self._beat_at, self._election_at)
+
+    # ---- following
+
+    def see_term(self, term: int, now: float) -> None:
+        """Become a follower in this term, if it is later than our own."""
+        if term > self.term:
+            self.term = term
+            self._voted_for = ""
+            self._step_back(now)
+
+    def hear_leader(self, leader: Peer, term: int, now: float) -> bool:
+        """Follow a peer that leads in this term. Return False if the term is over."""
+        self.see_term(term, now)
+        if term < self.term:
+            return False
+        assert not self.leads, f"{self.me} and {leader} both lead in term {term}"
+        self.role = Role.FOLLOWER
+        self._question = None
+        self.leader = leader
+        self.leader_heard_at = now
+        self._has_waited_longer = False
+        self._election_at = now + SILENCE_S + self._stagger_s()
+        return True
+
+    def _step_back(self, now: float) -> None:
+        if self.role is not Role.FOLLOWER:
+            self._election_at = now + SILENCE_S + self._stagger_s()
+        self.role = Role.FOLLOWER
+        self.leader = None
+        self._question = None
+
+    def _append(self, sender: Peer, append: Append, now: float) -> Appended:
+        is_current = self.hear_leader(sender, append.term, now)
+        entry = append.entry
+        if is_current and entry is not None and entry.position > self.entry.position:
+            self.entry = entry
+        return Appended(self.term, self.entry.index if self.entry.term == self.term else 0)
+
+    def _stagger_s(self) -> float:
+        successors = [voter for voter in self.entry.voters if voter != self.leader]
+        return STAGGER_S * successors.index(self.me) if self.me in successors else 0.0
+
+    # ---- elections
+
+    def _answer(self, candidate: Peer, asked: AskVote, now: float) -> Vote:
+        if self._is_loyal(now) and not asked.is_handover:
+            return Vote(term=self.term, asked=asked, is_granted=False)
+        if asked.is_trial:
+            would_grant = asked.term > self.term and self._is_up_to_date(asked)
+            return Vote(term=self.term, asked=asked, is_granted=would_grant)
+        self.see_term(asked.term, now)
+        is_granted = (
+            asked.term == self.term and self._is_free_for(candidate) and self._is_up_to_date(asked)
+        )
+        if is_granted:
+            self._voted_for = candidate.id
+            self._step_back(now)
+            self._election_at = now + CAMPAIGN_S + self._stagger_s()
+        return Vote(term=self.term, asked=asked, is_granted=is_granted)
+
+    def _is_loyal(self, now: float) -> bool:
+        return self.leads or (self.leader is not None and now < self.leader_heard_at + LOYAL_S)
+
+    def _is_up_to_date(self, asked: AskVote) -> bool:
+        return asked.newest >= self.entry.position
+
+    def _is_free_for(self, candidate: Peer) -> bool:
+        return self._voted_for in ("", candidate.id)
+
+    def _try(self, now: float) -> Out:
+        """Give the leader up, and ask the voters whether they would elect this agent."""
+        self._step_back(now)
+        if self.me not in self.entry.voters:
+            self._election_at = now + SILENCE_S
+            return []
+        self.role = Role.TRYING
+        return self._ask(
+            AskVote(term=self.term + 1, newest=self.entry.position, is_trial=True), now
+        )
+
+    def _stand(self, now: float, *, is_handover: bool = False) -> Out:
+        """Begin the next term as a candidate."""
+        self.see_term(self.term + 1, now)
+        self._voted_for = self.me.id
+        self.role = Role.CANDIDATE
+        question = AskVote(term=self.term, newest=self.entry.position, is_handover=is_handover)
+        return self._ask(question, now)
+
+    def _ask(self, question: AskVote, now: float) -> Out:
+        self._question = question
+        self._granted = set()
+        self._election_at = now + CAMPAIGN_S + self._stagger_s()
+        own_vote = Vote(term=self.term, asked=question, is_granted=True)
+        return self._ask_voters(now) + self._count(self.me, own_vote, now)
+
+    def _ask_voters(self, now: float) -> Out:
+        assert self._question is not None
+        self._beat_at = now + BEAT_S
+        return [(voter, self._question) for voter in self._others if voter.id not in self._granted]
+
+    def _count(self, voter: Peer, vote: Vote, now: float) -> Out:
+        self.see_term(vote.term, now)
+        if vote.asked != self._question or not vote.is_granted:
+            return []
+        self._granted.add(voter.id)
+        if sum(each.id in self._granted for each in self.entry.voters) < self._majority:
+            return []
+        return self._stand(now) if vote.asked.is_trial else self._lead(now)
+
+    @property
+    def _majority(self) -> int:
+        return len(self.entry.voters) // 2 + 1
+
+    @property
+    def _others(self) -> list[Peer]:
+        return [voter for voter in self.entry.voters if voter != self.me]
+
+    # ---- leading
+
+    def lead_alone(self, term: int, entry: Entry, now: float) -> None:
+        """Become the only voter, and lead on from `entry`. This is no part of Raft's guarantees.
+
+        It founds a council, or replaces one that has lost its majority for good.
+        """
+        self.see_term(term, now)
+        self._voted_for = self.me.id
+        self.entry = msgspec.structs.replace(entry, voters=(self.me,))
+        self._lead(now)
+
+    def _lead(self, now: float) -> Out:
+        """Begin to lead. Earlier entries count once one of this term is committed."""
+        self.role = Role.LEADER
+        self.leader = self.me
+        self._question = None
+        self.committed = 0
+        self._progress = {voter.id: Progress(now) for voter in self._others}
+        self._settled_at_index = self.entry.index + 1
+        return self._add(self.entry, now)
+
+    def write(self, record: JournalRecord, now: float) -> Out:
+        """Add an entry with this record. It is durable when `committed` reaches its index."""
+        return self._add(
+            msgspec.structs.replace(self.entry, record=record, is_record_lost=False), now
+        )
+
+    def write_absent(self, absent: tuple[str, ...], now: float) -> Out:
+        return self._add(msgspec.structs.replace(self.entry, absent=absent), now)
+
+    @property
+    def may_change_voters(self) -> bool:
+        """Whether the last change is committed, and so is an entry of this leader's own term."""
+        return self.leads and self.committed >= self._settled_at_index
+
+    def change_voters(self, voters: tuple[Peer, ...], now: float) -> Out:
+        """Add or remove one voter. Every majority before and after then have a voter in common."""
+        assert self.may_change_voters
+        assert self.me in voters
+        assert len(set(voters) ^ set(self.entry.voters)) == 1
+        return self._set_voters(voters, now)
+
+    def _set_voters(self, voters: tuple[Peer, ...], now: float) -> Out:
+        self._progress = {
+            voter.id: self._progress.get(voter.id, Progress(now))
+            for voter in voters
+            if voter != self.me
+        }
+        self._settled_at_index = self.entry.index + 1
+        return self._add(msgspec.structs.replace(self.entry, voters=voters), now)
+
+    def hand_over(self, successor: Peer) -> Out:
+        """Ask a voter to take the lead, if it holds the newest entry."""
+        is_ready = self._progress[successor.id].index == self.entry.index
+        return [(successor, TakeLead(self.term))] if is_ready else []
+
+    def _add(self, entry: Entry, now: float) -> Out:
+        assert self.leads
+        self.entry = msgspec.structs.replace(entry, term=self.term, index=self.entry.index + 1)
+        self._commit()
+        return self._send_entry(now)
+
+    def _send_entry(self, now: float) -> Out:
+        self._beat_at = now + BEAT_S
+        out: Out = []
+        for voter in self._others:
+            has_it = self._progress[voter.id].index == self.entry.index
+            out.append((voter, Append(self.term, None if has_it else self.entry)))
+        return out
+
+    def _note_progress(self, voter: Peer, appended: Appended, now: float) -> None:
+        self.see_term(appended.term, now)
+        progress = self._progress.get(voter.id)
+        if self.leads and appended.term == self.term and progress is not None:
+            progress.heard_at = now
+            progress.index = max(progress.index, appended.index)
+            self._commit()
+
+    def _commit(self) -> None:
+        held = [self.entry.index, *(progress.index for progress in self._progress.values())]
+        held_by_majority = sorted(held, reverse=True)[self._majority - 1]
+        self.committed = max(self.committed, held_by_majority)
+
+    def _beat(self, now: float, lateness: float) -> Out:
+        """Tell the voters that this agent leads, or resign if too few of them answer."""
+        if lateness > LATE_S:
+            for progress in self._progress.values():
+                progress.heard_at = min(now, progress.heard_at + lateness)
+        answering = sum(now < progress.heard_at + ALONE_S for progress in self._progress.values())
+        if 1 + answering < self._majority:
+            self._step_back(now)
+            return []
+        return self._send_entry(now)

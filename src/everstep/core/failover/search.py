@@ -1,0 +1,42 @@
+"""Decides when an agent that has found no council may found one (rule V7 of docs/protocol.md)."""
+
+from collections.abc import Collection, Sequence
+
+
+class Search:
+    """What has come of asking each address. All addresses are those of other agents."""
+
+    def __init__(self, addresses: Sequence[str], remembered: Collection[str]) -> None:
+        """`remembered` are those of the addresses at which this node has seen the job's voters."""
+        self._remembered = remembered
+        # Nothing has come of these yet, not even a timeout.
+        self._open = set(addresses)
+        # No council is at these: an agent there has none, or the host says that nothing listens.
+        self._empty: set[str] = set()
+
+    def note_empty(self, address: str) -> None:
+        self._open.discard(address)
+        self._empty.add(address)
+
+    def note_silent(self, address: str) -> None:
+        self._open.discard(address)
+        self._empty.discard(address)
+
+    @property
+    def silent_voters(self) -> list[str]:
+        """The remembered addresses at which the job may still run."""
+        return [address for address in self._remembered if address not in self._empty]
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every address has been tried."""
+        return not self._open
+
+    @property
+    def allows_founding(self) -> bool:
+        """Whether all have been tried, and this node is not the one that is cut off.
+
+        Silence is no proof, but machines do stay off for good. So it is enough that the silent
+        voters are fewer than the nodes that are known to be without a council, this one included.
+        """
+        return self.is_complete and len(self.silent_voters) < 1 + len(self._empty)

@@ -1,0 +1,43 @@
+"""Decides which agents are to be voters (rule V5 of docs/protocol.md).
+
+The number of voters is odd, since a fourth voter would survive no more failures than three do. Of
+two nodes only the leader votes: it then survives the other one's death, which two voters would not.
+"""
+
+from collections.abc import Collection, Sequence
+
+from everstep.core.failover.letters import Peer
+from everstep.core.types import host_and_port
+
+VOTERS_MAX = 5
+
+
+def wanted_voters(leader: Peer, volunteers: Sequence[Peer]) -> list[Peer]:
+    """Choose the voters. Volunteers that come earlier are preferred."""
+    peers = [leader, *volunteers]
+    first_of_host: dict[str, Peer] = {}
+    for peer in peers:
+        host, _ = host_and_port(peer.address)
+        first_of_host.setdefault(host, peer)
+    # Agents on one machine fail together. If the job has only that machine, each counts as a node.
+    fit = list(first_of_host.values()) if len(first_of_host) > 1 else peers
+    count = min(len(fit), VOTERS_MAX)
+    return fit[: count if count % 2 else count - 1]
+
+
+def next_voters(
+    voters: Sequence[Peer], wanted: Sequence[Peer], answering: Collection[Peer]
+) -> tuple[Peer, ...] | None:
+    """Return the voters after one change towards `wanted`, or None if there is none to make.
+
+    A change counts from the moment that it is written. So none is made after which the voters that
+    answer would be no majority.
+    """
+    unwanted = [voter for voter in voters if voter not in wanted]
+    unwanted.sort(key=lambda voter: voter in answering)
+    removals = [tuple(voter for voter in voters if voter != gone) for gone in unwanted]
+    additions = [(*voters, peer) for peer in wanted if peer not in voters]
+    for changed in (*removals, *additions):
+        if 2 * sum(voter in answering for voter in changed) > len(changed):
+            return changed
+    return None

@@ -1,0 +1,44 @@
+"""The lighthouse of an agent that may have succeeded another (rule V8 of docs/protocol.md).
+
+A lighthouse that starts again waits long for the members of its record, since it cannot know when
+they will try to connect. With failover, every living agent connects at once. And the lighthouse has
+most likely moved because a node died, whose group all others are now waiting for.
+"""
+
+from everstep.core.lighthouse.lighthouse import Event, LighthouseMachine, LinkMessage
+from everstep.core.messages import Effect
+from everstep.core.rendezvous.node_messages import WorkersRunning
+from everstep.core.types import MemberId
+
+
+class Successor(LighthouseMachine):
+    """Gives a member only the heartbeat timeout, unless its agents say that its workers run."""
+
+    def start(self, now: float) -> list[Effect]:
+        out = super().start(now)
+        state = self._state
+        # For each worker that no agent has named yet, this is its member.
+        self._member_of: dict[str, MemberId] = {}
+        for member in state.known_members:
+            workers = state.workers_of(member)
+            if workers and all(workers):
+                self._member_of |= dict.fromkeys(workers, member)
+                self._workers.without_agent.add(member)
+                state.expect_back(member, now + self._config.heartbeat_timeout_s)
+        return out
+
+    def receive(self, event: Event, now: float) -> list[Effect]:
+        if isinstance(event, LinkMessage) and isinstance(event.message, WorkersRunning):
+            for worker in event.message.workers:
+                self._note_running(worker)
+        return super().receive(event, now)
+
+    def _note_running(self, worker: str) -> None:
+        """Give the worker's member the usual time, if all its workers run. One may hold the GIL."""
+        state = self._state
+        member = self._member_of.pop(worker, None)
+        if member is None or any(each in self._member_of for each in state.workers_of(member)):
+            return
+        self._workers.without_agent.discard(member)
+        if member in state.may_return_until and self._detector.is_watched(member):
+            state.expect_back(member, state.began_at + self._config.return_timeout_s)

@@ -1,0 +1,81 @@
+"""Councils that each lack one rule. The checks of councils.py and failovers.py must catch them."""
+
+from everstep.core.failover.council import Council
+from everstep.core.failover.raft import Raft
+from tests.simulator.councils import Cluster
+from tests.simulator.failovers import Life
+
+
+class VotesForAnOlderLog(Raft):
+    def _is_up_to_date(self, asked):
+        return True
+
+
+class VotesTwice(Raft):
+    def _is_free_for(self, candidate):
+        return True
+
+
+class CommitsAlone(Raft):
+    def _commit(self):
+        self.committed = self.entry.index
+
+
+class CountsHalfAsMajority(Raft):
+    @property
+    def _majority(self):
+        return (len(self.entry.voters) + 1) // 2
+
+
+class IgnoresTerms(Raft):
+    """Takes the entries of a leader whose term is over."""
+
+    def _append(self, sender, append, now):
+        self.entry = append.entry or self.entry
+        return super()._append(sender, append, now)
+
+
+class StandsWithoutTrial(Raft):
+    def _try(self, now):
+        return self._stand(now) if self.me in self.entry.voters else super()._try(now)
+
+
+class DropsSilentVotersAtOnce(Council):
+    """The leader makes those that answer the voters, without waiting for any commit."""
+
+    def _change_voters(self, now, just_heard):
+        answering = self._attendance.answering(now)
+        current = self.raft.entry.voters
+        voters = tuple(voter for voter in current if voter == self.me or voter in answering)
+        if self.raft.leads and voters != current:
+            return self._posts(self.raft._set_voters(voters, now))
+        return super()._change_voters(now, just_heard)
+
+
+class NeverGivesWay(Council):
+    def _gives_way_to(self, council, view):
+        return not self.id and super()._gives_way_to(council, view)
+
+
+class KeepsIdsOverRestarts(Cluster):
+    """An agent that has lost its memory counts as the voter that it was."""
+
+    def agent_id(self, name, start):
+        return name
+
+
+class SendsBeforeTheCommit(Life):
+    def _is_durable(self):
+        return True
+
+
+class BeginsWithItsOwnLastRecord(Life):
+    """A successor begins from the record that it has written itself, as from a disk of its own."""
+
+    def __init__(self, world, config, node):
+        super().__init__(world, config, node)
+        self.disk = getattr(node, "own_record", None)
+
+    def _write(self, record):
+        self.node.own_record = record
+        super()._write(record)
