@@ -29,8 +29,7 @@ from everstep.core.messages import (
     Waiting,
 )
 from everstep.core.status.events import JobEvent
-from everstep.lighthouse.etcd import EtcdJournal
-from everstep.lighthouse.journal import Journal
+from everstep.lighthouse.journal import AnyJournal
 from everstep.link.driver import Driver, Machine
 from everstep.link.server import LinkServer
 from everstep.settings.config import LighthouseSettings
@@ -63,6 +62,7 @@ def make_machine(
     record: JournalRecord | None,
     is_doubtful: bool,
     address: str = "",
+    kind: type[LighthouseMachine] = LighthouseMachine,
 ) -> LighthouseMachine:
     """Return a job's state machine, with new random ids and the journal's last record."""
     config = JobConfig(
@@ -84,7 +84,7 @@ def make_machine(
         else JobConfig.gone_return_timeout_s,
         ids_above=min(max(0, int(time.time() - FIRST_DAY)), CLOCK_EPOCH_MAX),
     )
-    return LighthouseMachine(config, record, is_doubtful=is_doubtful)
+    return kind(config, record, is_doubtful=is_doubtful)
 
 
 class Job(Generic[MachineT]):
@@ -102,7 +102,7 @@ class Job(Generic[MachineT]):
         links: LinkServer,
         on_crash: Callable[["Job[MachineT]", Exception], None],
         on_event: Callable[[JobEvent], None],
-        journal: Journal | EtcdJournal | None = None,
+        journal: AnyJournal | None = None,
         executor: concurrent.futures.Executor | None = None,
     ) -> None:
         self.job_id = job_id
@@ -226,7 +226,7 @@ class Job(Generic[MachineT]):
             case _:
                 raise AssertionError(f"a lighthouse's machine returned {effect}")
 
-    async def _write(self, journal: Journal | EtcdJournal) -> None:
+    async def _write(self, journal: AnyJournal) -> None:
         """Try until the newest record is on disk, and then go on with the queued effects."""
         loop = asyncio.get_running_loop()
         while not self._is_closed:
@@ -236,6 +236,8 @@ class Job(Generic[MachineT]):
             try:
                 await loop.run_in_executor(self._executor, journal.write, record)
             except OSError as error:
+                if self._is_closed:
+                    break  # type: ignore[unreachable]
                 self._say_not_written(journal, error)
                 await asyncio.sleep(WRITE_RETRY_S)
                 continue
@@ -249,7 +251,7 @@ class Job(Generic[MachineT]):
             # As in `receive`, the bug ends only this job. Nobody would see this task's error.
             self._crashed(error)
 
-    def _say_not_written(self, journal: Journal | EtcdJournal, error: OSError) -> None:
+    def _say_not_written(self, journal: AnyJournal, error: OSError) -> None:
         """Tell the log and all members that the journal cannot be written, so the job waits."""
         remedy = _REMEDIES.get(error.errno or 0, journal.remedy)
         fields: dict[str, object] = {"journal": str(journal), "error": str(error)}

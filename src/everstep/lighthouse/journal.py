@@ -17,6 +17,7 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Protocol
 from urllib.parse import quote
 
 from everstep.core.messages import JournalRecord
@@ -36,10 +37,30 @@ _FILE_NAME_BYTES_MAX = 200
 log = logging.getLogger("everstep.lighthouse")
 
 
+class AnyJournal(Protocol):
+    """One job's journal, wherever it is kept. `Journal` explains each part."""
+
+    doubt: str
+    remedy: str
+
+    def load(self) -> JournalRecord | None: ...
+    def write(self, record: JournalRecord) -> None: ...
+
+
+class Journals(Protocol):
+    """Where a lighthouse keeps its journals: a StateDir, etcd.py or council_state.py."""
+
+    @property
+    def leads(self) -> bool:
+        """This is False once another lighthouse may lead."""
+
+    def journal(self, job_id: str) -> AnyJournal: ...
+
+
 class StateDir:
     """The directory of a lighthouse's journals. While it is open, no other lighthouse can open it.
 
-    EtcdState (etcd.py) has the same methods, and its journals have those of Journal.
+    EtcdState (etcd.py) has the same methods.
     """
 
     leads = True

@@ -47,7 +47,7 @@ _http_log = logging.getLogger("everstep.http")
 class Connection(web.RequestHandler):
     """One HTTP connection, which is cut if it sends too much or begins no request in time."""
 
-    __slots__ = ("_allowance", "_request_s", "_timer", "is_refused", "lost")
+    __slots__ = ("_allowance", "_request_s", "_timer", "is_refused", "is_relayed", "lost")
 
     def __init__(self, server: web.Server, request_s: float) -> None:
         super().__init__(
@@ -65,6 +65,8 @@ class Connection(web.RequestHandler):
         # How many bytes the client may still send.
         self._allowance: float = REQUEST_BYTES_MAX
         self.is_refused = False
+        # The other end is another agent's door, which speaks for an unknown client (door.py).
+        self.is_relayed = False
         self.lost = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -126,13 +128,10 @@ class Connection(web.RequestHandler):
             )
 
 
-async def listen(
-    runner: web.AppRunner,
-    listener: socket.socket,
-    tls: ssl.SSLContext | None,
-    request_s: float = REQUEST_S,
-) -> asyncio.Server:
-    """Serve the runner's app on a socket that is bound."""
+def connections(
+    runner: web.AppRunner, request_s: float = REQUEST_S
+) -> Callable[[], asyncio.Protocol]:
+    """Return what makes the protocol for each new connection to the runner's app."""
     server = runner.server
     assert server is not None
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -151,11 +150,21 @@ async def listen(
             )
         return _Refusal()
 
+    return connection
+
+
+async def listen(
+    runner: web.AppRunner,
+    listener: socket.socket,
+    tls: ssl.SSLContext | None,
+    request_s: float = REQUEST_S,
+) -> asyncio.Server:
+    """Serve the runner's app on a socket that is bound."""
     handshake_s = request_s if tls is not None else None
     # asyncio accepts up to `backlog` connections at a time, before the first of them is counted.
     # So that number is small, and the kernel's queue is made longer afterwards.
     serving = await asyncio.get_running_loop().create_server(
-        connection,
+        connections(runner, request_s),
         sock=listener,
         ssl=tls,
         backlog=FDS_RESERVED // 8,

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
+from everstep.lighthouse.listener import Connection
 from everstep.settings.config import is_loopback
 
 # This is how /proc/net/tcp writes the state of an open connection.
@@ -23,6 +24,8 @@ def is_of_this_user(request: web.Request) -> bool:
     # A foreign web page whose host name leads here (DNS rebinding) could make this user's browser
     # send the request. The Host header gives that away.
     if request.transport is None or not _names_loopback(request.headers.get("Host", "")):
+        return False
+    if isinstance(request.protocol, Connection) and request.protocol.is_relayed:
         return False
     theirs = request.transport.get_extra_info("peername")
     ours = request.transport.get_extra_info("sockname")

@@ -63,6 +63,8 @@ class Accepted(msgspec.Struct, frozen=True, tag="accepted"):
     """The server accepts the client, and gives its own proof. The client may now say Hello."""
 
     mac: str = ""
+    # With failover, each of these HOST:PORT leads to this lighthouse. Its own comes first.
+    doors: tuple[str, ...] = ()
 
 
 class Credentials(msgspec.Struct, frozen=True, kw_only=True):

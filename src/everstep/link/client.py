@@ -7,6 +7,7 @@ While the link is down nothing is queued, since the next Hello carries the membe
 import asyncio
 import collections
 import contextlib
+import dataclasses
 import logging
 import random
 import selectors
@@ -38,6 +39,7 @@ STABLE_S = 1.0
 # may be exceeded by as much.
 LAST_DIAL_S = 1.0
 QUEUE_MESSAGES_MAX = 1024
+URLS_MAX = 16
 # A warning is logged if the first connection takes longer. A lighthouse that starts together with
 # this process is there by then.
 SAY_AFTER_S = 2.0
@@ -112,6 +114,8 @@ class LinkClient(Generic[MessageT]):
         self._fd = -1
         # This host's address on the link that was opened last.
         self.local_host = ""
+        # Under failover, the lighthouse has said that these addresses lead to it too.
+        self._doors: tuple[str, ...] = ()
 
     def __enter__(self) -> "LinkClient[MessageT]":
         self.start()
@@ -249,6 +253,8 @@ class LinkClient(Generic[MessageT]):
                     RemoteProtocolError,
                 ) as error:
                     self._report_once(why(error))
+                    if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ServerTimeoutError):
+                        self._try_other_doors()
                 now = time.monotonic()
                 if not self._was_open:
                     if now >= give_up_at:
@@ -267,12 +273,22 @@ class LinkClient(Generic[MessageT]):
                 await asyncio.sleep(pause if self._was_open else min(pause, say_at - now))
                 delay = min(delay * 2, delay_max)
 
+    def _note_doors(self, doors: tuple[str, ...]) -> None:
+        self._doors = doors
+
+    def _try_other_doors(self) -> None:
+        """Dial the job's other nodes too from now on, since the given ones cannot be reached."""
+        if not self._doors:
+            return
+        urls = dict.fromkeys((*(f"http://{door}" for door in self._doors), *self._target.urls))
+        self._target = dataclasses.replace(self._target, url=",".join([*urls][:URLS_MAX]))
+
     async def _connect_once(self, session: aiohttp.ClientSession, until: float | None) -> None:
         """Open one link and serve it until it ends. Connecting should end at the time `until`."""
         limit = CONNECT_S + auth.HANDSHAKE_S
         if until is not None:
             limit = min(limit, max(LAST_DIAL_S, until - time.monotonic()))
-        websocket = await asyncio.wait_for(dial(session, self._target), limit)
+        websocket = await asyncio.wait_for(dial(session, self._target, self._note_doors), limit)
         self._fd = tune(websocket.get_extra_info("socket"))
         self.local_host = (websocket.get_extra_info("sockname") or ("",))[0]
         detail = "closed by this process"

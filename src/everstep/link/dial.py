@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import os
 import ssl
+from collections.abc import Callable
 from http import HTTPStatus
 from pathlib import Path
 
@@ -26,14 +27,15 @@ SECOND_S = 0.1
 # The WebSocket's own goodbye may take this long.
 CLOSE_S = 0.5
 
-Dialling = asyncio.Task[aiohttp.ClientWebSocketResponse]
+Dialling = asyncio.Task[tuple[aiohttp.ClientWebSocketResponse, auth.Accepted]]
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class LinkTarget:
     """The lighthouse's address and our credentials.
 
-    `url` is as in `config.lighthouse_url`: only one of several lighthouses leads and answers.
+    `url` is as in `config.lighthouse_url`: only one of several lighthouses leads and answers, or
+    all addresses are doors to one lighthouse.
     """
 
     url: str
@@ -80,9 +82,13 @@ def page_instead(url: str) -> str:
 
 
 async def dial(
-    session: aiohttp.ClientSession, target: LinkTarget
+    session: aiohttp.ClientSession,
+    target: LinkTarget,
+    on_doors: Callable[[tuple[str, ...]], None] = lambda _: None,
 ) -> aiohttp.ClientWebSocketResponse:
     """Connect to the lighthouse that leads. Both sides have proved their identity when it returns.
+
+    `on_doors` gets the addresses that lead to it under failover.
 
     Raises LighthouseRefused, RemoteProtocolError, and aiohttp's and the system's errors.
     """
@@ -103,16 +109,22 @@ async def dial(
         leaders = [
             dialling for dialling in diallings if dialling.done() and dialling.exception() is None
         ]
-        if len(leaders) > 1:
-            for leader in leaders:
-                await leader.result().close()
+        websockets, answers = zip(*(leader.result() for leader in leaders), strict=True)
+        is_one = len(leaders) == 1 or all(
+            answer.doors and answer.doors[0] == answers[0].doors[0] for answer in answers
+        )
+        for websocket in websockets[1:] if is_one else websockets:
+            await websocket.close()
+        if not is_one:
             several = " and ".join(diallings[leader] for leader in leaders)
             detail = (
                 f"{several} are lighthouses of their own: start them with one --state, or name one "
                 "of them"
             )
             raise LighthouseRefused(RefusalCode.BAD_CONFIG, detail)
-        return leaders[0].result()
+        on_doors(answers[0].doors)
+        first: aiohttp.ClientWebSocketResponse = websockets[0]
+        return first
     finally:
         for dialling in diallings:
             dialling.cancel()
@@ -120,7 +132,7 @@ async def dial(
 
 async def _dial(
     session: aiohttp.ClientSession, target: LinkTarget, url: str
-) -> aiohttp.ClientWebSocketResponse:
+) -> tuple[aiohttp.ClientWebSocketResponse, auth.Accepted]:
     try:
         websocket = await session.ws_connect(
             url + "/link",
@@ -135,11 +147,10 @@ async def _dial(
             raise LighthouseRefused(RefusalCode.BAD_CONFIG, _forbidden(url)) from error
         raise
     try:
-        await _shake_hands(websocket, target.credentials)
+        return websocket, await _shake_hands(websocket, target.credentials)
     except BaseException:
         await websocket.close()
         raise
-    return websocket
 
 
 def _forbidden(url: str) -> str:
@@ -154,7 +165,7 @@ def _forbidden(url: str) -> str:
 
 async def _shake_hands(
     websocket: aiohttp.ClientWebSocketResponse, credentials: auth.Credentials
-) -> None:
+) -> auth.Accepted:
     asked = auth.decode_from_server(await _binary(websocket))
     if isinstance(asked, Refused):
         raise LighthouseRefused(asked.code, asked.detail)
@@ -166,6 +177,8 @@ async def _shake_hands(
     if isinstance(verdict, auth.Challenge):
         raise RemoteProtocolError("a second Challenge")
     auth.confirm(verdict, asked, mine, credentials)
+    assert isinstance(verdict, auth.Accepted), "a refusal has raised"
+    return verdict
 
 
 async def _binary(websocket: aiohttp.ClientWebSocketResponse) -> bytes:

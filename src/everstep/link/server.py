@@ -69,6 +69,7 @@ class LinkServer:
     `handle` is the aiohttp handler of their path. `listener` hears the links of members, and
     `nodes` those of agents. `on_proven` gets the request of each client that was accepted.
     `may_speak` returns False when another lighthouse may lead, and then nothing more is sent.
+    `doors` returns the addresses that clients are told of in Accepted.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class LinkServer:
         first_word_s: float = FIRST_WORD_S,
         on_proven: Callable[[web.Request], None] = lambda _: None,
         may_speak: Callable[[], bool] = lambda: True,
+        doors: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
         # Each role has a listener, and a decoder for its messages.
         self._roles: dict[str, tuple[Any, Callable[[bytes], Any]]] = {
@@ -93,6 +95,7 @@ class LinkServer:
         self._first_word_s = first_word_s
         self._on_proven = on_proven
         self._may_speak = may_speak
+        self._doors = doors
         # The authenticated links, by number.
         self._links: dict[int, _Link] = {}
         # All connections, including those that are not authenticated yet or are closing.
@@ -237,7 +240,7 @@ class LinkServer:
         refusal: Refused | None = listener.admit(answer.job_id)
         if refusal is not None:
             return refusal
-        link.write(_frame(_BINARY, auth.encode(verdict)))
+        link.write(_frame(_BINARY, auth.encode(auth.Accepted(verdict.mac, self._doors()))))
         return answer
 
     def _refuse(self, link: "_Link", refusal: Refused) -> None:

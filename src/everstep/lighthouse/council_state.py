@@ -1,0 +1,84 @@
+"""Keeps a job's journal with its voters, for one term of one leader.
+
+It is used as a StateDir or an EtcdState is. A record counts as written when a majority of the
+voters holds it, so a leader that is cut off sends nothing that rests on a new one.
+"""
+
+import asyncio
+from collections.abc import Callable
+
+from everstep.core.failover.raft import Raft
+from everstep.core.messages import JournalRecord
+
+
+class CouncilState:
+    """The lighthouse's state while `raft` leads in its present term. Make it on the council's loop.
+
+    `propose` adds a record to Raft's log. Call `look` after each event of the council.
+    """
+
+    def __init__(self, raft: Raft, propose: Callable[[JournalRecord], None]) -> None:
+        self._raft = raft
+        self._term = raft.term
+        self._propose = propose
+        self._loop = asyncio.get_running_loop()
+        self._is_closed = False
+        # The writes that wait for their commit, by their entries' indexes.
+        self._writes: dict[int, asyncio.Future[None]] = {}
+
+    @property
+    def leads(self) -> bool:
+        return not self._is_closed and self._raft.leads and self._raft.term == self._term
+
+    def journal(self, job_id: str) -> "CouncilJournal":  # noqa: ARG002 - a council has one job
+        entry = self._raft.entry
+        doubt = "it was lost with most of the voters" if entry.is_record_lost else ""
+        return CouncilJournal(self, entry.record, doubt)
+
+    def look(self) -> None:
+        """End the writes that are committed, or that this leader can no longer commit."""
+        for index in list(self._writes):
+            if not self.leads:
+                self._writes.pop(index).set_exception(_deposed())
+            elif index <= self._raft.committed:
+                self._writes.pop(index).set_result(None)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.look()
+
+    def write(self, record: JournalRecord) -> None:
+        """Block until a majority has the record. Call it on another thread. Raises OSError."""
+        asyncio.run_coroutine_threadsafe(self._write(record), self._loop).result()
+
+    async def _write(self, record: JournalRecord) -> None:
+        if not self.leads:
+            raise _deposed()
+        written = self._writes[self._raft.entry.index + 1] = self._loop.create_future()
+        self._propose(record)
+        await written
+
+
+class CouncilJournal:
+    """The job's journal with its voters. It is used like a `journal.Journal`."""
+
+    remedy = "see to the other nodes"
+
+    def __init__(self, state: CouncilState, record: JournalRecord | None, doubt: str) -> None:
+        self._state = state
+        self._record = record
+        self.doubt = doubt
+
+    def load(self) -> JournalRecord | None:
+        return self._record
+
+    def write(self, record: JournalRecord) -> None:
+        """Raises OSError."""
+        self._state.write(record)
+
+    def __str__(self) -> str:
+        return "with the voters"
+
+
+def _deposed() -> OSError:
+    return OSError("this node leads no longer")

@@ -1,0 +1,270 @@
+"""An agent's port under failover. It leads to the job's lighthouse, on whichever node that runs.
+
+The first bytes of a connection say where it goes:
+
+    a connection for letters            to this agent's part in the council
+    the operator's `force-lead`         to this agent's own pages
+    anything else                       to the lighthouse: directly if it runs here, and otherwise
+                                        through a relay to the leader's door
+
+Workers, agents, `everstep status`, browsers and Prometheus may so use any node's address. A node
+that loses power closes no connection, so its peers would wait for TCP's timeouts. The door knows
+better: it cuts its relays as soon as another agent leads, and their clients connect again.
+
+While nobody leads, a connection is held back. A link is closed in the end, and any other request
+gets this agent's own pages, which say why.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+import socket
+from collections.abc import Callable
+from typing import Any, cast
+
+from everstep.core.failover.letters import Peer
+from everstep.core.types import host_and_port
+from everstep.lighthouse.listener import BACKLOG, REQUEST_S, Connection
+from everstep.link import letters
+from everstep.net.peer_auth import tune
+
+FORCE_LEAD_PATH = "/api/v1/force-lead"
+# A relay sends this first. The next door then never relays again, so no loop can form.
+RELAYED = b"RELAYED "
+# A request waits this long for a leader, which is enough for an election. A link waits longer.
+HOLD_S = 3.0
+HOLD_LINK_S = 9.0
+RETRY_S = 0.1
+# So many connections may be waiting to be sorted or led on. One more cuts the oldest.
+VISITORS_MAX = 1024
+# So many bytes are enough to sort a connection, and every request has more.
+_HEAD_BYTES = 24
+
+NewProtocol = Callable[[], asyncio.Protocol]
+
+
+@dataclasses.dataclass(frozen=True)
+class Here:
+    """The lighthouse runs in this agent, and `serve` makes the protocol for a connection to it."""
+
+    serve: NewProtocol
+
+
+class Door:
+    """Serves a socket that listens already. Use it on one event loop."""
+
+    def __init__(
+        self, listener: socket.socket, voters: NewProtocol, own_pages: NewProtocol
+    ) -> None:
+        self._listener = listener
+        self._voters = voters
+        self._own_pages = own_pages
+        self._server: asyncio.Server | None = None
+        self._destination: Here | Peer | None = None
+        # This is resolved, and replaced, whenever the destination changes.
+        self._changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._visitors: dict[asyncio.Task[None], None] = {}
+        # Each relay's end towards the leader, with that leader.
+        self._relays: dict[_RelayEnd, Peer] = {}
+
+    async def open(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._server = await loop.create_server(
+            lambda: _Visitor(self._admit), sock=self._listener, backlog=BACKLOG
+        )
+
+    async def close(self) -> None:
+        if self._server is not None:
+            self._server.close()
+        for end in list(self._relays):
+            end.cut()
+        for task in self._visitors:
+            task.cancel()
+        await asyncio.gather(*self._visitors, return_exceptions=True)
+
+    def lead_to(self, destination: Here | Peer | None) -> None:
+        """Say where the lighthouse is, or with None that this is not known.
+
+        A relay outlasts a mere doubt. If it were cut, a living lighthouse would evict its group.
+        """
+        if destination == self._destination:
+            return
+        self._destination = destination
+        for end, leader in list(self._relays.items()):
+            if destination is not None and leader != destination:
+                end.cut()
+        self._changed.set_result(None)
+        self._changed = asyncio.get_running_loop().create_future()
+
+    def _admit(self, visitor: "_Visitor") -> None:
+        if len(self._visitors) >= VISITORS_MAX:
+            oldest = next(iter(self._visitors))
+            del self._visitors[oldest]
+            oldest.cancel()
+        task = asyncio.get_running_loop().create_task(self._show_in(visitor))
+        self._visitors[task] = None
+
+        def forget(_: object) -> None:
+            self._visitors.pop(task, None)
+            visitor.close_unless_passed()
+
+        task.add_done_callback(forget)
+
+    async def _show_in(self, visitor: "_Visitor") -> None:
+        await asyncio.wait({visitor.has_spoken}, timeout=REQUEST_S)
+        if not visitor.has_spoken.done() or visitor.transport.is_closing():
+            return
+        if visitor.head.startswith(letters.REQUEST[:_HEAD_BYTES]):
+            visitor.pass_to(self._voters())
+            return
+        is_link = visitor.head.startswith(b"GET /link ")
+        if not visitor.head.startswith(f"POST {FORCE_LEAD_PATH}".encode()[:_HEAD_BYTES]):
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._lead_on(visitor), HOLD_LINK_S if is_link else HOLD_S)
+        if not visitor.is_passed and not is_link:
+            visitor.pass_to(self._own_pages())
+
+    async def _lead_on(self, visitor: "_Visitor") -> None:
+        """Pass the connection to the lighthouse, as soon as there is one that can be reached."""
+        while not visitor.is_passed and not visitor.transport.is_closing():
+            destination = self._destination
+            if isinstance(destination, Here):
+                protocol = destination.serve()
+                if isinstance(protocol, Connection):
+                    protocol.is_relayed = visitor.is_relayed
+                visitor.pass_to(protocol)
+            elif destination is None or visitor.is_relayed:
+                await asyncio.wait({self._changed})
+            else:
+                await self._relay(visitor, destination)
+
+    async def _relay(self, visitor: "_Visitor", leader: Peer) -> None:
+        """Try once to connect the visitor with the leader's door."""
+        changed = self._changed
+        far = _RelayEnd(lambda: self._relays.pop(far, None))
+        connecting = asyncio.ensure_future(
+            asyncio.get_running_loop().create_connection(
+                lambda: far, *host_and_port(leader.address)
+            )
+        )
+        try:
+            ends: list[asyncio.Future[Any]] = [connecting, changed]
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            is_connected = connecting.done() and connecting.exception() is None
+            if is_connected and not changed.done() and not far.transport.is_closing():
+                self._relays[far] = leader
+                far.transport.write(RELAYED)
+                visitor.pass_to(far.make_other_end())
+                return
+        finally:
+            connecting.cancel()
+            if not visitor.is_passed:
+                far.cut()
+        await asyncio.wait({changed}, timeout=RETRY_S)
+
+
+class _Visitor(asyncio.Protocol):
+    """A new connection, of which only the first bytes are read until it is passed on."""
+
+    transport: asyncio.Transport
+
+    def __init__(self, on_connect: Callable[["_Visitor"], None]) -> None:
+        self._on_connect = on_connect
+        self.head = b""
+        self.is_relayed = False
+        self.is_passed = False
+        # This is resolved when `head` is long enough, or when no more can come.
+        self.has_spoken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        tune(transport.get_extra_info("socket"))
+        self._on_connect(self)
+
+    def data_received(self, data: bytes) -> None:
+        self.head += data
+        if not self.is_relayed and self.head.startswith(RELAYED):
+            self.is_relayed = True
+            self.head = self.head.removeprefix(RELAYED)
+        is_enough = len(self.head) >= _HEAD_BYTES or b"\n" in self.head
+        if is_enough and not self.has_spoken.done():
+            self.transport.pause_reading()
+            self.has_spoken.set_result(None)
+
+    def connection_lost(self, _: Exception | None) -> None:
+        if not self.has_spoken.done():
+            self.has_spoken.set_result(None)
+
+    def pass_to(self, protocol: asyncio.Protocol) -> None:
+        """Let another protocol go on, as if it had had the connection from the start."""
+        if self.transport.is_closing():
+            return
+        self.is_passed = True
+        self.transport.set_protocol(protocol)
+        self.transport.resume_reading()
+        protocol.connection_made(self.transport)
+        protocol.data_received(self.head)
+
+    def close_unless_passed(self) -> None:
+        if not self.is_passed:
+            self.transport.abort()
+
+
+class _RelayEnd(asyncio.Protocol):
+    """One of a relay's two connections. It writes what it reads to the other one."""
+
+    transport: asyncio.Transport
+
+    def __init__(self, on_lost: Callable[[], object] = lambda: None) -> None:
+        self._on_lost = on_lost
+        self._other: _RelayEnd | None = None
+        self._is_made = False
+        self._has_ended = False
+
+    def make_other_end(self) -> "_RelayEnd":
+        self._other = _RelayEnd()
+        self._other._other = self
+        return self._other
+
+    def cut(self) -> None:
+        for end in (self, self._other):
+            if end is not None and end._is_made:
+                end.transport.abort()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self._is_made = True
+        tune(transport.get_extra_info("socket"))
+
+    @property
+    def _onward(self) -> asyncio.Transport | None:
+        """The other connection, while it is open."""
+        other = self._other
+        is_open = other is not None and other._is_made and not other.transport.is_closing()
+        return other.transport if other is not None and is_open else None
+
+    def data_received(self, data: bytes) -> None:
+        if self._onward is not None:
+            self._onward.write(data)
+
+    def eof_received(self) -> bool:
+        """End only this direction. A full close could reset the connection, and lose frames."""
+        self._has_ended = True
+        if self._other is None or self._other._has_ended or self._onward is None:
+            return False
+        with contextlib.suppress(OSError):
+            self._onward.write_eof()
+        return True
+
+    def connection_lost(self, _: Exception | None) -> None:
+        self._on_lost()
+        if self._onward is not None:
+            self._onward.close()
+
+    def pause_writing(self) -> None:
+        if self._onward is not None:
+            self._onward.pause_reading()
+
+    def resume_writing(self) -> None:
+        if self._onward is not None:
+            self._onward.resume_reading()

@@ -1,0 +1,229 @@
+"""Carries letters (core/failover/letters.py) between the agents of a job.
+
+A connection begins as an HTTP request, so that a lighthouse without failover refuses it at once.
+Both ends then prove that they know the job's token and name, as in net/peer_auth.py:
+
+    caller     REQUEST
+    listener   SWITCHING, its nonce
+    caller     its nonce, its MAC
+    listener   its MAC, or zeros if it refuses
+
+After that either end sends frames (net/frames.py). Nothing waits for a peer: a letter that cannot
+be sent is dropped, and the state machine sends another.
+"""
+
+import asyncio
+import collections
+import contextlib
+import dataclasses
+import hmac
+import secrets
+import time
+from collections.abc import Callable, Coroutine
+
+import msgspec
+
+from everstep.core.failover.council import NoAnswer
+from everstep.core.failover.letters import Letter
+from everstep.core.types import host_and_port
+from everstep.link.dial import why
+from everstep.net import frames
+from everstep.net.peer_auth import (
+    HANDSHAKE_S,
+    MAC_BYTES,
+    NONCE_BYTES,
+    Badge,
+    NotProven,
+    tune,
+)
+
+REQUEST = b"GET /voters HTTP/1.1\r\nHost: localhost\r\n\r\n"
+SWITCHING = b"HTTP/1.1 101 Switching Protocols\r\n\r\n"
+CONNECT_S = 2.0
+# A connection on which nothing has arrived for this long is closed. The next letter opens another.
+IDLE_S = 5.0
+# An entry holds a journal's record, which grows with the job.
+LETTER_BYTES_MAX = 64 << 20
+# Letters to a peer are dropped while so much waits for it.
+UNSENT_BYTES_MAX = 1 << 20
+# The newest letters wait while their connection is being made.
+WAITING_MAX = 8
+HANDSHAKES_MAX = 1024
+
+_CALLER = b"everstep caller"
+_LISTENER = b"everstep listener"
+_decoder = msgspec.msgpack.Decoder(Letter)
+
+
+@dataclasses.dataclass(eq=False)
+class _Connection:
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+    heard_at: float = dataclasses.field(default_factory=time.monotonic)
+
+
+class Letters:
+    """One agent's connections to the others. Use it on one event loop, and `close` it there.
+
+    `deliver` gets each letter that arrives, and each failure to connect.
+    """
+
+    def __init__(
+        self, job_id: str, token: bytes | None, deliver: Callable[[Letter | NoAnswer], None]
+    ) -> None:
+        self._badge = Badge(secret=token or b"", purpose="failover", about=job_id.encode())
+        self._deliver = deliver
+        self._proven: set[_Connection] = set()
+        # The callers that have not proven themselves yet. The oldest comes first.
+        self._unproven: dict[_Connection, None] = {}
+        # A letter takes the connection on which its address was last heard, whoever has opened it.
+        self._routes: dict[str, _Connection] = {}
+        # These frames wait for the connections that are being made.
+        self._waiting: dict[str, collections.deque[bytes]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        # Why the last connection to each address has failed, for people.
+        self.reasons: dict[str, str] = {}
+        # Something answers at these addresses that is no agent of this job with failover.
+        self.foreign: set[str] = set()
+        # Other agents have reached this one at these addresses of its machine.
+        self.own_hosts: dict[str, None] = {}
+
+    def start(self) -> None:
+        self._spawn(self._close_idle_connections())
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def send(self, address: str, letter: Letter) -> None:
+        connection = self._routes.get(address)
+        if connection is not None:
+            transport = connection.writer.transport
+            if not transport.is_closing() and transport.get_write_buffer_size() < UNSENT_BYTES_MAX:
+                transport.write(frames.frame(letter))
+            return
+        if address not in self._waiting:
+            self._waiting[address] = collections.deque(maxlen=WAITING_MAX)
+            self._spawn(self._call(address))
+        self._waiting[address].append(frames.frame(letter))
+
+    def protocol(self) -> asyncio.Protocol:
+        """Return the protocol for an accepted connection that begins with REQUEST."""
+        return asyncio.StreamReaderProtocol(
+            asyncio.StreamReader(),
+            lambda reader, writer: self._spawn(self._answer(_Connection(reader, writer))),
+        )
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    # ---- the caller
+
+    async def _call(self, address: str) -> None:
+        with contextlib.ExitStack() as stack:
+            try:
+                opening = asyncio.open_connection(*host_and_port(address))
+                connection = _Connection(*await asyncio.wait_for(opening, CONNECT_S))
+                stack.callback(connection.writer.transport.abort)
+                await asyncio.wait_for(self._prove_to_listener(connection), HANDSHAKE_S)
+            except (OSError, EOFError, ValueError, asyncio.TimeoutError) as error:
+                del self._waiting[address]
+                self._note_failure(address, error)
+                return
+            self.foreign.discard(address)
+            self.reasons.pop(address, None)
+            self._routes[address] = connection
+            connection.writer.writelines(self._waiting.pop(address))
+            await self._read(connection)
+
+    async def _prove_to_listener(self, connection: _Connection) -> None:
+        reader = connection.reader
+        connection.writer.write(REQUEST)
+        if await reader.readexactly(len(SWITCHING)) != SWITCHING:
+            raise NotProven("what answers there takes no part in a failover")
+        nonces = await reader.readexactly(NONCE_BYTES), secrets.token_bytes(NONCE_BYTES)
+        connection.writer.write(nonces[1] + self._proof(_CALLER, nonces))
+        proof = await reader.readexactly(MAC_BYTES)
+        if not hmac.compare_digest(proof, self._proof(_LISTENER, nonces)):
+            raise NotProven("the agent there has another job token, or another --rdzv-id")
+
+    def _note_failure(self, address: str, error: BaseException) -> None:
+        is_foreign = isinstance(error, NotProven)
+        if is_foreign:
+            self.foreign.add(address)
+        else:
+            self.foreign.discard(address)
+        self.reasons[address] = (
+            "the connection closed" if isinstance(error, EOFError) else why(error)
+        )
+        self._deliver(NoAnswer(address, is_foreign or isinstance(error, ConnectionRefusedError)))
+
+    # ---- the listener
+
+    async def _answer(self, connection: _Connection) -> None:
+        self._unproven[connection] = None
+        if len(self._unproven) > HANDSHAKES_MAX:
+            next(iter(self._unproven)).writer.transport.abort()
+        with contextlib.closing(connection.writer):
+            try:
+                await asyncio.wait_for(self._prove_to_caller(connection), HANDSHAKE_S)
+            except (OSError, EOFError, asyncio.TimeoutError):
+                return
+            finally:
+                del self._unproven[connection]
+            self.own_hosts[(connection.writer.get_extra_info("sockname") or ("",))[0]] = None
+            await self._read(connection)
+
+    async def _prove_to_caller(self, connection: _Connection) -> None:
+        reader = connection.reader
+        await reader.readexactly(len(REQUEST))
+        own_nonce = secrets.token_bytes(NONCE_BYTES)
+        connection.writer.write(SWITCHING + own_nonce)
+        nonces = own_nonce, await reader.readexactly(NONCE_BYTES)
+        proof = await reader.readexactly(MAC_BYTES)
+        if not hmac.compare_digest(proof, self._proof(_CALLER, nonces)):
+            connection.writer.write(bytes(MAC_BYTES))
+            raise NotProven("refused")
+        connection.writer.write(self._proof(_LISTENER, nonces))
+
+    # ---- both
+
+    def _proof(self, side: bytes, nonces: tuple[bytes, bytes]) -> bytes:
+        return self._badge.prove(side, self._badge.about, *nonces)
+
+    async def _read(self, connection: _Connection) -> None:
+        """Deliver letters until the connection ends, or brings something else."""
+        tune(connection.writer.get_extra_info("socket"))
+        connection.heard_at = time.monotonic()
+        self._proven.add(connection)
+        received = bytearray()
+        addresses = {address for address, known in self._routes.items() if known is connection}
+        try:
+            while data := await connection.reader.read(UNSENT_BYTES_MAX):
+                connection.heard_at = time.monotonic()
+                received += data
+                while letter := frames.take_message(received, _decoder, LETTER_BYTES_MAX):
+                    host_and_port(letter.sender.address)
+                    addresses.add(letter.sender.address)
+                    self._routes[letter.sender.address] = connection
+                    self._deliver(letter)
+        except (OSError, ValueError):
+            # The peer is gone, or has sent what is no letter. Silence says both to the machine.
+            pass
+        finally:
+            self._proven.discard(connection)
+            for address in addresses:
+                if self._routes.get(address) is connection:
+                    del self._routes[address]
+
+    async def _close_idle_connections(self) -> None:
+        """Close them also because TCP would take minutes to find a healed path again."""
+        while True:
+            since = time.monotonic()
+            await asyncio.sleep(IDLE_S)
+            for connection in self._proven:
+                if connection.heard_at < since:
+                    connection.writer.transport.abort()
