@@ -70,6 +70,7 @@ def lightning(device: str) -> float:
     trainer = pl.Trainer(
         strategy=strategy,
         accelerator="gpu" if device == "cuda" else "cpu",
+        devices=1,
         max_steps=STEPS,
         **quiet,
     )
