@@ -23,7 +23,9 @@ FIRST_BUCKET_BYTES = 1 << 20
 BUCKET_BYTES = 25 << 20
 # A smaller rest gets no bucket of its own: the operation would cost more than its overlap saves.
 REST_BYTES = 64 << 10
-_LARGE_GRADIENT = 1 << 17  # elements
+# From so many elements on, a second pass through a gradient costs more than a call of its own.
+_LARGE_ON_CPU = 1 << 13
+_LARGE_ON_GPU = 1 << 17
 # Each member marks a parameter that it has used with one of these, and the marks are summed. A sum
 # below 1 says that all gradients were sparse, for up to 16,000 members and in any type of float.
 _DENSE = 1.0
@@ -152,7 +154,8 @@ class GradientReduction:
             counts = [_mark_of(gradient) for gradient in local]
             upload(buffer.used, torch.tensor(counts, device="cpu"))
         # A large gradient is worth a call of its own, which passes through memory only once.
-        if buffer.gradients.numel() >= _LARGE_GRADIENT * len(buffer.views):
+        large = _LARGE_ON_CPU if buffer.gradients.is_cpu else _LARGE_ON_GPU
+        if buffer.gradients.numel() >= large * len(buffer.views):
             for view, gradient in zip(views, gradients, strict=True):
                 torch.mul(gradient, share, out=view)
         else:

@@ -83,6 +83,8 @@ class Contributions(Mapping[MemberId, Contribution]):
         self._members = members
         self._content = content
         self._dtype = dtype
+        # These are the answers of `common`, by its argument.
+        self._common: dict[int, Contribution | None] = {}
 
     def __len__(self) -> int:
         return len(self._members)
@@ -112,18 +114,34 @@ class Contributions(Mapping[MemberId, Contribution]):
         """Return the first member's contribution if it stands for all, and else None.
 
         It does in an undisturbed step: all have drawn equally often, in the order of their ranks,
-        and no slot is missing. `shards` says how many ranks of each group draw. This takes a few
-        tensor operations, however many members there are.
+        and no slot is missing. `shards` says how many ranks of each group draw.
         """
-        if not self._members:
-            return None
-        first = _contribution(self._columns[0].tolist())
+        if shards not in self._common:
+            self._common[shards] = self._find_common(shards) if self._members else None
+        return self._common[shards]
+
+    def _find_common(self, shards: int) -> Contribution | None:
+        """Compare the matrix with the one that an undisturbed step would have.
+
+        Every step does this, so it uses no tensor operation and no loop over the members.
+        """
+        code = _TYPE_CODES[self._dtype]
+        numbers = array.array(code, self._content)
+        row = numbers[:ROW_NUMBERS]
+        if not all(0 <= number <= _LIMB_MASK for number in row):
+            raise RemoteProtocolError(_NONSENSE)
+        limbs = list(map(int, row))
+        first = _contribution([limbs[at : at + _LIMBS] for at in range(0, ROW_NUMBERS, _LIMBS)])
         if first.slot >= shards or first.slots != shards * len(self) or first.slots > _LIMB_MASK:
             return None
-        # Build the matrix that such a step would have, and compare.
-        alike = self._columns[:1, _SLOT:].expand(len(self), -1, -1).clone()
-        alike[:, 0, 0] = torch.arange(first.slot, first.slots, shards, device="cpu")
-        return first if torch.equal(self._columns[:, _SLOT:], alike) else None
+        alike = row * len(self)
+        alike[_SLOT * _LIMBS :: ROW_NUMBERS] = array.array(
+            code, range(first.slot, first.slots, shards)
+        )
+        # The digests of the members' samples differ in any step.
+        for limb in range(_LIMBS):
+            alike[limb::ROW_NUMBERS] = numbers[limb::ROW_NUMBERS]
+        return first if alike.tobytes() == self._content else None
 
     @functools.cached_property
     def scale(self) -> float:
