@@ -35,6 +35,8 @@ def run(seeds: str, jobs: str) -> int:
         [*of(AGENTS_PART), "--agents"],
         [*of(OUTAGES_PART), "--outages"],
         [*of(RANKED_PART), "--outages", "--agents"],
+        [*of(AGENTS_PART), "--agents", "--runs-along"],
+        [*of(RANKED_PART), *ranked, "--runs-along"],
         [*of(RANKED_PART), *ranked],
         [*of(RANKED_PART), *ranked, "--agents"],
     )

@@ -34,6 +34,7 @@ class Size:
     steps: int
     agents: bool = False
     outages: bool = False
+    runs_along: bool = False
 
     def world(self, seed: int, replica_type: type[Replica]) -> World:
         (fewest, most), (few, many) = self.groups, self.ranks
@@ -51,6 +52,7 @@ class Size:
             replica_type=replica_type,
             ranks=ranks,
             agents=self.agents,
+            runs_along=self.runs_along,
         )
 
 
@@ -80,6 +82,7 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
     parser.add_argument(
         "--outages", action="store_true", help="the lighthouse's machine fails, with its journal"
     )
+    parser.add_argument("--runs-along", action="store_true", help="groups that return run along")
     parser.add_argument(
         "--rendezvous", action="store_true", help="nodes that agree on rounds, in place of members"
     )
@@ -92,7 +95,7 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
     groups, ranks = _span(args.groups), _span(args.ranks)
     if groups[0] >= SCALE_GROUPS_MIN:
         return _run_at_scale(groups[0])
-    size = Size(groups, ranks, args.steps, args.agents, args.outages)
+    size = Size(groups, ranks, args.steps, args.agents, args.outages, args.runs_along)
     if args.seed is not None:
         return 0 if _run(args.seed, size, args.trace, replica_type).is_ok else 1
     run_chunk = functools.partial(
@@ -136,6 +139,8 @@ def _how_to_reproduce(world: World) -> str:
     agents = " --agents" if world.agents.are_there else ""
     outages = " --outages" if isinstance(world, OutageWorld) else ""
     size = f"--groups {world.groups}{ranks} --steps {world.steps}{agents}{outages}"
+    if world.runs_along:
+        size += " --runs-along"
     return f"reproduce: python -m tests.simulator --seed {world.seed} {size} --trace"
 
 

@@ -81,7 +81,9 @@ class Checkers:
         before = self._lineage_of.pop(process, None)
         if lineage is None:
             return
-        self._lineage_of[process] = self.last_held[process] = lineage
+        self._lineage_of[process] = lineage
+        if not replica.is_partial:
+            self.last_held[process] = lineage
         if before is not None and before.step + 1 == lineage.step:
             self._parents[lineage] = before
         if (

@@ -58,7 +58,7 @@ class Party(abc.ABC):
 
         def ready() -> None:
             self._is_ready = True
-            self.feed(ReadyToJoin())
+            self.feed(ReadyToJoin(runs_along=self._world.runs_along))
 
         self._world.after_delay("startup", ready)
 

@@ -3,7 +3,16 @@
 from typing import TYPE_CHECKING
 
 from everstep.core.member.replica import Replica
-from everstep.core.member.replica_events import Build, Compare, Recover, Reduce, ReplicaConfig, Vote
+from everstep.core.member.replica_events import (
+    Build,
+    Compare,
+    Recover,
+    Reduce,
+    ReplicaConfig,
+    Return,
+    Returned,
+    Vote,
+)
 from everstep.core.messages import Activity
 from everstep.core.recovery import Claim
 from everstep.core.types import Quorum
@@ -41,6 +50,7 @@ class Process(Trainer):
         self._take_decisions()
         if self._is_leaving:
             return
+        self._note_whole()
         self._hand_over(self.replica.units)
         has_everything = len(self._seen) == self._world.script.units_of(self.replica.step)
         move = self.replica.next_move(at_vote=has_everything)
@@ -62,6 +72,9 @@ class Process(Trainer):
                 self._compare(quorum)
             case Vote(quorum, must_be_no):
                 self._vote(quorum, must_be_no)
+            case Return():
+                self._mark(Activity.WAITING)
+                self._report(Returned())
             case _:
                 self._mark(Activity.WAITING)
 
@@ -90,10 +103,8 @@ class Process(Trainer):
                 raise Violation(
                     f"F2 {self.name} committed step {replica.step}, and its script was given {units}"
                 )
-            self._change()
-            self.weights = self.weights.applied(units)
+            self._step_optimizer(replica.lineage, units)
             self._applied_step = replica.step
-            self._world.checkers.applied(self.name, replica.lineage, self.weights, units)
             self._new_batch()
         elif replica.step != self._applied_step:
             raise Violation(
@@ -108,6 +119,8 @@ class Process(Trainer):
 
     def _must_end(self, claim: Claim) -> bool:
         """It is to found a history with what a transfer that did not end has left of its weights."""
+        if claim.lineage is not None and self._runs_along:
+            raise Violation(f"P1 {self.name} claims {claim.lineage} while it runs along")
         return claim.lineage is not None and self.is_torn
 
     def _new_batch(self, *, is_evicted: bool = False) -> None:
@@ -138,7 +151,8 @@ class Process(Trainer):
             seconds = self._world.compute_s(replica.step) / script.units_of(replica.step)
             self.wait_for(("compute",), seconds, computed)
             return
-        self._world.checkers.contributes(self.name, self.weights)
+        if not self._runs_along:
+            self._world.checkers.contributes(self.name, self.weights)
         self._reduce_next(quorum, self._batch, self._computed)
 
     def _vote(self, quorum: Quorum, must_be_no: bool) -> None:

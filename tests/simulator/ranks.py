@@ -15,6 +15,8 @@ from everstep.core.member.replica_events import (
     Outcome,
     Recover,
     Reduce,
+    Return,
+    Returned,
     StateRecovered,
     Vote,
 )
@@ -121,6 +123,8 @@ class RankParty(GroupRank):
         if self._try is not None and self._try != replica.batch:
             self._close()
             return True
+        if self._try is None:
+            self._note_whole()
         if self._try is None and replica.has_begun:
             self._begin()
             return True
@@ -222,6 +226,10 @@ class RankParty(GroupRank):
         match move:
             case Build(quorum, claim):
                 self._world.faults.reached("Build", self)
+                if claim.lineage is not None and self.is_torn:
+                    # It is to found a history with what it has got by running along.
+                    self._world.exited(self)
+                    return False
                 self._issued_in = quorum.id
                 self._build(quorum, claim)
             case Recover(quorum):
@@ -236,6 +244,10 @@ class RankParty(GroupRank):
                 self._compare(quorum)
             case Vote(quorum, must_be_no):
                 return self._vote(quorum, must_be_no)
+            case Return():
+                self._mark(Activity.WAITING)
+                self._say(Returned())
+                return True
             case _:
                 self._mark(Activity.WAITING)
         return False
@@ -302,11 +314,8 @@ class RankParty(GroupRank):
                 raise Violation(
                     f"F2 {self.name} committed step {outcome.step}, and its script was given {self._seen}"
                 )
-            self._change()
-            units = tuple(self._seen)
-            self.weights = self.weights.applied(units)
             assert lineage is not None
-            self._world.checkers.applied(self.name, lineage, self.weights, units)
+            self._step_optimizer(lineage, tuple(self._seen))
         elif lineage is not None and self.replica.evictions == self._try.evictions:
             self._world.checkers.aborted(self.name, lineage, self._try.attempt, tuple(self._seen))
         self._take_turn(is_evicted=outcome.step < 0)

@@ -259,7 +259,7 @@ class Teams:
     def have_arrived(self, goal: int) -> bool:
         """Every rank of a living group is alive, at the step, and in its leader's quorum."""
         for team in self._newest.values():
-            if not team.leader.is_alive:
+            if not team.leader.is_alive or team.leader.replica.stays_out:
                 continue
             for party in team.followers:
                 replica, leader = party.replica, team.leader.replica

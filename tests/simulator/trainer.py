@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from everstep.core.member.partial import Setback, Standing
 from everstep.core.member.replica_events import (
     Ballot,
     BarrierEnded,
@@ -10,7 +11,9 @@ from everstep.core.member.replica_events import (
     Compared,
     Difference,
     Recover,
+    ReplicaEvent,
     StateRecovered,
+    StepAside,
     UnitReduced,
     VoteCast,
     VoteEnded,
@@ -18,6 +21,7 @@ from everstep.core.member.replica_events import (
 from everstep.core.messages import Activity
 from everstep.core.recovery import Claim
 from everstep.core.types import NO_ROUND, Lineage, MemberId, Quorum, QuorumId
+from tests.simulator.catching_up import CatchUp, Trouble
 from tests.simulator.checkers import TORN, Batch, Loan, Memory, Unit, Violation, Weights
 from tests.simulator.network import NoAnswer, Outcome
 from tests.simulator.party import Party
@@ -34,7 +38,7 @@ def _batches(quorum: Quorum, values: Sequence[object]) -> tuple[Batch, ...]:
         raise Violation(
             f"I2 quorum {quorum.id} reduces different things: {[part[:3] for part in parts]}"
         )
-    return tuple(part[3] for part in parts)
+    return tuple(part[3] for part in parts if part[3] is not None)
 
 
 class Trainer(Party):
@@ -57,6 +61,13 @@ class Trainer(Party):
         self._lost: tuple[NoAnswer | None] | None = None  # how a reduction of that quorum failed
         self._turn = 0  # the optimizer whose step it makes
         self._round = NO_ROUND  # the last failure, when it built a group last
+        self._catch_up: CatchUp | None = None  # from an entry until it is whole, or enters again
+        self._is_entry = False  # its newest fetch is that of a partial member
+        self._entered_after = 0  # so many evictions
+
+    def say(self, event: ReplicaEvent) -> None:
+        """From the training thread, in the middle of what it does."""
+        self._perform(self.replica.receive(event, self._world.now))
 
     def _mark(self, activity: Activity) -> None:
         self.replica.stopwatch.mark(activity, self._world.now)
@@ -207,7 +218,8 @@ class Trainer(Party):
             elif self._busy is None and unit == self.replica.units and unit in self._complete_here:
                 self._complete(quorum, unit)  # it raced with a freeze: the machine must ignore it
 
-        value = (self.replica.lineage, self.replica.attempt, unit, batch)
+        brought = None if self._runs_along else batch
+        value = (self.replica.lineage, self.replica.attempt, unit, brought)
         self._collect(quorum, f"reduce {unit}", value, done)
 
     def _complete(self, quorum: Quorum, unit: int) -> None:
@@ -238,6 +250,11 @@ class Trainer(Party):
 
     def _ballot(self, objection: str) -> Ballot:
         first, samples = self._seen[0], repr(self._seen).encode()
+        standing = Standing.WHOLE
+        if self._catch_up is not None and self.replica.is_partial:
+            standing = self._catch_up.standing()
+            if self._world.trouble is Trouble.SCRIPT_OBJECTS:
+                objection = "its own loss"
         return Ballot(
             objection=objection,
             reduced_in=first.quorum_id,
@@ -245,10 +262,11 @@ class Trainer(Party):
             samples=samples,
             shares=samples,
             ends_iteration=self._turn + 1 == self._world.script.optimizers,
+            standing=standing,
         )
 
     def _issue_vote(self, quorum: Quorum, cast: VoteCast) -> None:
-        self._differs = self._world.faults.wants_difference()
+        self._differs = not self._runs_along and self._world.faults.wants_difference()
         value = (
             self.replica.lineage,
             self.replica.attempt,
@@ -256,6 +274,8 @@ class Trainer(Party):
             cast.proposal,
             self._differs,
             self._turn,
+            cast.standing,
+            self._runs_along,
         )
 
         def voted(values: Sequence[object]) -> None:
@@ -267,7 +287,16 @@ class Trainer(Party):
             proposals: list[QuorumId] = [vote[3] for vote in votes]
             is_ok = all(vote[2] for vote in votes)
             are_equal = not any(vote[4] for vote in votes)
-            self._report(VoteEnded(quorum.id, is_ok, min(proposals), max(proposals), are_equal))
+            if any(vote[7] and not vote[2] for vote in votes) and not is_too_few(votes):
+                raise Violation(f"P2 a partial member aborts a step of quorum {quorum.id}")
+            said = tuple(vote[6] for vote in votes if vote[6] is not None)
+            if len(said) not in (0, len(votes)):
+                raise Violation(f"P3 the members of {quorum.id} disagree on who runs along")
+            ended = VoteEnded(quorum.id, is_ok, min(proposals), max(proposals), are_equal, said)
+            self._report(ended)
+
+        def is_too_few(votes: Sequence[tuple[object, ...]]) -> bool:
+            return sum(not vote[7] for vote in votes) < self.replica.min_replicas
 
         self._issue(quorum, "vote", value, voted)
 
@@ -276,16 +305,20 @@ class Trainer(Party):
         differs, self._differs = self._differs, False
 
         def compared(values: Sequence[object]) -> None:
-            is_odd = differs and 2 * sum(map(bool, values)) < len(values)
+            is_odd = differs and 2 * sum(map(bool, values)) < sum(v is not None for v in values)
             self._report(
                 Compared(quorum.id, Difference.HERE if is_odd else Difference.NONE, "as drawn")
             )
 
         self._world.faults.reached("Compare", self)
-        self._issue(quorum, "compare", differs, compared)
+        self._issue(quorum, "compare", None if self._runs_along else differs, compared)
 
     def _recover(self, move: Recover) -> None:
         self._mark(Activity.RECOVERING)
+        if move.runs_along and self._world.trouble is Trouble.DONOR_RAISES:
+            self._report(StepAside(move.quorum.id, Setback.NOT_LENT, "the donor has raised"))
+            return
+        self._is_entry = move.runs_along
         self._world.transfer_type(
             self, self._world, move, lambda weights: self._fetched_all(move, weights)
         ).start()
@@ -339,9 +372,10 @@ class Trainer(Party):
             return False
         if not plan.source_of or replica.rank in plan.source_of:
             return False
-        self.loan = Loan(quorum.id, self.memory)
-        self._world.checkers.lent(self.name, plan.lineage, self.weights)
-        self._world.faults.reached("Lent", self)
+        if not replica.is_partial:
+            self.loan = Loan(quorum.id, self.memory)
+            self._world.checkers.lent(self.name, plan.lineage, self.weights)
+            self._world.faults.reached("Lent", self)
         replica.book(replica.next_move(), self._world.now)
         return self._keep_still(quorum, [quorum.members[rank].id for rank in plan.source_of])
 
@@ -371,3 +405,36 @@ class Trainer(Party):
         self.weights, self.is_torn = weights, False
         self._applied_step, self._history = lineage.step, lineage.history
         self._world.checkers.recovered(self.name, lineage, weights)
+        self._catch_up = None
+        if self._is_entry:
+            self._catch_up = self._world.catch_up_type(self, self._world)
+            self.is_torn = True
+            self._entered_after = self.replica.evictions
+
+    # ---- a partial member
+
+    @property
+    def _runs_along(self) -> bool:
+        return self._catch_up is not None and bool(self.replica.is_partial)
+
+    def _note_whole(self) -> None:
+        """Between two steps: a rank that has run along, and holds the state now, must have it."""
+        replica = self.replica
+        is_unbroken = replica.evictions == self._entered_after
+        if self._catch_up is None or not replica.holds_state or not is_unbroken:
+            return
+        self._catch_up, self.is_torn = None, False
+        if self._world.checkers.weights.get(replica.lineage) not in (None, self.weights.value):
+            raise Violation(f"P3 {self.name} is whole, with other weights than the members'")
+
+    def _step_optimizer(self, lineage: Lineage, units: tuple[Unit, ...]) -> None:
+        """Apply a committed step. What a partial member makes of it proves nothing."""
+        self._change()
+        self.weights = self.weights.applied(units)
+        if self._catch_up is None:
+            self._world.checkers.applied(self.name, lineage, self.weights, units)
+        elif self._world.trouble is Trouble.WEIGHTS_STAY_WRONG:
+            self.weights = Weights(TORN, self.weights.step)
+        too_few = len(units[0].batches) < self._world.lighthouse.config.min_replicas
+        if self._world.runs_along and too_few:
+            raise Violation(f"P1 step {lineage.step} commits with fewer than min_replicas")

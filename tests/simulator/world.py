@@ -9,12 +9,14 @@ from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.lighthouse.lighthouse_state import JobConfig
 from everstep.core.member.follower import Follower
 from everstep.core.member.leader import Leader
+from everstep.core.member.partial import SETBACKS_MAX
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import ReplicaConfig
 from everstep.core.messages import Cause, Log
 from everstep.core.types import MemberId, Quorum, QuorumId
 from tests.simulator.agents import Agents
 from tests.simulator.budgets import CLIMATES, GROUPS_MANY, SLOW_TRANSFERS, Climate, Faults, Trigger
+from tests.simulator.catching_up import CatchUp, Trouble
 from tests.simulator.checkers import Checkers, Violation, Weights
 from tests.simulator.faults import Injector
 from tests.simulator.group_ends import FollowerParty, LeaderParty
@@ -92,6 +94,9 @@ class World:
         process_type: type[Process] = Process,
         transfer_type: type[Transfer] = Transfer,
         lighthouse_node_type: type[LighthouseNode] = LighthouseNode,
+        runs_along: bool = False,
+        trouble: Trouble = Trouble.NONE,
+        catch_up_type: type[CatchUp] = CatchUp,
     ) -> None:
         """What is not given is drawn from the seed. Sabotaged types of machines prove that the checkers can fail."""
         self.seed = seed
@@ -116,6 +121,9 @@ class World:
         self.lighthouse_type = lighthouse_type
         self.process_type = process_type
         self.transfer_type = transfer_type
+        self.runs_along = runs_along
+        self.trouble = trouble
+        self.catch_up_type = catch_up_type
         if faults is None:
             faults = Faults.drawn(self.rng)
             if ranks > 1:
@@ -318,6 +326,10 @@ class World:
     def living(self) -> list[Party]:
         return [p for p in self.processes.values() if p.is_alive]
 
+    def _able(self) -> list[Party]:
+        """The living processes, without those that have given up joining."""
+        return [p for p in self.living() if not p.replica.stays_out]
+
     @property
     def leavers(self) -> list[Party]:
         """The processes that have left the job on purpose, whether or not they still live."""
@@ -347,20 +359,21 @@ class World:
         until = self.now + HEAL_LIMIT_S * self.climate.patience + work_s
         if not self.aborts_on_notice:
             until += WITHOUT_NOTICES_S
+        if self.trouble is not Trouble.NONE:
+            # Each joiner tries three times, and its setbacks cut the others' tries short.
+            until += 2 * SETBACKS_MAX * len(self.processes) * self.delays.transfer[1]
         if self._run_until(self._all_arrived, until):
             self._check_what_was_kept()
             return "ok"
         living = self.living()
-        if all(p.replica.lineage is None for p in living):
+        if not any(p.replica.holds_state for p in living):
             return "lost"
         asked = [done.removeprefix("drain_group ") for done in self.faults.done]
         if all(
-            p.replica.wants_to_leave or p.name in asked
-            for p in living
-            if p.replica.lineage is not None
+            p.replica.wants_to_leave or p.name in asked for p in living if p.replica.holds_state
         ):
             return "lost"  # only leavers are left; those who went on without them are dead
-        if len(living) < self.lighthouse.config.min_replicas:
+        if len(self._able()) < self.lighthouse.config.min_replicas:
             return "short"  # of groups: those that left do not come back
         rows = [
             f"{p.name}: step {p.replica.step} quorum {p.replica.quorum.id if p.replica.quorum else None} "
@@ -373,7 +386,7 @@ class World:
     def _check_what_was_kept(self) -> None:
         """All train on from the state that the operator has chosen."""
         kept = self.operator.kept
-        for process in self.living() if kept is not None else ():
+        for process in self._able() if kept is not None else ():
             if not self.checkers.is_ancestor(kept, process.replica.lineage):
                 raise Violation(f"I8 the operator kept {kept}, which {process.name} does not have")
 
@@ -395,9 +408,11 @@ class World:
         assert goal is not None
         # after each event: most often somebody is found soon
         for process in self.processes.values():
-            if process.is_alive and process.replica.step < goal:
+            replica = process.replica
+            is_behind = replica.step < goal or replica.is_partial
+            if process.is_alive and is_behind and not replica.stays_out:
                 return False
-        living = self.living()
+        living = self._able()
         if not living or not self.teams.have_arrived(goal):
             return False
         return len({p.replica.quorum for p in living if p.replica.quorum}) == 1

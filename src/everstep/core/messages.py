@@ -149,6 +149,19 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     releases: tuple[str, ...] = ()
     # It sets how long the group stays for a successor, if an operator drains it as the last one.
     drain_grace_s: Seconds = 0.0
+    # Its ranks lend their state at these addresses while they train. Without any, it does not.
+    lends_at: tuple[str, ...] = ()
+
+
+class AskDonor(msgspec.Struct, frozen=True, tag="ask-donor"):
+    """Asks for a member whose state can be read while it trains. This may come before Hello."""
+
+    # These two are as in Hello.
+    releases: tuple[str, ...] = ()
+    min_replicas: int = 1
+    # The sender's `replica_id`, and how many ranks it has.
+    replica_id: str = ""
+    ranks: int = 1
 
 
 class Ready(msgspec.Struct, frozen=True, tag="ready"):
@@ -172,6 +185,8 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     detail: str = ""
     # The peer's host did not answer at all. A connection that the peer closed does not count.
     is_unreachable: bool = False
+    # No collective has failed. The sender has no state yet, and leaves the quorum in the round.
+    steps_aside: bool = False
 
 
 class Diverged(msgspec.Struct, frozen=True, tag="diverged"):
@@ -210,6 +225,12 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     saved_s_ago: Seconds = 0.0
     # A step, and the loss after it. This is the last loss that the script has reported.
     loss: tuple[int, float] | None = None
+    # The member runs along, and does not hold the state of `step` yet.
+    is_partial: bool = False
+    # The group has stepped aside, and must not be proposed.
+    is_away: bool = False
+    # If it is away for good, this says why.
+    stays_out_for: str = ""
 
 
 class Drain(msgspec.Struct, frozen=True, tag="drain"):
@@ -293,6 +314,14 @@ class Grant(msgspec.Struct, frozen=True, tag="grant"):
     action: Action
 
 
+class Donor(msgspec.Struct, frozen=True, tag="donor"):
+    """The answer to AskDonor. Without addresses, no member trains that could be read."""
+
+    name: str = ""
+    # The member's ranks lend their state at these addresses.
+    addresses: tuple[str, ...] = ()
+
+
 class Probe(msgspec.Struct, frozen=True, tag="probe"):
     """Asks for a heartbeat at once."""
 
@@ -308,8 +337,8 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
     incarnation: int = 0
 
 
-ToLighthouse = Hello | Ready | Adopted | Failed | Diverged | Heartbeat | Drain | Goodbye
-ToMember = Welcome | Waiting | Proposal | Switch | Notice | Grant | Probe | Refused
+ToLighthouse = Hello | Ready | Adopted | Failed | Diverged | Heartbeat | Drain | Goodbye | AskDonor
+ToMember = Welcome | Waiting | Proposal | Switch | Notice | Grant | Probe | Refused | Donor
 
 
 # ---- between machines and their shells

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from everstep.core.types import Lineage, LocalProtocolError, QuorumId, Seconds
+from everstep.core.types import Lineage, LocalProtocolError, QuorumId, Seconds, genesis
 
 # One receiver fetches from at most so many donors.
 DONORS_MAX = 8
@@ -31,6 +31,15 @@ class Claim(msgspec.Struct, frozen=True):
     lineage: Lineage | None
     attempt: int
     units: int = 0
+    # It can run along, or let others do so (core/member/partial.py).
+    runs_along: bool = False
+    # It has run along in the quorum before, and goes on with what it has. It claims no lineage.
+    is_partial: bool = False
+    # It has no state that counts, but still has that of an earlier step in its memory.
+    has_older_state: bool = False
+    min_replicas: int = 1
+    # The longest time that its script has lately computed between two collectives, or 0.
+    pace_s: float = 0.0
 
 
 class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,9 +52,16 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     # These ranks have the state. They are in rank order.
     holders: tuple[int, ...]
     units: int = 0
+    # These ranks run along, each with this rank as its only donor. Those that are not in
+    # `source_of` have run along before, and need nothing before the first step.
+    partial: dict[int, int] = {}
+    # The highest `pace_s` of the holders.
+    pace_s: float = 0.0
 
     def donors_of(self, receiver: int) -> tuple[int, ...]:
         """Return the receiver's source, then other ranks that may send it parts of the state."""
+        if receiver in self.partial:
+            return (self.partial[receiver],)
         fair_share = READERS_MAX * len(self.holders) // len(self.source_of)
         count = min(DONORS_MAX, max(1, fair_share))
         source_index = self.holders.index(self.source_of[receiver])
@@ -76,14 +92,35 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
     if units > 0 and len(holders) < len(claims):
         raise LocalProtocolError("a member without state enters in the middle of a step")
     joiners = [rank for rank, claim in enumerate(claims) if claim.lineage is None]
-    source_of = {rank: holders[i % len(holders)] for i, rank in enumerate(joiners)}
+    donor_of = {rank: holders[i % len(holders)] for i, rank in enumerate(joiners)}
+    source_of = {rank: donor for rank, donor in donor_of.items() if not claims[rank].is_partial}
+    all_run_along = _may_run_along(claims, first.lineage, len(holders))
+    partial = {
+        rank: donor for rank, donor in donor_of.items() if all_run_along or rank not in source_of
+    }
     return RecoveryPlan(
         lineage=first.lineage,
         attempt=first.attempt,
         source_of=source_of,
         holders=tuple(holders),
         units=units,
+        partial=partial,
+        pace_s=max(claims[rank].pace_s for rank in holders),
     )
+
+
+def _may_run_along(claims: Sequence[Claim], lineage: Lineage, holders: int) -> bool:
+    """Return whether the joiners run along (rule P1). If not, all wait until they have the state.
+
+    To wait costs nothing where a history begins, or while the holders are too few to commit. And
+    running along overwrites an older state, which may be the only spare one beside a single holder.
+    """
+    begins_history = lineage == genesis(lineage.history, lineage.step)
+    are_too_few = holders < max(claim.min_replicas for claim in claims)
+    risks_last_spare = holders == 1 and any(claim.has_older_state for claim in claims)
+    if begins_history or are_too_few or risks_last_spare:
+        return False
+    return all(claim.runs_along for claim in claims)
 
 
 class RecoveryOutcome(enum.IntEnum):

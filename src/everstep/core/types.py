@@ -8,7 +8,7 @@ import enum
 import functools
 import hashlib
 import re
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Annotated, TypeVar
 
 import msgspec
@@ -141,6 +141,11 @@ class Quorum(msgspec.Struct, frozen=True, array_like=True, dict=True):
     def is_member(self, member: MemberId) -> bool:
         return member in self._ranks
 
+    def without(self, ranks: Container[int]) -> "Quorum":
+        """Return the other members, under the same id."""
+        members = tuple(member for rank, member in enumerate(self.members) if rank not in ranks)
+        return Quorum(self.id, members, self.store)
+
 
 class Phase(enum.IntEnum):
     """How far a member is with its step."""
@@ -224,10 +229,12 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     tag: LineageEntry | None
     # While the member is VOTING, this is the proposal that its vote carried.
     voted_for: QuorumId | None = None
-    # The member has dropped the state that it held in its last quorum.
+    # The member has dropped the state that it held in its last quorum, or it has run along there.
     has_dropped: bool = False
     # The newest quorum that the member has heard of: its own, or one that was proposed.
     newest: QuorumId | None = None
+    # The group has stepped aside, and must not be proposed until a heartbeat says otherwise.
+    is_away: bool = False
 
     @property
     def has_state(self) -> bool:
@@ -237,7 +244,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     def never_had_state(self) -> bool:
         """Whether the member has held no state in its quorum at any time.
 
-        Then that quorum has committed no step, because a commit needs every member.
+        Then that quorum has committed no step, because a commit needs every member's vote. A member
+        that has run along has voted, so this is false for it.
         """
         return self.lineage is None and not self.has_dropped
 

@@ -193,6 +193,7 @@ class Admission:
         if is_fresh:
             member = MemberId(member.replica_id, self._state.new_incarnation(out))
         peer = Peer(member, hello, link, heard_at=now, holds_state=hello.report.has_state)
+        peer.is_away = hello.report.is_away
         # After an eviction, a process says Hello again on the same link, under a new incarnation.
         renamed = self._roster.on(link)
         if renamed is not None:

@@ -10,7 +10,7 @@ proposals to reconfiguration.py, the first quorum to founding.py, and agents' re
 
 import msgspec
 
-from everstep.core.lighthouse import leaving, way_out
+from everstep.core.lighthouse import donors, leaving, way_out
 from everstep.core.lighthouse.admission import Admission
 from everstep.core.lighthouse.agents import Agents, WorkerBook
 from everstep.core.lighthouse.failure_detector import Doubt, Suspicion
@@ -23,6 +23,7 @@ from everstep.core.lighthouse.strangers import Strangers
 from everstep.core.messages import (
     Activity,
     Adopted,
+    AskDonor,
     Cause,
     Close,
     Diverged,
@@ -39,6 +40,7 @@ from everstep.core.messages import (
     Publish,
     Ready,
     Refused,
+    Send,
     ToLighthouse,
 )
 from everstep.core.rendezvous.node_messages import FromAgent
@@ -77,6 +79,9 @@ Event = LinkClosed | LinkMessage | StartNewHistory | DrainGroup | KeepState
 
 # A successor has to start first, so the last group waits this many times its grace for one.
 SUCCESSOR_GRACES = 3
+# A group that reads a member's state before it joins asks again within this time. If the last
+# member is to leave, that group is told to join at once, and the member waits as long for it.
+READER_S = 3.0
 ENDED_MEANWHILE = Refused(RefusalCode.JOB_ENDED, "the job ended while this group was joining it")
 
 
@@ -110,6 +115,8 @@ class LighthouseMachine:
         self._ends_at: float | None = None
         # A failed collective has named these members.
         self._witnessed: dict[MemberId, None] = {}
+        # Until this time a group reads a member's state, and has not said Hello yet.
+        self._is_read_until = 0.0
         self._workers = WorkerBook()
         self._strangers = Strangers(self._state, self._changes)
         self._admission = Admission(self._state, self._changes, self._workers, self._strangers)
@@ -199,6 +206,11 @@ class LighthouseMachine:
         if isinstance(message, Hello):
             self._agents.came(message.report.member.replica_id)
             return self._admission.hello(link, message, now)
+        if isinstance(message, AskDonor):
+            donor = donors.donor_for(self._state, message)
+            if donor.addresses:
+                self._is_read_until = now + READER_S
+            return [Send(donor, (link,))]
         peer = self._roster.on(link)
         if peer is None:
             return [Close(link, f"{type(message).__name__} before Hello")]
@@ -209,17 +221,18 @@ class LighthouseMachine:
         out: list[Effect] = []
         match message:
             case Heartbeat():
-                # A joiner is not proposed while its script still computes.
-                was_computing = is_of_the_script(peer.heartbeat)
-                has_come_to_join = was_computing and not is_of_the_script(message)
+                # A joiner is not proposed while it is away, or its script still computes.
+                was_busy = peer.is_away or is_of_the_script(peer.heartbeat)
+                has_come_to_join = was_busy and not (message.is_away or is_of_the_script(message))
                 peer.heartbeat = message
+                peer.is_away = message.is_away
                 self._books.heard(peer.member.replica_id, peer.hello.nonce, message.spent, now)
-                if message.step > 0:
+                if message.step > 0 and not message.is_partial:
                     peer.holds_state = True
                 if has_come_to_join and peer.member in self._joiners:
                     out += self._changes.propose(now)
                 # The step of a member that is recovering says nothing about the job's pace.
-                has_state = message.activity is not Activity.RECOVERING
+                has_state = message.activity is not Activity.RECOVERING and not message.is_partial
                 if has_state and state.current is not None and state.is_current(peer.member):
                     if self._pace.history != state.history:
                         self._pace = Pace(state.history)
@@ -232,6 +245,7 @@ class LighthouseMachine:
                     if message.report.member != peer.member:
                         return [Close(link, f"Ready of {message.report.member} from {peer.member}")]
                     peer.holds_state = message.report.has_state
+                    peer.is_away = message.report.is_away
                     out += self._changes.ready(message.report, now)
             case Adopted(quorum_id):
                 out += self._adopted(quorum_id, now)
@@ -240,7 +254,7 @@ class LighthouseMachine:
             case Diverged():
                 out += self._diverged(peer, message, now)
             case Drain():
-                out += self._drain(peer.member, now)
+                out += self._drain(peer.member, now, self._wait_for_reader_s(peer.member, now))
             case Goodbye():
                 out += self._goodbye(peer, message, now)
         return out
@@ -275,7 +289,7 @@ class LighthouseMachine:
         peers = [
             peer
             for peer in map(self._roster.of, members)
-            if peer is not None and peer is not newcomer
+            if peer is not None and peer is not newcomer and not peer.heartbeat.is_partial
         ]
         wanted = max([self._config.min_replicas, *(peer.hello.min_replicas for peer in peers)])
         return len(peers) >= wanted
@@ -314,6 +328,8 @@ class LighthouseMachine:
         state = self._state
         if not state.is_current(peer.member):
             return []
+        if message.steps_aside and state.round is None:
+            return self._changes.open_round((peer.member,), Cause.WARMING_UP, message.detail, now)
         if message.peer is not None:
             self._witnessed[message.peer] = None
             self._detector.confirm(message.peer, now)
@@ -364,6 +380,11 @@ class LighthouseMachine:
                 grace_s = peer.hello.drain_grace_s if peer else 0.0
                 out += self._drain(member, now, SUCCESSOR_GRACES * grace_s)
         return out
+
+    def _wait_for_reader_s(self, member: MemberId, now: float) -> float:
+        """Return how long the member, if it is the last to leave, waits for a group to say Hello."""
+        is_read = now < self._is_read_until
+        return READER_S if is_read and member not in self._state.leaving else 0.0
 
     def _drain(self, member: MemberId, now: float, successor_s: float = 0.0) -> list[Effect]:
         """Have the member leave at a step boundary.

@@ -63,6 +63,8 @@ class Peer(msgspec.Struct):
     leaving: bool = False
     # Its last Hello or Ready showed state, or a heartbeat has counted a step since.
     holds_state: bool = False
+    # By its last Hello, Ready or heartbeat it has stepped aside, and must not be proposed.
+    is_away: bool = False
     # The agents of these workers were asked whether they live, and have not answered yet.
     unvouched: dict[str, None] = {}
     # What a joiner was told of its release, if that keeps it out (releases.py).

@@ -585,7 +585,7 @@ class Reconfigurer:
     def _expects_successor(self, now: float) -> bool:
         """Return whether a group may still get ready to take over from the last members."""
         waiting = filter(None, map(self._roster.of, self._joiners))
-        if all(peer.kept_out_for for peer in waiting):
+        if all(peer.kept_out_for or peer.heartbeat.stays_out_for for peer in waiting):
             return self.stays_until is not None
         # That group has started already, and may hang. So it gets one short wait.
         if not self._has_awaited_joiners:
@@ -616,6 +616,6 @@ class Reconfigurer:
             if not self._runs_release(peer, of_members):
                 continue
             # A joiner whose script still computes was left out, and has not noticed that yet.
-            if not is_of_the_script(peer.heartbeat):
+            if not is_of_the_script(peer.heartbeat) and not peer.is_away:
                 added[member] = peer.address
         return added

@@ -5,6 +5,8 @@ leader casts the group's vote. It decides nothing. It reports its results to the
 and the leader's next View says what follows from them.
 """
 
+import msgspec
+
 from everstep.core.member.replica_events import (
     AllLeft,
     Applied,
@@ -21,6 +23,7 @@ from everstep.core.member.replica_events import (
     Decided,
     GroupEnds,
     Leave,
+    LookForDonor,
     Move,
     Outcome,
     RankBeat,
@@ -32,6 +35,7 @@ from everstep.core.member.replica_events import (
     ReplicaConfig,
     ReplicaEvent,
     StateRecovered,
+    StepAside,
     StepKey,
     ToFollower,
     UnitReduced,
@@ -89,7 +93,7 @@ class Follower(ReplicaState):
             case View():
                 return self._show(event)
             case Began(number, batch):
-                self._began[number] = Beginning(batch, self.beginning().members, self.member)
+                self._began[number] = msgspec.structs.replace(self.beginning(), batch=batch)
                 return []
             case Decided(number, outcome):
                 self._decided[number] = outcome
@@ -190,7 +194,7 @@ class Follower(ReplicaState):
         # If it gets a state that it has not fetched in this quorum, its group founds the history.
         if gets_state and has_fetched:
             self._has_to_apply = True
-        if view.evictions != self.evictions:
+        if view.evictions != self.evictions and self.lineage is not None:
             self._dropped = (self.batch, self.units)
         is_new_round = view.round != self.round
         self._copy(view)
@@ -222,6 +226,11 @@ class Follower(ReplicaState):
         self.waiting_for = view.waiting_for
         self.beat_interval_s = view.beat_interval_s
         self._is_comparing = view.is_comparing
+        self.partial = view.partial
+        self.is_partial = view.lineage is not None and self.rank in view.partial
+        self.needs_all_at_once = view.needs_all_at_once
+        self.donor = view.donor
+        self.donors_named = view.donors_named
         # The leader may have sent this view before it heard of this rank's own failure.
         has_failed = (CollectiveFailed, view.quorum_id) in self._told.items()
         self._doubt_at = IN_DOUBT if view.is_in_doubt or has_failed else None
@@ -267,9 +276,14 @@ class Follower(ReplicaState):
                     "detail": detail,
                 }
                 out.append(Log("collective failed", fields))
+            case StepAside():
+                if event.quorum_id != quorum_id:
+                    return []
+                self._told[CollectiveFailed] = quorum_id
+                self._doubt_at = IN_DOUBT
             case AskToLeave():
                 self.wants_to_leave = True
-            case ReadyToJoin() | Leave():
+            case ReadyToJoin() | Leave() | LookForDonor():
                 pass
             case _:
                 raise LocalProtocolError(f"unknown event {event!r}")

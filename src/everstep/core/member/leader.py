@@ -6,7 +6,7 @@ every rank has done its part:
     barrier ended, gradients reduced    counts when all ranks have reported it
     state recovered                     counts when all ranks have fetched it; then they apply it
     vote                                is cast when all ballots are in, and is ok if they all are
-    collective failed, drain            counts at once, whichever rank reports it
+    collective failed, drain, setback   counts at once, whichever rank reports it
     Ready (answer to a Notice)          is sent when all ranks have aborted their collectives
     heartbeat, Hello                    is sent only while every rank is heard (vouching.py)
     Goodbye                             is sent when all ranks have left
@@ -37,6 +37,7 @@ from everstep.core.member.replica_events import (
     FromRank,
     Leave,
     LinkUp,
+    LookForDonor,
     Move,
     Outcome,
     RankBeat,
@@ -49,6 +50,7 @@ from everstep.core.member.replica_events import (
     ReplicaConfig,
     ReplicaEvent,
     StateRecovered,
+    StepAside,
     StepKey,
     ToLeader,
     TrainAlone,
@@ -60,6 +62,7 @@ from everstep.core.member.replica_events import (
 )
 from everstep.core.member.vouching import Vouching
 from everstep.core.messages import (
+    Activity,
     Effect,
     Heartbeat,
     Ready,
@@ -83,6 +86,8 @@ class Leader(Replica):
     def __init__(self, config: ReplicaConfig, group_size: int, now: float) -> None:
         super().__init__(config)
         self.group_size = group_size
+        # The followers tell their addresses when they are ready to join.
+        self._lends_at += ("",) * (group_size - 1)
         # The events that the ranks have reported, by the event's type and then by rank. An event
         # that belongs to a quorum or an attempt is forgotten when that is over.
         self._reports: collections.defaultdict[type, dict[int, Any]] = collections.defaultdict(dict)
@@ -115,6 +120,11 @@ class Leader(Replica):
 
     def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
         return self._finish(super().show_recovery(report, now), now)
+
+    def _computes_for(self, now: float) -> float:
+        beats = self._vouching.beats.values()
+        of_followers = [beat.activity_s for beat in beats if beat.activity is Activity.COMPUTING]
+        return max([super()._computes_for(now), *of_followers])
 
     @property
     def has_everyone_left(self) -> bool:
@@ -196,7 +206,7 @@ class Leader(Replica):
             # There is no lighthouse to ask.
             self.has_left = True
             return []
-        if isinstance(event, CollectiveFailed | AskToLeave):
+        if isinstance(event, CollectiveFailed | AskToLeave | StepAside | LookForDonor):
             return super().receive(event, now)
         if not self._is_timely(event, key):
             return []
@@ -223,7 +233,10 @@ class Leader(Replica):
         """Apply a member's rule, now that every rank has reported its event. `event` came last."""
         match event:
             case ReadyToJoin():
-                return super().receive(ReadyToJoin(), now)
+                followers = (reports[rank].recovery for rank in range(1, self.group_size))
+                self._lends_at = (self.config.recovery, *followers)
+                runs_along = all(report.runs_along for report in reports.values())
+                return super().receive(ReadyToJoin(runs_along=runs_along), now)
             case BarrierEnded():
                 # Only the leader's own report has the claims.
                 return super().receive(reports[OWN], now)
@@ -314,6 +327,10 @@ class Leader(Replica):
             refusal=self.refusal,
             waiting_for=self.waiting_for,
             beat_interval_s=self._beat_interval_s,
+            partial=self.partial,
+            needs_all_at_once=self.needs_all_at_once,
+            donor=self.donor,
+            donors_named=self.donors_named,
         )
 
 
@@ -333,6 +350,8 @@ def _group_ballot(by_rank: Mapping[int, Ballot]) -> Ballot:
         objection=_objection(ballots),
         samples=_digest([ballot.samples for ballot in ballots]),
         weights=_group_weights(weights) if is_compared else None,
+        standing=min(ballot.standing for ballot in ballots),
+        is_asked=any(ballot.is_asked for ballot in ballots),
     )
 
 

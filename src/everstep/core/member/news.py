@@ -5,6 +5,7 @@ engine/presence.py also writes a sentence for the user. It knows them by their t
 their own attributes, so the text of a debug line may change freely.
 """
 
+from everstep.core.member.partial import Setback
 from everstep.core.messages import Cause, Log
 
 
@@ -31,6 +32,14 @@ class Left(Log, frozen=True, kw_only=True):
 
     step: int
     others_stay: bool
+
+
+class SteppedAside(Log, frozen=True, kw_only=True):
+    """This group has given up its place before it had the state. It may try again, or stay out."""
+
+    setback: Setback
+    detail: str
+    stays_out: bool
 
 
 class RoundOpened(Log, frozen=True, kw_only=True):

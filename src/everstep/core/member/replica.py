@@ -33,7 +33,9 @@ from everstep.core.member.news import (
     OperatorNeeded,
     RoundDecided,
     RoundOpened,
+    SteppedAside,
 )
+from everstep.core.member.partial import COLD_STEPS, LOOK_S, Setback, Standing
 from everstep.core.member.replica_events import (
     AskToLeave,
     Ballot,
@@ -44,9 +46,12 @@ from everstep.core.member.replica_events import (
     Leave,
     LinkDown,
     LinkUp,
+    LookForDonor,
     ReadyToJoin,
     ReplicaEvent,
+    Returned,
     StateRecovered,
+    StepAside,
     TrainAlone,
     UnitReduced,
     VoteCast,
@@ -54,16 +59,17 @@ from everstep.core.member.replica_events import (
 )
 from everstep.core.member.replica_state import THE_LIGHTHOUSE, ReplicaState, Transition
 from everstep.core.messages import (
+    Activity,
     Adopted,
+    AskDonor,
     Diverged,
+    Donor,
     Drain,
     Effect,
     Exit,
     Failed,
     Goodbye,
     Grant,
-    Heartbeat,
-    Hello,
     Log,
     Notice,
     Probe,
@@ -73,6 +79,7 @@ from everstep.core.messages import (
     Send,
     Sever,
     Switch,
+    ToLighthouse,
     ToMember,
     Waiting,
     Welcome,
@@ -99,6 +106,9 @@ HELD_BACK_MAX = 200
 class Replica(ReplicaState):
     """The state machine of one member. Only events change it. Read it under the lock."""
 
+    # When a partial member looks next whether its cold steps keep the others waiting.
+    _look_at = 0.0
+
     def receive(self, event: ToMember | ReplicaEvent, now: float) -> list[Effect]:
         """Handle a lighthouse's message, a change of the link, or a training thread's result."""
         if isinstance(event, ToMember):
@@ -110,13 +120,12 @@ class Replica(ReplicaState):
                 self._is_up = False
                 self._beat_at = None
                 return []
-            case ReadyToJoin(start_step):
-                was_ready = self._is_ready
-                self._is_ready = True
-                self._start_from(start_step)
-                return self._link_up() if self._is_up and not was_ready else []
+            case ReadyToJoin():
+                return self._ready_to_join(event)
+            case LookForDonor() | StepAside() | Returned():
+                return self._on_the_way_in(event, now)
             case BarrierEnded():
-                return self._barrier_ended(event)
+                return self._barrier_ended(event, now)
             case StateRecovered(quorum_id):
                 return self._state_recovered(quorum_id)
             case UnitReduced(quorum_id, unit):
@@ -125,11 +134,11 @@ class Replica(ReplicaState):
                     self.units += 1
                 return []
             case VoteEnded():
-                return self._vote_ended(event)
+                return self._vote_ended(event, now)
             case CollectiveFailed():
                 return self._collective_failed(event, now)
             case Compared():
-                return self._compared(event)
+                return self._compared(event, now)
             case AskToLeave(grace_s):
                 self.wants_to_leave = True
                 if grace_s > 0:
@@ -158,6 +167,8 @@ class Replica(ReplicaState):
             self._doubt_at = now + FAILED_AGAIN_S
             if self.quorum is not None:
                 out += self._send(Failed(self.quorum.id, None, "still waiting for a decision"))
+        if self._may_be_late and now >= self._look_at:
+            out += self._step_aside_if_late(now)
         if self._leave_at is not None and now >= self._leave_at and not self.has_left:
             out += [*self._leave("drained: nobody took its place in time"), *self._cut()]
         return out
@@ -165,17 +176,26 @@ class Replica(ReplicaState):
     def next_deadline(self) -> float | None:
         """Return when `tick` has something to do next, or None."""
         leave_at = None if self.has_left else self._leave_at
-        deadlines = (self._beat_at, self._doubt_at, leave_at)
+        look_at = self._look_at if self._may_be_late else None
+        deadlines = (self._beat_at, self._doubt_at, leave_at, look_at)
         return min((at for at in deadlines if at is not None), default=None)
 
     # ---- the link (L1 to L6)
+
+    def _ready_to_join(self, event: ReadyToJoin) -> list[Effect]:
+        self._start_from(event.start_step)
+        if self._is_ready:
+            return []
+        self._is_ready = True
+        self.runs_along = event.runs_along
+        return self._link_up() if self._is_up else []
 
     def _link_up(self) -> list[Effect]:
         """Say Hello on the open link, if the process is ready to join (L6)."""
         self._is_up = True
         if not self._is_ready:
             return []
-        out: list[Effect] = self._leave_quorum() if self.lineage is None else []
+        out: list[Effect] = [] if self.holds_state else self._give_up_place()
         if self.wants_to_leave and self.lineage is None:
             return out + self._leave("drained while it was away")
         out += self._send(self.hello())
@@ -185,7 +205,7 @@ class Replica(ReplicaState):
 
     def _leave(self, reason: str) -> list[Effect]:
         self.has_left = True
-        return self._send(Goodbye(reason, had_state=self.lineage is not None))
+        return self._send(Goodbye(reason, had_state=self.holds_state))
 
     def _from_lighthouse(self, message: ToMember, now: float) -> list[Effect]:
         match message:
@@ -207,6 +227,10 @@ class Replica(ReplicaState):
                 return []
             case Switch():
                 return self._switch(message)
+            case Donor():
+                self.donor = message
+                self.donors_named += 1
+                return []
             case Probe():
                 return self._send(self.heartbeat(now))
             case Refused():
@@ -251,8 +275,8 @@ class Replica(ReplicaState):
             }
             out.append(RoundOpened("notice", fields, cause=message.cause, detail=message.detail))
         self.round = message.round
-        if self.lineage is None:
-            out += self._leave_quorum()
+        if not self.holds_state:
+            out += self._give_up_place()
         else:
             self.is_frozen = True
             if self.quorum is not None and self.config.aborts_on_notice:
@@ -323,9 +347,18 @@ class Replica(ReplicaState):
             return self._send(
                 Failed(new.id, None, "it had left this group while its link was down")
             )
+        if self.is_away and switch.founding is None:
+            self._left_quorum = new.id
+            why = "it was invited while it was away"
+            return self._send(Failed(new.id, None, why, steps_aside=True))
         out: list[Effect] = self._leave_quorum()
+        if switch.founding is not None:
+            # What has kept it from joining concerned the history before.
+            self.is_away = False
+            self._setbacks.clear()
         if switch.founding is not None and switch.founder in (None, self.member):
             self.lineage = switch.founding
+            self._has_older_state = False
             self.attempt = 0
         self.has_dropped = False
         self._change_phase(Transition.STATE_TAKEN)
@@ -385,16 +418,121 @@ class Replica(ReplicaState):
 
     def _drop_state(self) -> None:
         """Give up the state, which no longer counts. The member will fetch that of the others."""
-        self._dropped = (self.batch, self.units)
+        if self.lineage is not None:
+            self._dropped = (self.batch, self.units)
+            self._has_older_state = not self.is_partial
         self.lineage = None
+        self.is_partial = False
         self._change_phase(Transition.EVICTED)
         self._begin_attempt(0)
         self.is_frozen = False
         self.evictions += 1
 
+    # ---- running along (P1 to P6)
+
+    def _on_the_way_in(
+        self, event: LookForDonor | StepAside | Returned, now: float
+    ) -> list[Effect]:
+        """Handle an event of a process that does not hold the state yet."""
+        match event:
+            case LookForDonor():
+                config = self.config
+                ranks = len(self._lends_at)
+                return self._send(
+                    AskDonor(config.releases, config.min_replicas, config.replica_id, ranks)
+                )
+            case StepAside(quorum_id, setback, detail):
+                is_current = self.quorum is not None and quorum_id == self.quorum.id
+                return self._step_aside(setback, detail, now) if is_current else []
+            case Returned():
+                self.is_away = self.stays_out
+                return self._send(self.heartbeat(now))
+
+    def _step_aside(self, setback: Setback, detail: str, now: float) -> list[Effect]:
+        """Ask for a failure round, in which this member leaves the quorum (P5).
+
+        It severs nothing yet. The others would take that for a failure, and say so first.
+        """
+        if self.holds_state or self.is_away or self.has_left or self.quorum is None:
+            return []
+        self._setbacks.note(setback, detail)
+        self.needs_all_at_once = self._setbacks.needs_all_at_once
+        self.is_away = True
+        self._doubt_at = now + FAILED_AGAIN_S
+        stays_out = self.stays_out
+        if stays_out:
+            self.waiting_for = "the end of the job, since this group stays out"
+        fields: dict[str, object] = {"setback": setback.name.lower(), "detail": detail}
+        return [
+            SteppedAside(
+                "stepped aside", fields, setback=setback, detail=detail, stays_out=stays_out
+            ),
+            *self._send(self.heartbeat(now)),
+            *self._send(Failed(self.quorum.id, None, detail, steps_aside=True)),
+        ]
+
+    def _give_up_place(self) -> list[Effect]:
+        """Leave the quorum, as a member without state must. A partial one drops what it has (P4)."""
+        out = self._leave_quorum()
+        if self.is_partial:
+            self._drop_state()
+            self.is_away = True
+        return out
+
+    @property
+    def _may_be_late(self) -> bool:
+        """Whether this member runs along in its cold steps, and could let the others go on (P6)."""
+        if not self.is_partial or self.is_away or self.has_left or not self._is_up:
+            return False
+        knows_pace = self.plan is not None and self.plan.pace_s > 0
+        return knows_pace and self.stopwatch.steps < COLD_STEPS
+
+    def _step_aside_if_late(self, now: float) -> list[Effect]:
+        assert self.plan is not None
+        self._look_at = now + LOOK_S
+        if self._computes_for(now) <= self._setbacks.patience_s(self.plan.pace_s):
+            return []
+        why = "its first steps take long: the others go on, and it joins them when it is done"
+        return self._step_aside(Setback.LATE, why, now)
+
+    def _computes_for(self, now: float) -> float:
+        """Return for how many seconds the script has computed without a collective."""
+        activity, seconds = self.stopwatch.activity_at(now)
+        return seconds if activity is Activity.COMPUTING else 0.0
+
+    def _note_standings(self, ended: VoteEnded) -> None:
+        """Note what the partial members have said. A commit makes those whole that may be (P3)."""
+        said = {rank: ended.standings[rank] for rank in self.partial}
+        self.partial = {
+            rank: min(standing, Standing.CHECKING)
+            for rank, standing in said.items()
+            if standing is not Standing.WHOLE or not ended.is_ok
+        }
+        if self.is_partial and self.rank not in self.partial:
+            self.is_partial = False
+            self._hold_state()
+
+    def _hold_state(self) -> None:
+        self.has_dropped = False
+        self._setbacks.clear()
+        self.needs_all_at_once = False
+
+    def _keeps_a_holder(self, proposal: Quorum) -> bool:
+        """Return whether a whole member stays in this proposal, or else the job ends with it."""
+        return not proposal.members or any(map(proposal.is_member, self.whole_members))
+
+    def _partial_in(self, proposal: Quorum) -> dict[int, Standing]:
+        """Return who will probably run along in the proposal. Only its barrier tells for sure."""
+        whole = set(self.whole_members)
+        staying = sum(map(proposal.is_member, whole))
+        if not self.runs_along or staying < self.min_replicas:
+            return {}
+        members = enumerate(proposal.member_ids)
+        return {rank: Standing.ENTERED for rank, member in members if member not in whole}
+
     # ---- the training thread (T1 to T5)
 
-    def _barrier_ended(self, event: BarrierEnded) -> list[Effect]:
+    def _barrier_ended(self, event: BarrierEnded, now: float) -> list[Effect]:
         """Plan who recovers from whom. A member that holds the state is settled now (T1)."""
         if self.quorum is None or event.quorum_id != self.quorum.id:
             return []
@@ -402,6 +540,11 @@ class Replica(ReplicaState):
             return []
         self.plan = self._plan(event.claims)
         self.units = self.plan.units
+        self.partial = dict.fromkeys(self.plan.partial, Standing.ENTERED)
+        if self.is_partial and self._is_short(self.quorum):
+            # No step can commit, so the others may as well keep still while it takes the state.
+            why = "the other groups are fewer than min_replicas, and need it at once"
+            return self._step_aside(Setback.LATE, why, now)
         self.is_settled = self.lineage is not None
         fields: dict[str, object] = {
             "quorum": str(self.quorum.id),
@@ -414,7 +557,7 @@ class Replica(ReplicaState):
         return [Log("settled", fields)]
 
     def _state_recovered(self, quorum_id: QuorumId) -> list[Effect]:
-        """Settle a joiner, which now holds the state that the plan names (T1)."""
+        """Settle a joiner, which now holds the state that the plan names (T1), or runs along."""
         if self.quorum is None or quorum_id != self.quorum.id:
             return []
         if self.lineage is not None or self.plan is None:
@@ -422,6 +565,13 @@ class Replica(ReplicaState):
         self.lineage = self.plan.lineage
         self.attempt = self.plan.attempt
         self.is_settled = True
+        self._has_older_state = False
+        self.is_partial = self.rank in self.partial
+        if self.is_partial:
+            # Steps commit with its vote from now on, though it reports no state.
+            self.has_dropped = True
+        else:
+            self._hold_state()
         self._change_phase(Transition.STATE_TAKEN)
         return [Log("recovered", {"quorum": str(quorum_id), "step": self.step})]
 
@@ -438,14 +588,25 @@ class Replica(ReplicaState):
         assert self.quorum is not None
         # A vote that is cast again after a failure stays as it was.
         if self.vote is None:
-            self.vote = not ballot.objection
+            # A partial member's objection counts only against itself (P2).
+            self.vote = not ballot.objection or self.is_partial
             self.objection = ballot.objection
         self.tag = LineageEntry(
             self.step + 1, self.attempt, ballot.reduced_in, ballot.contributors, ballot.samples
         )
         self.voted_for = self._next_quorum(self.quorum, ballot)
         self._change_phase(Transition.VOTE_CAST)
-        return VoteCast(self.quorum.id, self.vote, self.voted_for, ballot.weights)
+        self.is_asked = ballot.is_asked
+        weights = None if self.is_partial else ballot.weights
+        return VoteCast(self.quorum.id, self.vote, self.voted_for, weights, self._standing(ballot))
+
+    def _standing(self, ballot: Ballot) -> Standing | None:
+        """Return what this member says of itself in the vote, or None if all members are whole."""
+        if not self.partial:
+            return None
+        if self.is_partial and ballot.objection:
+            return min(ballot.standing, Standing.CHECKING)
+        return ballot.standing if self.is_partial else Standing.WHOLE
 
     def _may_vote(self) -> bool:
         is_interrupted = self.is_frozen or self._doubt_at is not None
@@ -455,10 +616,15 @@ class Replica(ReplicaState):
         """Return the quorum to vote for: the newest proposal, or else the current quorum.
 
         A proposal with joiners waits for the end of the script's iteration, since a joiner's script
-        starts at the beginning of one (T4b).
+        starts at the beginning of one (T4b). A proposal that takes all whole members away waits
+        until a partial one has become whole.
         """
         newest = max((quorum.id, *self._proposals))
-        if newest == quorum.id or ballot.ends_iteration or self._held_back >= HELD_BACK_MAX:
+        if newest == quorum.id:
+            return newest
+        if self.partial and not self._keeps_a_holder(self._proposals[newest]):
+            return quorum.id
+        if ballot.ends_iteration or self._held_back >= HELD_BACK_MAX:
             return newest
         has_joiners = not all(map(quorum.is_member, self._proposals[newest].member_ids))
         if not has_joiners:
@@ -470,7 +636,7 @@ class Replica(ReplicaState):
         """Record this rank's ballot. Return the group's vote if it is complete, and effects."""
         return self.cast_vote(ballot), []
 
-    def _compared(self, event: Compared) -> list[Effect]:
+    def _compared(self, event: Compared, now: float) -> list[Effect]:
         """Count the vote that has ended, if the comparison has cleared this group's weights.
 
         A group whose weights differ from those of most others drops its state instead (T4a).
@@ -487,7 +653,7 @@ class Replica(ReplicaState):
             )
             out += self._send(Diverged(event.quorum_id, event.detail, is_odd))
         if event.difference is Difference.NONE:
-            return out + self._vote_ended(msgspec.structs.replace(ended, are_equal=True))
+            return out + self._vote_ended(msgspec.structs.replace(ended, are_equal=True), now)
         if event.difference is Difference.NO_MAJORITY:
             self.refusal = Refused(RefusalCode.REPLICAS_DIFFER, event.detail)
             return out
@@ -497,18 +663,28 @@ class Replica(ReplicaState):
         self.waiting_for = "an invitation to recover the state of the other groups"
         return [*left, *out]
 
-    def _vote_ended(self, event: VoteEnded) -> list[Effect]:
+    def _vote_ended(self, event: VoteEnded, now: float) -> list[Effect]:
         """Commit or abort the step, and adopt a proposal that all members voted for (T4)."""
         if not self._is_live(event.quorum_id) or self.phase is not Phase.VOTING:
             return []
         if not event.are_equal:
             self.vote_to_count = event
             return []
-        assert self.quorum is not None
+        is_overruled = self.is_partial and event.is_ok and bool(self.objection)
         if event.is_ok:
             self._commit()
         else:
             self._abort(self.attempt + 1)
+        if self.partial:
+            self._note_standings(event)
+        out = self._adopt_if_agreed(event)
+        if is_overruled:
+            why = f"its script has objected to a step that the others made ({self.objection})"
+            out += self._step_aside(Setback.OBJECTED, why, now)
+        return out
+
+    def _adopt_if_agreed(self, event: VoteEnded) -> list[Effect]:
+        assert self.quorum is not None
         if event.lowest != event.highest or event.lowest <= self.quorum.id:
             return []
         proposal = self._proposals.get(event.lowest)
@@ -532,7 +708,12 @@ class Replica(ReplicaState):
             steps = self._held_back
             fields = {"quorum": name, "steps": steps}
             out.append(JoinedWithinIteration("joined within an iteration", fields, steps=steps))
+        assert self.quorum is not None
+        partial = self._partial_in(proposal)
+        lets_in = not all(map(self.quorum.is_member, proposal.member_ids))
         self._enter(proposal)
+        self.partial = partial
+        self.lets_in = lets_in
         return [*out, Log("adopted", {"quorum": name, "members": size})]
 
     def _collective_failed(self, event: CollectiveFailed, now: float) -> list[Effect]:
@@ -563,9 +744,7 @@ class Replica(ReplicaState):
             # The history has begun already: there is no lighthouse, or this member has founded it.
             self.lineage = genesis(self.lineage.history, step)
 
-    def _send(
-        self, message: Adopted | Diverged | Drain | Failed | Goodbye | Heartbeat | Hello | Ready
-    ) -> list[Effect]:
+    def _send(self, message: ToLighthouse) -> list[Effect]:
         """Send it if the link is up. Nothing is queued, because the next Hello says everything."""
         return [Send(message)] if self._is_up else []
 

@@ -13,7 +13,8 @@ import enum
 
 import msgspec
 
-from everstep.core.messages import Activity, Refused
+from everstep.core.member.partial import Setback, Standing
+from everstep.core.messages import Activity, Donor, Refused
 from everstep.core.recovery import Claim, RecoveryPlan, RecoveryReport
 from everstep.core.types import FailureRound, Lineage, MemberId, Quorum, QuorumId
 
@@ -72,6 +73,8 @@ class Recover(msgspec.Struct, frozen=True):
     source: int
     lineage: Lineage
     donors: tuple[int, ...] = ()
+    # The group will be a partial member. So it may leave large tensors for later.
+    runs_along: bool = False
 
 
 class Reduce(msgspec.Struct, frozen=True):
@@ -112,7 +115,11 @@ class Compare(msgspec.Struct, frozen=True):
     quorum: Quorum
 
 
-Move = Wait | Build | Recover | Reduce | Vote | Compare | Apply
+class Return(msgspec.Struct, frozen=True):
+    """Report Returned, once the script begins an iteration. Until then this group is away."""
+
+
+Move = Wait | Build | Recover | Reduce | Vote | Compare | Apply | Return
 
 
 class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=True):
@@ -132,6 +139,10 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=
     weights: int | None = None
     # Whether the script's next step is one that a fresh process begins with, so others may join.
     ends_iteration: bool = True
+    # How far this rank of a partial member has come.
+    standing: Standing = Standing.WHOLE
+    # A group that has not joined yet wants to read this rank's state.
+    is_asked: bool = False
 
 
 class VoteCast(msgspec.Struct, frozen=True):
@@ -142,6 +153,8 @@ class VoteCast(msgspec.Struct, frozen=True):
     # The quorum that this group wants for the next step. It may be the current one.
     proposal: QuorumId
     weights: int | None = None
+    # While the quorum has partial members, the vote also gathers this from every member.
+    standing: Standing | None = None
 
 
 # ---- events
@@ -164,6 +177,26 @@ class ReadyToJoin(msgspec.Struct, frozen=True, array_like=True, tag="ready"):
     """
 
     start_step: int | None = None
+    # The process can run along, and let others do so. Only the first report counts.
+    runs_along: bool = False
+    # A follower lends its state at this address.
+    recovery: str = ""
+
+
+class LookForDonor(msgspec.Struct, frozen=True, array_like=True, tag="looks"):
+    """The process wants to know whose state it can read before it joins."""
+
+
+class StepAside(msgspec.Struct, frozen=True, array_like=True, tag="steps-aside"):
+    """This group has no state yet, and cannot go on in this quorum. `detail` is for people."""
+
+    quorum_id: QuorumId
+    setback: Setback
+    detail: str
+
+
+class Returned(msgspec.Struct, frozen=True):
+    """The script of a group that was away begins an iteration."""
 
 
 class BarrierEnded(msgspec.Struct, frozen=True, array_like=True, tag="settled"):
@@ -176,7 +209,8 @@ class BarrierEnded(msgspec.Struct, frozen=True, array_like=True, tag="settled"):
 class StateRecovered(msgspec.Struct, frozen=True, array_like=True, tag="recovered"):
     """The whole state is fetched, verified and applied.
 
-    In a group of several ranks it is applied later, by the move Apply.
+    In a group of several ranks it is applied later, by the move Apply. A group that runs along has
+    only fetched what its script needs to begin.
     """
 
     quorum_id: QuorumId
@@ -210,6 +244,8 @@ class VoteEnded(msgspec.Struct, frozen=True):
     lowest: QuorumId
     highest: QuorumId
     are_equal: bool = True
+    # What each member has said, by rank, if the quorum has partial members.
+    standings: tuple[Standing, ...] = ()
 
 
 class CollectiveFailed(msgspec.Struct, frozen=True, array_like=True, tag="failed"):
@@ -274,10 +310,12 @@ _Result = (
     | Compared
     | AskToLeave
     | Leave
+    | LookForDonor
+    | StepAside
 )
 # These happen on every rank of a group, and the followers report them to the leader.
 RankEvent = _Result | Ballot
-ReplicaEvent = LinkUp | LinkDown | _Result | Applied | VoteEnded | TrainAlone
+ReplicaEvent = LinkUp | LinkDown | _Result | Applied | VoteEnded | TrainAlone | Returned
 
 
 # ---- between the ranks of a replica group
@@ -303,12 +341,25 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
 class Beginning(msgspec.Struct, frozen=True):
     """A batch as it was when the group's leader began it, and so the same on every rank.
 
-    `members` are the quorum's, in rank order. Which samples a rank draws depends on them.
+    `members` are the quorum's whole members, in rank order. Which samples a rank draws depends on
+    them.
     """
 
     batch: Batch
     members: tuple[MemberId, ...]
     member: MemberId  # this group
+    # The remaining fields are set only if the quorum has partial members. These two say for each of
+    # their ranks how far the member has come, and which rank is its donor.
+    partial: dict[int, Standing] = {}
+    donors: dict[int, int] = {}
+    quorum_id: QuorumId | None = None
+    # This group's rank in the quorum.
+    rank: int = -1
+    partial_members: tuple[MemberId, ...] = ()
+
+    @property
+    def is_partial(self) -> bool:
+        return self.rank in self.partial
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):
@@ -321,6 +372,10 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
     why: str
     # Whether a checkpoint is due.
     saves: bool = False
+    # The vote has let joiners in, who wait for the beginning of the next step.
+    lets_in: bool = False
+    # A group that has not joined yet wants to read this group's state.
+    is_asked: bool = False
 
 
 # ---- a follower to the leader
@@ -391,6 +446,10 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     waiting_for: str
     # The lighthouse wants a heartbeat this often.
     beat_interval_s: float
+    partial: dict[int, Standing] = {}
+    needs_all_at_once: bool = False
+    donor: Donor = Donor()
+    donors_named: int = 0
 
 
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):

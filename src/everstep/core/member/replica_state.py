@@ -12,6 +12,7 @@ only the transitions of L2 and L5 happen. docs/protocol.md shows the table and t
 import enum
 
 from everstep.core.branches import Gap
+from everstep.core.member.partial import Setbacks, Standing
 from everstep.core.member.replica_events import (
     Batch,
     Beginning,
@@ -21,6 +22,7 @@ from everstep.core.member.replica_events import (
     Recover,
     Reduce,
     ReplicaConfig,
+    Return,
     Vote,
     VoteEnded,
     Wait,
@@ -28,6 +30,7 @@ from everstep.core.member.replica_events import (
 from everstep.core.member.stopwatch import Stopwatch
 from everstep.core.messages import (
     Activity,
+    Donor,
     Effect,
     Heartbeat,
     Hello,
@@ -169,8 +172,11 @@ class ReplicaState:
         self.evictions = 0
         # The batch that was under way when it last lost its state, and the units given in it.
         self._dropped: tuple[Batch, int] | None = None
-        # It has dropped its state since it last entered a quorum, because its weights differed.
+        # It has dropped its state since it last entered a quorum: its weights differed, or it has
+        # only run along.
         self.has_dropped = False
+
+        self._init_running_along()
 
         # -- Its end.
         self.wants_to_leave = False
@@ -183,6 +189,30 @@ class ReplicaState:
         self.refusal: Refused | None = None
 
         self._init_heartbeats()
+
+    def _init_running_along(self) -> None:
+        """Set up what concerns partial members (partial.py)."""
+        # This process can run along, and let others do so. Its ranks then lend at these addresses.
+        self.runs_along = False
+        self._lends_at: tuple[str, ...] = (self.config.recovery,)
+        # The quorum's partial members, by rank. The dict is replaced, and never changed.
+        self.partial: dict[int, Standing] = {}
+        # This member is one of them. Its `lineage` then says which step it follows, and nobody else
+        # is told of it.
+        self.is_partial = False
+        # The last vote has let joiners into the quorum.
+        self.lets_in = False
+        # Its memory still has the state that it has dropped.
+        self._has_older_state = False
+        # It has stepped aside, and its script has not begun another iteration since.
+        self.is_away = False
+        self._setbacks = Setbacks()
+        self.needs_all_at_once = False
+        # The lighthouse's last answer to AskDonor, and how many answers have come.
+        self.donor = Donor()
+        self.donors_named = 0
+        # At the last vote, a group that has not joined yet wanted to read this group's state.
+        self.is_asked = False
 
     def _init_heartbeats(self) -> None:
         """Set up what the heartbeats report. No rule of a member depends on these fields."""
@@ -213,6 +243,8 @@ class ReplicaState:
     def _account_of(self, move: Move) -> Account:
         if self.lineage is None:
             return Account.WAITING if self.quorum is None else Account.RECOVERING
+        if self.is_partial:
+            return Account.RECOVERING
         if self._doubt_at is not None and not self.is_frozen:
             return Account.DETECTING
         if self.is_frozen or not self.is_settled:
@@ -232,7 +264,7 @@ class ReplicaState:
         stopwatch = self.stopwatch
         if self._beat_at is not None:
             stopwatch.note_heartbeat(self._beat_at, now)
-        if self.lineage is None:
+        if not self.holds_state:
             # A group reports its recovery until every rank has its part, and a little longer.
             self._recovery_until = now + SHOWN_S
         activity, activity_s = stopwatch.activity_at(now)
@@ -250,6 +282,9 @@ class ReplicaState:
             job_time=stopwatch.job_time,
             saved_s_ago=max(0.0, now - self.saved_at) if self.saved_at is not None else 0.0,
             loss=self.loss,
+            is_partial=self.is_partial,
+            is_away=self.is_away,
+            stays_out_for=self._setbacks.stays_out_for,
         )
 
     def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
@@ -291,8 +326,25 @@ class ReplicaState:
 
     @property
     def step(self) -> int:
-        """How many steps have committed, or -1 while this member holds no state."""
+        """How many steps have committed, or -1 while this member follows none."""
         return self.lineage.step if self.lineage is not None else -1
+
+    @property
+    def holds_state(self) -> bool:
+        """Whether this member has the state of its `lineage`, so that a job may go on from it."""
+        return self.lineage is not None and not self.is_partial
+
+    @property
+    def stays_out(self) -> bool:
+        """Whether this group has given up joining."""
+        return bool(self._setbacks.stays_out_for)
+
+    @property
+    def whole_members(self) -> tuple[MemberId, ...]:
+        """The members of the quorum that do not run along, in rank order."""
+        if self.quorum is None:
+            return ()
+        return (self.quorum.without(self.partial) if self.partial else self.quorum).member_ids
 
     @property
     def rank(self) -> int | None:
@@ -313,31 +365,49 @@ class ReplicaState:
         if self.has_left:
             return Wait("this group has left the job")
         if self.quorum is None:
-            return Wait(self.waiting_for)
+            return Return() if self.is_away and not self.stays_out else Wait(self.waiting_for)
         if self.is_frozen:
             return Wait(f"failure round {self.round}")
         if self._doubt_at is not None:
             return Wait("a collective failed; the lighthouse decides")
         if not self.is_settled:
             if self.plan is None or self.lineage is not None:
-                return Build(self.quorum, Claim(self.lineage, self.attempt, self.units))
+                return Build(self.quorum, self._claim())
             rank = self.quorum.rank_of(self.member)
             assert rank is not None
+            plan = self.plan
             return Recover(
-                self.quorum, self.plan.source_of[rank], self.plan.lineage, self.plan.donors_of(rank)
+                self.quorum,
+                plan.source_of[rank],
+                plan.lineage,
+                plan.donors_of(rank),
+                runs_along=rank in plan.partial,
             )
         if self.phase is Phase.VOTING:
             return Compare(self.quorum) if self.vote_to_count is not None else Wait("the vote")
         return self._move_to_vote(self.quorum) if at_vote else Reduce(self.quorum, self.attempt)
 
+    def _claim(self) -> Claim:
+        return Claim(
+            self.lineage if self.holds_state else None,
+            self.attempt,
+            self.units,
+            # A member that is to leave hands its state over as quickly as it can.
+            runs_along=self.runs_along and not self.wants_to_leave,
+            is_partial=self.is_partial,
+            has_older_state=self._has_older_state,
+            min_replicas=self.min_replicas,
+            pace_s=self.stopwatch.pace_s,
+        )
+
     def _is_short(self, quorum: Quorum) -> bool:
-        return len(quorum.members) < self.min_replicas
+        return len(quorum.members) - len(self.partial) < self.min_replicas
 
     def _move_to_vote(self, quorum: Quorum) -> Move:
         is_short = self._is_short(quorum)
         if is_short and self.vote is None and not self._proposals:
             return Wait(
-                f"{len(quorum.members)} replica groups are fewer than "
+                f"{len(self.whole_members)} replica groups are fewer than "
                 f"min_replicas={self.min_replicas}"
             )
         # A quorum that is too small to commit votes no if it has a proposal. That lets the joiners
@@ -369,8 +439,19 @@ class ReplicaState:
 
     def beginning(self) -> Beginning:
         """Describe a batch that this group would begin now."""
+        quorum = self.quorum
+        rank = self.rank
+        if not self.partial or self.plan is None or quorum is None or rank is None:
+            return Beginning(self.batch, self.whole_members, self.member)
         return Beginning(
-            self.batch, self.quorum.member_ids if self.quorum is not None else (), self.member
+            self.batch,
+            self.whole_members,
+            self.member,
+            partial=self.partial,
+            donors=self.plan.partial,
+            quorum_id=quorum.id,
+            rank=rank,
+            partial_members=tuple(quorum.member_ids[each] for each in self.partial),
         )
 
     def report(self) -> Report:
@@ -379,7 +460,7 @@ class ReplicaState:
             member=self.member,
             quorum_id=self.quorum.id if self.quorum is not None else None,
             is_unsettled=self.is_frozen or not self.is_settled or self._doubt_at is not None,
-            lineage=self.lineage,
+            lineage=self.lineage if self.holds_state else None,
             attempt=self.attempt,
             phase=self.phase,
             vote=self.vote,
@@ -387,6 +468,7 @@ class ReplicaState:
             voted_for=self.voted_for if self.phase is Phase.VOTING else None,
             has_dropped=self.has_dropped,
             newest=max(self._lists, default=None),
+            is_away=self.is_away,
         )
 
     def hello(self) -> Hello:
@@ -413,6 +495,7 @@ class ReplicaState:
             gaps=self._gaps,
             peers=tuple(member.replica_id for member in peers),
             round=self.round,
+            lends_at=self._lends_at if self.runs_along else (),
         )
 
     # ---- entering and leaving quorums
@@ -425,6 +508,7 @@ class ReplicaState:
             out.append(Sever(self.quorum.id))
         self.quorum = None
         self.plan = None
+        self.partial = {}
         self._doubt_at = None
         self.is_settled = False
         self._proposals.clear()
@@ -438,6 +522,8 @@ class ReplicaState:
         """Make this the member's quorum, in which it has yet to settle."""
         self.quorum = quorum
         self.plan = None
+        self.partial = {}
+        self.lets_in = False
         self._doubt_at = None
         self.vote_to_count = None
         self.is_settled = False

@@ -2,7 +2,7 @@
 
 The training thread tells the Stopwatch of each change. Heartbeats, `Manager.metrics` and the job's
 time are all read from it. From the heartbeats the lighthouse learns who is stuck and who is slow.
-No rule of a member's protocol depends on it.
+Of a member's rules only one depends on it: a partial member that is late steps aside.
 
 The training thread writes without the machine's lock, and other threads read at any time. So values
 that belong together are kept in a tuple, which is replaced in one assignment.
@@ -18,6 +18,8 @@ STEPS_WARM_UP = 3
 # The longest time shrinks by this factor in each step. So one slow step is forgotten after some
 # hundred steps.
 LONGEST_DECAY = 0.99
+# The pace is taken from this many of the last steps.
+STEPS_RECENT = 8
 SECTION_CHARS_MAX = 64
 # The script's time is counted under this many names at most.
 SECTIONS_MAX = 8
@@ -45,6 +47,9 @@ class Stopwatch:
     _sections: tuple[str, ...] = ()
     # A section was open since the script began to compute. Such a time is no usual step's.
     _had_section: bool = False
+    # The longest time that the script has computed in the step at hand, and in each recent step.
+    _longest_in_step_s: float = 0.0
+    _recent_s: tuple[float, ...] = ()
     # When the last pause of the whole process ended, and how long it was.
     _pause: tuple[float, float] = (0.0, 0.0)
 
@@ -71,6 +76,8 @@ class Stopwatch:
             return
         if self.steps > STEPS_WARM_UP and not self._had_section:
             self.longest_s = max(now - since, self.longest_s * LONGEST_DECAY)
+        if not self._had_section:
+            self._longest_in_step_s = max(now - since, self._longest_in_step_s)
         self._had_section = bool(self._sections)
 
     def note_failure(self, now: float) -> None:
@@ -107,6 +114,8 @@ class Stopwatch:
     def step_ended(self) -> None:
         """Note that the script goes on to its next step."""
         self._part = BETWEEN if self._shows_passes else MODEL
+        self._recent_s = (*self._recent_s, self._longest_in_step_s)[-STEPS_RECENT:]
+        self._longest_in_step_s = 0.0
 
     def open_section(self, name: str, now: float) -> None:
         """Open a section. Until it is closed, the lighthouse does not call this member stuck."""
@@ -156,6 +165,11 @@ class Stopwatch:
         if since < paused_until:
             since += paused_s
         return activity, max(0.0, now - since)
+
+    @property
+    def pace_s(self) -> float:
+        """For how long the script may be expected to compute at a stretch, or 0 before a step."""
+        return max((self.longest_s, *self._recent_s))
 
     @property
     def section(self) -> str:

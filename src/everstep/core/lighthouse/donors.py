@@ -1,0 +1,39 @@
+"""Names a member whose state a group can read before it joins (rule P7 of docs/protocol.md).
+
+The answer is only advice, and the lighthouse remembers nothing of it. The group asks again while it
+reads, so that it does not wait for a member that has stopped training.
+"""
+
+import hashlib
+
+from everstep.core.lighthouse.lighthouse_state import JobState, Peer
+from everstep.core.messages import AskDonor, Donor
+
+
+def donor_for(state: JobState, asked: AskDonor) -> Donor:
+    """Return a member that trains and fits the asking group, or the answer that there is none."""
+    holders = [
+        peer
+        for peer in state.holders()
+        if peer.member.replica_id != asked.replica_id and peer.member not in state.leaving
+    ]
+    wanted = [state.config.min_replicas, asked.min_replicas]
+    wanted += [peer.hello.min_replicas for peer in holders]
+    if len(holders) < max(wanted):
+        # No step commits, so to keep still for the joiner costs the members nothing.
+        return Donor()
+    fitting = [
+        peer
+        for peer in holders
+        if len(peer.hello.lends_at) == asked.ranks and peer.hello.releases == asked.releases
+    ]
+    if not fitting:
+        return Donor()
+
+    def draw(peer: Peer) -> bytes:
+        return hashlib.blake2b(f"{asked.replica_id} {peer.member}".encode()).digest()
+
+    # Groups that return together read from different members. Each keeps its member when others
+    # come or go.
+    donor = max(fitting, key=draw)
+    return Donor(str(donor.member), donor.hello.lends_at)

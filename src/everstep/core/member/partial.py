@@ -1,0 +1,86 @@
+"""How far a partial member has come, and what it does after a setback (rules P1 to P6).
+
+A group that returns *runs along*: it takes part in every reduction and vote, and brings nothing to
+them. Meanwhile it takes over the state piece by piece. Until that is proven, it is a *partial*
+member. The members with the state are the *whole* ones.
+
+    ENTERED --> FETCHING --> CHECKING --> WHOLE
+
+After a setback it *steps aside*: it has a failure round opened, leaves the quorum in that round,
+and is *away* until its script begins another iteration. Then it joins again, or *stays out*.
+"""
+
+import collections
+import dataclasses
+import enum
+
+# A group stays out after this many setbacks of one kind.
+SETBACKS_MAX = 3
+# The first steps of a process are cold: they import, allocate and compile.
+COLD_STEPS = 2
+# In those steps a partial member may compute longer than the whole ones, by this share.
+LATE_SHARE = 0.1
+# It may always compute for this long. Joining again would cost the others about as much.
+LATE_FLOOR_S = 0.25
+# It looks this often whether it is late.
+LOOK_S = 0.01
+
+
+class Standing(enum.IntEnum):
+    """What a partial member says in a vote. A group says the lowest value of its ranks."""
+
+    # It has not voted in this quorum yet.
+    ENTERED = 0
+    # It wants to read its donor's state during the next step.
+    FETCHING = 1
+    # It wants to compare its state with its donor's at the next vote.
+    CHECKING = 2
+    # It has found its state equal to its donor's. It is whole if this step commits.
+    WHOLE = 3
+
+
+class Setback(enum.IntEnum):
+    """Why a group steps aside."""
+
+    # Its first steps take long.
+    LATE = 0
+    # Its donor could not lend the state.
+    NOT_LENT = 1
+    # Its state does not become the donor's, or does not stay so.
+    UNSETTLED = 2
+    # Its script does something else than the others' scripts.
+    ELSEWHERE = 3
+    # Its script has objected to a step that the others have committed.
+    OBJECTED = 4
+
+
+@dataclasses.dataclass
+class Setbacks:
+    """The setbacks of one process since it last held the state."""
+
+    _counts: collections.Counter[Setback] = dataclasses.field(default_factory=collections.Counter)
+    # Once the group has given up, this says why.
+    stays_out_for: str = ""
+
+    def note(self, setback: Setback, detail: str) -> None:
+        """Count a setback. To be late is never a reason to give up."""
+        self._counts[setback] += 1
+        if setback is not Setback.LATE and self._counts[setback] >= SETBACKS_MAX:
+            self.stays_out_for = f"it has failed to join {SETBACKS_MAX} times: {detail}"
+
+    def clear(self) -> None:
+        self._counts.clear()
+        self.stays_out_for = ""
+
+    @property
+    def needs_all_at_once(self) -> bool:
+        """Whether the others must keep still for the whole state, since pieces have not settled."""
+        return self._counts[Setback.UNSETTLED] > 0
+
+    def patience_s(self, pace_s: float) -> float:
+        """Return how long a cold step may compute at a stretch, where the others take `pace_s`.
+
+        The margin doubles each time, since some groups never get faster.
+        """
+        factor = 2.0 ** self._counts[Setback.LATE]
+        return max(pace_s * (1 + LATE_SHARE * factor), LATE_FLOOR_S * factor)

@@ -1,0 +1,62 @@
+"""Members that each lack one rule of running along (P1 to P6 of docs/protocol.md)."""
+
+import msgspec
+
+from everstep.core.member.replica import Replica
+from everstep.core.member.replica_events import Ballot, VoteCast
+from everstep.core.recovery import Claim
+from everstep.core.types import Quorum, Report
+from tests.simulator.catching_up import CatchUp
+
+
+class ReportsTheLineage(Replica):
+    """A partial member answers a Notice as one that holds the state."""
+
+    @property
+    def holds_state(self) -> bool:
+        return self.lineage is not None and (not self.is_partial or self.is_settled)
+
+
+class ClaimsTheLineage(Replica):
+    """In the barrier of the next quorum, a partial member says that it holds the state."""
+
+    def _claim(self) -> Claim:
+        return msgspec.structs.replace(super()._claim(), lineage=self.lineage, is_partial=False)
+
+
+class VotesAgainstTheOthers(Replica):
+    def cast_vote(self, ballot: Ballot) -> VoteCast | None:
+        if self.vote is None and self._may_vote():
+            self.vote = not ballot.objection
+        return super().cast_vote(ballot)
+
+
+class CountsPartialMembers(Replica):
+    def _is_short(self, quorum: Quorum) -> bool:
+        return len(quorum.members) < self.min_replicas
+
+    def _claim(self) -> Claim:
+        return msgspec.structs.replace(super()._claim(), min_replicas=1)
+
+
+class LeavesOnlyPartialMembers(Replica):
+    def _keeps_a_holder(self, proposal: Quorum) -> bool:
+        return True
+
+
+class SaysThatNothingCommitted(Replica):
+    """After it has run along, it reports that it never had anything to do with a step."""
+
+    def report(self) -> Report:
+        return msgspec.structs.replace(super().report(), has_dropped=False)
+
+
+class NeverGivesUp(Replica):
+    @property
+    def stays_out(self) -> bool:
+        return False
+
+
+class BelievesWithoutACheck(CatchUp):
+    def _is_equal(self) -> bool:
+        return True
