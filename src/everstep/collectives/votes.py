@@ -139,6 +139,13 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
         minima, _ = self._inner.wires.exchange(what, numbers, is_patient=is_patient)
         return minima
 
+    def least_and_each(
+        self, what: str, numbers: Sequence[int], byte: int
+    ) -> tuple[Sequence[int], list[int]]:
+        """Do as `least`, and also return every member's `byte`, by rank."""
+        minima, content = self._inner.wires.exchange(what, numbers, bytes([byte]))
+        return minima, [content[(self.rank - rank) % self.size] for rank in range(self.size)]
+
     def allgather(self, tensor: Tensor) -> Tensor:
         """Return every member's tensor, stacked by rank.
 

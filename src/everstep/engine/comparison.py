@@ -119,6 +119,14 @@ class Comparison:
         """Return the watched modules, by their names."""
         return self._parameters.modules()
 
+    def optimizers(self) -> list[torch.optim.Optimizer]:
+        return self._parameters.optimizers()
+
+    @property
+    def expects_equal_weights(self) -> bool:
+        """Whether a member whose weights differ from the others' is a fault that stops it."""
+        return self._within > 0 and not self.levels and self._levelled_at is None
+
     def parameters(self) -> list[Tensor]:
         return [watched.parameter for watched in self._parameters.look_again().watched]
 

@@ -5,7 +5,7 @@ job's state on disk. recovering.py lends this state, and loads that of others in
 """
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol
 
 from everstep.core.types import Lineage
@@ -134,6 +134,8 @@ class LiveState:
         self.ranks: RankExchange | None = None
         # What this group begins with has come from a checkpoint, not from another group.
         self.is_from_checkpoint = False
+        # The state was not lent for this reason, which the log has said.
+        self._refused_for = ""
 
     def register(self, name: str, save: Save, load: Load, *, may_replace: bool) -> None:
         if name in self._parts and not may_replace:
@@ -177,18 +179,21 @@ class LiveState:
                 raise
             log.error("after a failure no group could come back: %s", _why_it_stays(error))
 
-    def lend(self) -> Snapshot:
-        """Return a snapshot of the state for joiners, or else a refusal that makes them end.
+    def lend(self, make: Callable[[dict[str, object]], Snapshot] = Snapshot.lend) -> Snapshot:
+        """Return a snapshot of the state for joiners, or else a refusal that says why not.
 
         This never raises. A group that trains well must not die because another one comes.
         """
         try:
-            return Snapshot.lend(self.save())
+            return make(self.save())
         except Exception as error:
             # The script's own `state_dict` functions run here, and may raise anything.
             why = _why_it_stays(error)
             is_foreign = not isinstance(error, ConfigError)
-            log.error("no group can join this one, which trains on: %s", why, exc_info=is_foreign)
+            if why != self._refused_for:
+                text = "no group can join this one, which trains on: %s"
+                log.error(text, why, exc_info=is_foreign)
+            self._refused_for = why
             return Snapshot.lend({REFUSAL: f"a member cannot lend its state: {why}"})
 
     def load(self, state: dict[str, object], *, is_from_checkpoint: bool = False) -> None:
@@ -197,6 +202,14 @@ class LiveState:
         self._recovered = state
         self._late = dict.fromkeys(self._parts)
         self.load_late()
+
+    def load_parts(self, state: Mapping[str, object], names: Iterable[str]) -> None:
+        """Apply these parts of another group's state, and leave the others as they are."""
+        for name in names:
+            part = state.get(name)
+            if name in self._parts and isinstance(part, dict):
+                _, load = self._parts[name]
+                load(part)
 
     def load_again(self, name: str) -> None:
         """Note that a part has changed, so that `load_late` gives it what was recovered for it."""
@@ -213,12 +226,15 @@ class LiveState:
             _, load = self._parts[name]
             load(part)
 
-    def end_first_step(self) -> None:
-        """Drop the recovered state. Raises ConfigError if the script has not made all its parts."""
+    def end_first_step(self, *, runs_along: bool = False) -> None:
+        """Drop the recovered state. Raises ConfigError if the script has not made all its parts.
+
+        A group that runs along gets more steps for that.
+        """
         unknown = [name for name in self._recovered if name not in self._parts]
         self._recovered = {}
         self.is_from_checkpoint = False
-        if unknown:
+        if unknown and not runs_along:
             raise ConfigError(
                 f"the others' scripts have registered {unknown}, and this one has not: "
                 "run the same script everywhere"

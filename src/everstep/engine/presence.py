@@ -40,7 +40,9 @@ from everstep.core.member.news import (
     OperatorNeeded,
     RoundDecided,
     RoundOpened,
+    SteppedAside,
 )
+from everstep.core.member.partial import Setback
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import (
     AskToLeave,
@@ -130,6 +132,7 @@ class Presence:
         """Other members reach this one at `host`. If that is None, the start finds an address."""
         self._settings = settings
         self._host = host
+        self.job_id = settings.job_id
         # This rank's number within its replica group, and how many ranks that has.
         self.group_rank = settings.group.rank
         self.group_size = settings.group.size
@@ -359,6 +362,15 @@ class Presence:
                 # A warning explains the script's end even if nobody has set up logging.
                 self.log.warning(
                     "this group leaves the job at step %d, as asked; %s", line.step, then
+                )
+            case SteppedAside(setback=Setback.LATE):
+                self.log.info("this group steps aside: %s", line.detail)
+            case SteppedAside(stays_out=False):
+                self.log.warning("this group cannot join, and tries again: %s", line.detail)
+            case SteppedAside():
+                self.log.error(
+                    "this group cannot join, and stays out until it is started again: %s",
+                    line.detail,
                 )
             case RoundOpened() | RoundDecided():
                 self._log_round(line)

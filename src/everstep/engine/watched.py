@@ -228,6 +228,9 @@ class WatchedParameters:
     def modules(self) -> dict[str, torch.nn.Module]:
         return dict(self._modules)
 
+    def optimizers(self) -> list[torch.optim.Optimizer]:
+        return list(self._optimizers.values())
+
     def optimizer_state(self, module: torch.nn.Module) -> list[Tensor]:
         """Return the tensors that the optimizers keep for this module's parameters."""
         return [

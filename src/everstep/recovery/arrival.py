@@ -1,7 +1,7 @@
 """A state that arrives at a joiner in chunks: where its bytes go, and which are verified."""
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import msgspec
 import torch
@@ -23,7 +23,7 @@ from everstep.recovery.sharded import Meshes
 from everstep.recovery.snapshot import SAMPLE_BYTES, digest_of, memory_of, sample_of
 from everstep.recovery.staging import Staging
 
-_TensorsOfRegion = tuple[TensorNode, ...]
+TensorsOfRegion = tuple[TensorNode, ...]
 
 
 class FetchReport(msgspec.Struct):
@@ -72,13 +72,13 @@ class Arrival:
         self.report = FetchReport()
         self._in_place = in_place
         # These are the regions of this member's own state, by the tensors that lie in each.
-        self._own: dict[_TensorsOfRegion, torch.Tensor] = {}
+        self._own: dict[TensorsOfRegion, torch.Tensor] = {}
         self._own_paths: set[str] = set()
         self._staging: Staging | None = None
         if expected is not None:
             manifest, sources = lay_out(expected)
             self._own_paths = {node.path for node in manifest.tensors}
-            for tensors, source in zip(_tensors_by_region(manifest), sources, strict=True):
+            for tensors, source in zip(tensors_by_region(manifest), sources, strict=True):
                 if source.is_contiguous():
                     self._own[tensors] = as_bytes(source)
                 if source.is_cuda and self._staging is None:
@@ -125,6 +125,10 @@ class Arrival:
         self.report.prepared_at = time.monotonic()
         self._uncounted = set(range(self.chunk_count))
         self.adopt(manifest)
+
+    def wanted(self) -> Sequence[int]:
+        """Return the chunks that must come, in their order. Call it after `begin`."""
+        return range(self.chunk_count)
 
     def adopt(self, manifest: Manifest) -> None:
         """Let another donor's manifest define the state. Every chunk must be verified again.
@@ -221,7 +225,7 @@ class Arrival:
     def _place(self, manifest: Manifest) -> None:
         """Choose each region's memory: our own tensors, new memory on the GPU, or the host."""
         on_gpu = frozenset(manifest.on_gpu)
-        for number, tensors in enumerate(_tensors_by_region(manifest)):
+        for number, tensors in enumerate(tensors_by_region(manifest)):
             size = manifest.region_bytes[number]
             own = self._own.get(tensors)
             has_same_region = own is not None and size > 0 and own.numel() == size
@@ -238,14 +242,14 @@ class Arrival:
         is_staged = any(region.is_cuda for region in self._regions)
         self._memory = None if is_staged else [memory_of(region) for region in self._regions]
 
-    def _may_overwrite(self, mine: torch.Tensor, tensors: _TensorsOfRegion) -> bool:
+    def _may_overwrite(self, mine: torch.Tensor, tensors: TensorsOfRegion) -> bool:
         is_on_gpu = self._staging is not None and mine.device == self._staging.device
         # A view must start at a whole element of its storage.
         itemsize = max((DTYPES[node.dtype].itemsize for node in tensors), default=1)
         is_aligned = int(mine.storage_offset()) % itemsize == 0
         return self._in_place and (is_on_gpu or mine.device.type == "cpu") and is_aligned
 
-    def _are_new(self, tensors: _TensorsOfRegion) -> bool:
+    def _are_new(self, tensors: TensorsOfRegion) -> bool:
         return not any(node.path in self._own_paths for node in tensors)
 
     def _parts(self, index: int) -> list[torch.Tensor]:
@@ -279,7 +283,7 @@ class Arrival:
         return tensor.set_(region.untyped_storage(), offset, node.shape, node.strides)
 
 
-def _tensors_by_region(manifest: Manifest) -> list[_TensorsOfRegion]:
+def tensors_by_region(manifest: Manifest) -> list[TensorsOfRegion]:
     """Return the tensors in each region, without the region's number.
 
     So regions of two manifests compare as equal if their tensors have the same layout.

@@ -11,7 +11,7 @@ Otherwise it is fetched again.
 """
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -50,14 +50,20 @@ class _Donor:
 class ChunkPlan:
     """The chunks and donors of one fetch, both known by their numbers."""
 
-    def __init__(self, chunk_count: int, donor_count: int, held: Iterable[int] = ()) -> None:
-        """`held` are the chunks that the joiner seems to have already."""
+    def __init__(
+        self, wanted: int | Sequence[int], donor_count: int, held: Iterable[int] = ()
+    ) -> None:
+        """`wanted` are the chunks to fetch in their order, or the number of all chunks.
+
+        `held` are those of them that the joiner seems to have already.
+        """
+        chunks = range(wanted) if isinstance(wanted, int) else wanted
         # This is -1 until a primary is appointed.
         self.primary = -1
         # These are the digests of the chunks that are here. A held chunk has None until its check.
         self.digests: dict[int, bytes | None] = dict.fromkeys(held)
-        self._left = self._count = chunk_count
-        self._free = deque(chunk for chunk in range(chunk_count) if chunk not in self.digests)
+        self._left = self._count = len(chunks)
+        self._free = deque(chunk for chunk in chunks if chunk not in self.digests)
         self._unchecked: deque[int] = deque()
         # Another donor has sent other bytes for these chunks, so only the primary may send them.
         self._only_from_primary: deque[int] = deque()

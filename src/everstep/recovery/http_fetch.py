@@ -356,9 +356,9 @@ class Fetch:
             if self._plan is None or self._layout is None:
                 self._arrival.begin(manifest)
                 self._layout = manifest
-                count = self._arrival.chunk_count
-                held = [chunk for chunk in range(count) if self._arrival.may_have(chunk)]
-                self._plan = ChunkPlan(count, len(self._donors), held)
+                wanted = self._arrival.wanted()
+                held = [chunk for chunk in wanted if self._arrival.may_have(chunk)]
+                self._plan = ChunkPlan(wanted, len(self._donors), held)
                 self._appoint(donor)
             elif not manifest.is_laid_out_as(self._layout):
                 raise RecoveryFailed(f"{donor.url} offers a state of another layout")

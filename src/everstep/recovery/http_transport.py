@@ -56,7 +56,10 @@ log = logging.getLogger("everstep.recovery")
 
 
 class HttpTransport:
-    """The RecoveryTransport (transport.py) over HTTP. It offers one snapshot at a time."""
+    """The RecoveryTransport (transport.py) over HTTP. It offers one snapshot at a time.
+
+    Only this transport can also `lend` and `read` a state while its owner trains (pieces.py).
+    """
 
     name = "http"
 
@@ -67,6 +70,8 @@ class HttpTransport:
         self._changed = threading.Condition()
         # An offer consists of the transfer's key and the snapshot.
         self._offer: tuple[str, Snapshot] | None = None
+        # These snapshots are lent beside the offer, by their keys.
+        self._loans: dict[str, Snapshot] = {}
         # For each joiner's connection, this has the key that it may ask for and its thread.
         self._joiners: dict[socket.socket, tuple[str, threading.Thread]] = {}
         self._listener: socket.socket | None = None
@@ -98,6 +103,24 @@ class HttpTransport:
     def withdraw(self, key: str) -> None:
         if self._offer is not None and self._offer[0] == key:
             self._replace(None)
+        with self._changed:
+            if key in self._loans:
+                self._loans.pop(key).revoke()
+                self._cut(lambda other: other == key)
+
+    def lend(self, key: str, snapshot: Snapshot) -> None:
+        """Serve this snapshot beside any other, until it is withdrawn."""
+        with self._changed:
+            self._loans[key] = snapshot
+            self._changed.notify_all()
+
+    def is_asked_for(self, key: str) -> bool:
+        """Return whether somebody reads under this key, or waits for it. This takes no lock."""
+        return any(asked == key for asked, _ in tuple(self._joiners.values()))
+
+    def read(self, address: str, key: str, arrival: Arrival) -> Fetch:
+        """Return a fetch of what one donor lends under this key."""
+        return Fetch([address], key, self._token, arrival)
 
     def fetch(self, transfer: Transfer, arrival: Arrival) -> Fetch:
         return Fetch(
@@ -107,6 +130,8 @@ class HttpTransport:
     def close(self) -> None:
         self._is_closed = True
         self._replace(None)
+        for key in tuple(self._loans):
+            self.withdraw(key)
         if self._listener is None or self._gate is None:
             return
         with contextlib.suppress(OSError):
@@ -125,13 +150,13 @@ class HttpTransport:
     def offered(self, key: str, wait_s: float = 0.0) -> Snapshot | None:
         """Return the snapshot offered under this key, or None if none comes within `wait_s`."""
         with self._changed:
-            self._changed.wait_for(
-                lambda: self._is_closed or (self._offer and self._offer[0] == key), wait_s
-            )
-            if self._offer is None:
-                return None
-            offered_key, snapshot = self._offer
-            return snapshot if offered_key == key else None
+            self._changed.wait_for(lambda: self._is_closed or self._under(key), wait_s)
+            return self._under(key)
+
+    def _under(self, key: str) -> Snapshot | None:
+        if self._offer is not None and self._offer[0] == key:
+            return self._offer[1]
+        return self._loans.get(key)
 
     def list_fds(self) -> list[int]:
         """List the sockets for the fork guard.
@@ -196,7 +221,8 @@ class HttpTransport:
             suit_one_host(sock)
             _Requests(sock, key, self)
         except OSError as error:
-            log.info("recovery: the connection of a joiner ended: %s", error)
+            # A joiner that runs along cuts its connection in every step.
+            log.debug("recovery: the connection of a joiner ended: %s", error)
         finally:
             with self._changed:
                 del self._joiners[sock]

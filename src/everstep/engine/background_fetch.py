@@ -1,0 +1,41 @@
+"""Runs a fetch of live state on a thread of its own, while the training thread does other work."""
+
+import threading
+
+from everstep.errors import EverstepError, RemoteProtocolError, StepInterrupted
+from everstep.recovery import Fetching
+
+
+class BackgroundFetch:
+    """One fetch. The thread that has started it must `stop` it."""
+
+    def __init__(self, fetch: Fetching) -> None:
+        self._fetch = fetch
+        self._thread = threading.Thread(target=self._run, name="everstep-fetch", daemon=True)
+        # After `stop`, this has the state if all has come, or the error if the fetch has failed.
+        self.state: dict[str, object] | None = None
+        self.error: Exception | None = None
+
+    def start(self) -> "BackgroundFetch":
+        self._thread.start()
+        return self
+
+    def has_ended(self, within_s: float) -> bool:
+        self._thread.join(within_s)
+        return not self._thread.is_alive()
+
+    def stop(self) -> None:
+        """Cut the fetch off. Nothing is written to its arrival after this. Raises a bug of ours."""
+        self._fetch.abort()
+        self._thread.join()
+        if not isinstance(self.error, EverstepError | RemoteProtocolError | None):
+            raise self.error
+
+    def _run(self) -> None:
+        try:
+            self.state = self._fetch.run()
+        except StepInterrupted:
+            return
+        except Exception as error:
+            # This is the thread's boundary.
+            self.error = error

@@ -1,0 +1,337 @@
+"""A partial member's side of running along: it makes its state the donor's, while both train.
+
+    entry    It takes over all that its script needs to begin. Large tensors wait, if it has them
+             from first_weights.py or from an earlier step.
+    sweeps   Beside each pass it goes on through the large tensors, and replaces the chunks that
+             differ. Its own optimizer then keeps them current.
+    check    At a vote it compares all that is not proven yet, and replaces what differs. It may
+             contribute if no weight did, after its own optimizer has stepped.
+
+A chunk is proven if it had the donor's digest in the last sweep, and has the donor's first bytes at
+the check. A state of moderate size needs no such shortcut: the check digests all of it.
+
+When sweeps stop making progress, the check fetches the rest while the members wait. If the weights
+differ again after that, the group steps aside, and takes everything at its next entry.
+"""
+
+import dataclasses
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
+
+import msgspec
+
+from everstep.core.member.partial import Setback, Standing
+from everstep.core.member.replica_events import Beginning, Recover, StepAside
+from everstep.core.recovery import RecoveryOutcome, RecoveryReport
+from everstep.core.types import QuorumId
+from everstep.engine.background_fetch import BackgroundFetch
+from everstep.engine.comparison import Comparison
+from everstep.engine.fetch_watch import first_line, watched
+from everstep.engine.first_weights import FirstWeights
+from everstep.engine.lending import Moment, key_of, roles_of
+from everstep.engine.live_state import LiveState
+from everstep.engine.presence import Presence
+from everstep.errors import PeerLost, RecoveryFailed, RemoteProtocolError, StateMismatch
+from everstep.recovery import Fetching, HttpTransport, Peer
+from everstep.recovery.layout import flatten
+from everstep.recovery.pieces import ChunkName, NotLent, Pieces, Repair
+from everstep.recovery.sharded import local_of
+
+# A check digests a state up to this size whole, which takes a few milliseconds.
+DIGESTED_AT_ONCE_BYTES = 32 << 20
+# Sweeps make progress while each fetches less than this share of the one before.
+SHRINKS_TO = 0.75
+# They make none if nothing comes in this many steps in a row.
+IDLE_STEPS_MAX = 10
+# Weights that differ by this many units of their precision after one step have only been rounded
+# differently (rounding.py).
+ROUNDINGS_MAX = 2.0
+# The script gets this many steps to register what the others' scripts have, such as a target
+# network that is copied now and then.
+LACKING_STEPS_MAX = 100
+
+_UNSETTLED = (
+    "{path} differs from the other groups' again, one step after it was taken over. Usually the "
+    "script changes it by something that is not registered, or by a count or random numbers of its "
+    "own: call manager.register() for that, and let manager.current_step() decide. If not, test "
+    "this machine"
+)
+_LACKING = (
+    "the others' scripts have registered {names}, and this one has not: call manager.register() "
+    "before the first step, or whenever manager.current_step() is at or past its step"
+)
+
+
+@dataclasses.dataclass
+class _Sweep:
+    """One pass over the large tensors."""
+
+    # The sweep before has fetched so many chunks.
+    fetched_before: float = math.inf
+    equal: set[ChunkName] = dataclasses.field(default_factory=set)
+    fetched: set[ChunkName] = dataclasses.field(default_factory=set)
+    idle_steps: int = 0
+
+    def left_in(self, pieces: Pieces) -> list[int]:
+        done = self.equal | self.fetched
+        return [index for index in pieces.bulk_in_order() if pieces.name_of(index) not in done]
+
+
+@dataclasses.dataclass
+class _Run:
+    """What this rank knows of its state, from an entry until it is whole or has left."""
+
+    report: RecoveryReport
+    began_at: float
+    # All of the state was the donor's at the entry, or at the last check.
+    was_exact: bool
+    # This is None once the rank wants checks.
+    sweep: _Sweep | None
+    proven: set[ChunkName] = dataclasses.field(default_factory=set)
+    # Its own optimizer has stepped since the state was last found or made exact.
+    has_stepped: bool = False
+    # A check has had to replace weights.
+    was_repaired: bool = False
+    lacking_steps: int = 0
+    sent_bytes: int = 0
+
+
+class CatchUp:
+    """Takes the state over for one rank. Only the training thread calls it."""
+
+    def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
+        self._presence = presence
+        self._state = state
+        self._comparison = comparison
+        self.first_weights = FirstWeights(presence, state, comparison)
+        self._run: _Run | None = None
+        self._pass: tuple[Pieces, BackgroundFetch] | None = None
+        # The tensors have had the job's values at some time, so a script may compute with them.
+        self.has_weights = False
+        # What this rank says in the next vote.
+        self.standing = Standing.WHOLE
+
+    @property
+    def is_inexact(self) -> bool:
+        """Whether this rank runs along, with weights that may be only nearly the job's."""
+        return self._run is not None and not self._run.was_exact
+
+    # ---- the entry
+
+    def enter(self, move: Recover, donor: Peer, key: str) -> tuple[dict[str, object], str]:
+        """Fetch what the script needs to begin. Return the state to load, and a text for the log.
+
+        Raises as a fetch does.
+        """
+        presence = self._presence
+        began_at = time.monotonic()
+        first_weights = self.first_weights
+        has_weights = self.has_weights or first_weights.have_come
+        takes_all = not has_weights or presence.replica.needs_all_at_once
+
+        def choose(pieces: Pieces) -> Sequence[int]:
+            every = range(pieces.chunk_count)
+            return every if takes_all else [it for it in every if not pieces.is_bulk(it)]
+
+        roles = roles_of(self._comparison)
+        pieces = Pieces(self._state.save(), roles, choose, spare=first_weights.spare)
+        presence.log.info("recovering step=%d from=%s", move.lineage.step, donor.name)
+        report = RecoveryReport(quorum_id=move.quorum.id, step=move.lineage.step, transport="http")
+        run = self._run = _Run(report, began_at, was_exact=False, sweep=None)
+        fetch = self._read(donor.address, key, pieces)
+        with (
+            presence.fetching(fetch, move.quorum.id),
+            watched(report, {donor.address: donor.name}, fetch.report, self._show_entry),
+        ):
+            state = fetch.run()
+        first_weights.spare = {}
+        self.has_weights = True
+        run.sent_bytes = sum(fetch.report.bytes_from.values())
+        run.was_exact = len(choose(pieces)) == pieces.chunk_count
+        run.sweep = None if run.was_exact else _Sweep()
+        summary = (
+            f"step={move.lineage.step} from={donor.name} "
+            f"fetch_ms={(time.monotonic() - began_at) * 1e3:.1f} "
+            f"bytes={fetch.report.total_bytes} sent={run.sent_bytes} runs_along=yes"
+        )
+        return state, summary
+
+    def _show_entry(self, report: RecoveryReport) -> None:
+        """The recovery does not end with the entry, but when this group is whole."""
+        assert self._run is not None
+        if report.outcome is RecoveryOutcome.DONE:
+            report = msgspec.structs.replace(report, outcome=RecoveryOutcome.FETCHING)
+        self._run.report = report
+        self._show()
+
+    # ---- a step
+
+    def step_begun(self, begun: Beginning, donor_address: str) -> None:
+        """Go on with the sweep, beside the script's passes."""
+        assert self._run is not None
+        assert begun.quorum_id is not None
+        sweep = self._run.sweep
+        self.standing = Standing.FETCHING if sweep is not None else Standing.CHECKING
+        if sweep is None or begun.partial[begun.rank] is not Standing.FETCHING:
+            return
+        pieces = Pieces(self._state.save(), roles_of(self._comparison), sweep.left_in)
+        key = key_of(begun.quorum_id, begun.batch, Moment.PASS)
+        self._pass = pieces, BackgroundFetch(self._read(donor_address, key, pieces)).start()
+
+    def end_pass(self) -> None:
+        """Cut the fetch off, and note what has come. Nothing is written after this."""
+        if self._pass is None:
+            return
+        pieces, fetch = self._pass
+        self._pass = None
+        fetch.stop()
+        run = self._run
+        assert run is not None
+        assert run.sweep is not None
+        sweep = run.sweep
+        sweep.equal.update(map(pieces.name_of, pieces.equal))
+        sweep.fetched.update(map(pieces.name_of, pieces.fetched))
+        sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1
+        self._count(run, pieces)
+        if fetch.state is not None or sweep.idle_steps >= IDLE_STEPS_MAX:
+            is_shrinking = 1 < len(sweep.fetched) < SHRINKS_TO * sweep.fetched_before
+            goes_on = is_shrinking and fetch.state is not None
+            run.proven = sweep.equal
+            run.sweep = _Sweep(len(sweep.fetched)) if goes_on else None
+        self.standing = Standing.FETCHING if run.sweep is not None else Standing.CHECKING
+
+    def check(self, begun: Beginning, donor_address: str) -> None:
+        """Compare the state with that of the donor, which stands at the same vote.
+
+        Raises as a collective does.
+        """
+        run = self._run
+        assert run is not None
+        assert begun.quorum_id is not None
+        own = self._state.save()
+        pieces = Pieces(own, roles_of(self._comparison), _unproven(run.proven), compares=True)
+        fetch = self._read(donor_address, key_of(begun.quorum_id, begun.batch, Moment.VOTE), pieces)
+        try:
+            with self._presence.fetching(fetch, begun.quorum_id):
+                theirs = fetch.run()
+        except StateMismatch as error:
+            setback = Setback.NOT_LENT if isinstance(error, NotLent) else Setback.ELSEWHERE
+            self._step_aside(begun.quorum_id, setback, str(error))
+            return
+        except (RecoveryFailed, RemoteProtocolError) as error:
+            raise PeerLost(f"recovery: {first_line(error)}", begun.donors[begun.rank]) from None
+        self._count(run, pieces)
+        if pieces.unknown_parts:
+            run.lacking_steps += 1
+            if run.lacking_steps >= LACKING_STEPS_MAX:
+                detail = _LACKING.format(names=pieces.unknown_parts)
+                self._step_aside(begun.quorum_id, Setback.ELSEWHERE, detail)
+            return
+        # Values that were right at the entry, and differ now, are each group's own.
+        values_count = not run.was_exact or bool(pieces.repairs)
+        differing = [it for it in own if _differs(own[it], theirs[it], pieces, values_count)]
+        self._state.load_parts(theirs, differing)
+        self._judge(run, begun.quorum_id, pieces.repairs)
+
+    def _judge(self, run: _Run, quorum_id: QuorumId, repairs: Sequence[Repair]) -> None:
+        """Decide from the weights that a check has replaced whether this rank may contribute."""
+        is_test = run.was_exact and run.has_stepped
+        real = [it for it in repairs if not is_test or it.roundings > ROUNDINGS_MAX]
+        if not real or not self._comparison.expects_equal_weights:
+            if run.has_stepped:
+                self.standing = Standing.WHOLE
+        elif run.was_repaired and run.has_stepped:
+            self._step_aside(quorum_id, Setback.UNSETTLED, _UNSETTLED.format(path=real[0].path))
+        else:
+            run.was_repaired = True
+            run.has_stepped = False
+        run.was_exact = True
+
+    def step_ended(self, *, is_committed: bool, is_whole: bool, is_left_out: bool) -> None:
+        self.end_pass()
+        run = self._run
+        assert run is not None
+        run.has_stepped |= is_committed
+        if is_left_out:
+            # The others make steps without it from now on.
+            run.was_exact = False
+            self._end(run, RecoveryOutcome.CUT_SHORT)
+        elif is_whole:
+            self._end(run, RecoveryOutcome.DONE)
+            self._presence.log.info(
+                "caught up: this group contributes from step %d on, sent=%d seconds=%.2f",
+                self._presence.replica.step + 1,
+                run.sent_bytes,
+                run.report.seconds,
+            )
+            self.took_over()
+
+    def took_over(self) -> None:
+        """Note that this rank holds the job's state, however it has come by it."""
+        self._run = None
+        self.has_weights = True
+        self.first_weights.spare = {}
+        self.standing = Standing.WHOLE
+
+    # ---- what the three have in common
+
+    def _read(self, address: str, key: str, pieces: Pieces) -> Fetching:
+        transport = self._presence.transport
+        assert isinstance(transport, HttpTransport)
+        return transport.read(address, key, pieces)
+
+    def _step_aside(self, quorum_id: QuorumId, setback: Setback, detail: str) -> None:
+        self._presence.feed(StepAside(quorum_id, setback, detail))
+
+    def _count(self, run: _Run, pieces: Pieces) -> None:
+        """Add a fetch to what the heartbeats say of this recovery."""
+        before = run.report
+        run.sent_bytes += sum(pieces.report.bytes_from.values())
+        seconds = time.monotonic() - run.began_at
+        run.report = msgspec.structs.replace(
+            before,
+            done_bytes=min(before.total_bytes, before.done_bytes + pieces.report.done_bytes),
+            bytes_per_s=round(run.sent_bytes / seconds),
+            seconds=seconds,
+            digest_errors=before.digest_errors + pieces.report.digest_errors,
+        )
+        self._show()
+
+    def _end(self, run: _Run, outcome: RecoveryOutcome) -> None:
+        before = run.report
+        run.report = msgspec.structs.replace(
+            before,
+            outcome=outcome,
+            done_bytes=before.total_bytes if outcome is RecoveryOutcome.DONE else before.done_bytes,
+            seconds=time.monotonic() - run.began_at,
+        )
+        self._show()
+
+    def _show(self) -> None:
+        assert self._run is not None
+        report = self._run.report
+        self._presence.run(lambda now: self._presence.replica.show_recovery(report, now))
+
+
+def _unproven(proven: set[ChunkName]) -> Callable[[Pieces], Sequence[int]]:
+    """Return the function that chooses the chunks of a check."""
+
+    def choose(pieces: Pieces) -> Sequence[int]:
+        if pieces.unknown_parts:
+            return ()
+        every = range(pieces.chunk_count)
+        if pieces.report.total_bytes <= DIGESTED_AT_ONCE_BYTES:
+            return every
+        return [it for it in every if pieces.name_of(it) not in proven or not pieces.may_have(it)]
+
+    return choose
+
+
+def _differs(own: object, theirs: object, pieces: Pieces, values_count: bool) -> bool:
+    """Return whether a part must be loaded: a check has changed its tensors, or values differ."""
+    assert isinstance(own, Mapping)
+    assert isinstance(theirs, Mapping)
+    tree, tensors = flatten({"": theirs})
+    storages = {local_of(tensor).untyped_storage().data_ptr() for tensor in tensors.values()}
+    return bool(storages & pieces.changed) or (values_count and tree != flatten({"": own})[0])

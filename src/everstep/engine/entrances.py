@@ -1,0 +1,128 @@
+"""Finds the place in the script's loop at which a joiner enters, and the members lend their state.
+
+A script may change its weights for a moment: it adds noise, or swaps an average in. So the state is
+taken over at an *entrance*, where an iteration begins. That is a draw from our sampler or loader,
+`start_step()`, `manager.steps()`, or the `current_step()` of a loop's condition.
+
+Only the call stack tells a loop's condition from any other call of `current_step()`. The calls that
+a process makes before its first forward pass stand at the top of its loop, or before the loop.
+
+An iteration may have several steps, as PPO's have. So the steps from one entrance to the next are
+counted. While that count repeats, joiners wait for the next entrance. Otherwise they enter at
+`zero_grad()` or at the forward pass.
+"""
+
+import enum
+import sys
+from types import CodeType, FrameType
+from typing import Any
+
+from everstep.core.member.replica import HELD_BACK_MAX
+
+# So many of the last iterations must have had equally many steps.
+LENGTHS_KEPT = 3
+PLACES_MAX = 16
+
+_Place = tuple[tuple[CodeType, int], ...]
+
+
+class _Passage(enum.Enum):
+    """What the script has done since the last vote."""
+
+    NOTHING = enum.auto()
+    # A forward pass has come first.
+    FORWARD = enum.auto()
+    # An entrance has followed it. That may only draw the next step's batch, to have it in time.
+    FORWARD_THEN_ENTRANCE = enum.auto()
+    # The step has begun at an entrance.
+    ENTERED = enum.auto()
+
+
+class Entrances:
+    """Follows the entrances that one script passes. Only the training thread uses it."""
+
+    def __init__(self) -> None:
+        self._passage = _Passage.NOTHING
+        # The script has called `current_step()` from these places before its first forward pass.
+        self._conditions: set[_Place] = set()
+        self._is_at_top = True
+        # Whether this process's first step began at an entrance. It is None until that step's vote.
+        self._has_entrance: bool | None = None
+        # The steps of the last iterations, and those since the last entrance.
+        self._lengths: list[int] = []
+        self._since = 0
+
+    def is_condition(self) -> bool:
+        """Return whether this call of `current_step()` is an entrance that is yet to be passed."""
+        if self._is_at_top:
+            if len(self._conditions) < PLACES_MAX:
+                self._conditions.add(_place_of_call())
+            return True
+        if self._passage is _Passage.ENTERED or not self._conditions:
+            return False
+        return _place_of_call() in self._conditions
+
+    def passed(self) -> None:
+        """Note that the script is at an entrance, and has reduced nothing since the last vote."""
+        if self._passage is _Passage.NOTHING:
+            self._passage = _Passage.ENTERED
+        elif self._passage is _Passage.FORWARD:
+            self._passage = _Passage.FORWARD_THEN_ENTRANCE
+
+    def forward(self) -> None:
+        """Note that a forward pass with gradients begins."""
+        self._is_at_top = False
+        if self._passage is _Passage.NOTHING:
+            self._passage = _Passage.FORWARD
+        elif self._passage is _Passage.FORWARD_THEN_ENTRANCE:
+            self._passage = _Passage.ENTERED
+
+    def step_made(self) -> None:
+        """Count the step that is about to be voted on."""
+        has_entered = self._passage is _Passage.ENTERED
+        self._passage = _Passage.NOTHING
+        self._is_at_top = False
+        if self._has_entrance is None:
+            self._has_entrance = has_entered
+        if not has_entered:
+            self._since += 1
+            return
+        if self._since:
+            self._lengths = [*self._lengths, self._since][-LENGTHS_KEPT:]
+        self._since = 1
+
+    @property
+    def _steps_to_entrance(self) -> int | None:
+        """How many more steps come before the next entrance, or None if that is not known."""
+        if not self._has_entrance or len(set(self._lengths)) != 1:
+            return None
+        length = self._lengths[0]
+        return length - self._since if self._since <= length < HELD_BACK_MAX else None
+
+    def ends_iteration(self) -> bool:
+        """Return whether a joiner may enter at the next step, as far as the entrances tell."""
+        return not self._steps_to_entrance
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether the script is expected to pass an entrance before it computes its next step."""
+        is_passed = self._passage in (_Passage.ENTERED, _Passage.FORWARD_THEN_ENTRANCE)
+        return self._steps_to_entrance == 0 and not is_passed
+
+    def state_dict(self) -> dict[str, object]:
+        return {"lengths": self._lengths, "since": self._since}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Take over the counts of a group that is at the same place. Release 0.2.0 has none."""
+        self._lengths = list(state.get("lengths", ()))
+        self._since = state.get("since", 0)
+
+
+def _place_of_call() -> _Place:
+    """Return the line of each function on the stack. A helper's own line would not be enough."""
+    lines = []
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None:
+        lines.append((frame.f_code, frame.f_lineno))
+        frame = frame.f_back
+    return tuple(lines)

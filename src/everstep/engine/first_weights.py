@@ -1,0 +1,148 @@
+"""Fetches a running job's state once, before this process joins, while the members train.
+
+So a script never computes with untrained weights, and the members need not keep still. The pieces
+are of different steps. Running along makes them exact later (catching_up.py).
+
+A script may use its model before its first step, for a rollout or an evaluation. If the job is
+running when the Manager starts, the first forward pass of any registered module therefore waits for
+the weights. That does not join the job, since the script may not have made all its parts yet.
+"""
+
+import threading
+import time
+
+import torch
+from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+from everstep.collectives.torch_private import untraced
+from everstep.core.member.replica_events import LookForDonor
+from everstep.core.messages import Activity, Donor
+from everstep.engine.background_fetch import BackgroundFetch
+from everstep.engine.comparison import Comparison
+from everstep.engine.lending import roles_of, standing_key
+from everstep.engine.live_state import LiveState
+from everstep.engine.presence import Presence
+from everstep.errors import GroupDrained, StateMismatch
+from everstep.recovery import HttpTransport
+from everstep.recovery.arrival import TensorsOfRegion
+from everstep.recovery.pieces import Pieces
+
+# A model up to this size is not fetched ahead. The members send all of it when the group enters.
+AT_ONCE_BYTES = 256 << 10
+# The lighthouse's answer is awaited for this long. Without one, the group just joins.
+ANSWER_S = 2.0
+# While the state comes, the lighthouse is asked this often whether its donor still trains.
+ASK_AGAIN_S = 0.25
+TRIES_MAX = 3
+
+
+class FirstWeights:
+    """Belongs to one start of a Manager. Only the training thread calls it."""
+
+    def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
+        self._presence = presence
+        self._state = state
+        self._comparison = comparison
+        self._hook: RemovableHandle | None = None
+        self._thread = threading.current_thread()
+        self._has_tried = False
+        # All of the job's state has come, though in pieces of different steps.
+        self.have_come = False
+        # Some of this process's tensors have been overwritten.
+        self.has_written = False
+        # What has come for tensors that the script does not have yet, such as an optimizer's.
+        self.spare: dict[TensorsOfRegion, torch.Tensor] = {}
+
+    def watch_forward_passes(self) -> None:
+        """If the job is running, have the first forward pass fetch the weights."""
+        if self._ask().addresses:
+            # Scripts call parts of their modules, too, and only this hook sees those.
+            self._hook = register_module_forward_pre_hook(untraced(self._before_forward))
+
+    def stop_watching(self) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+            self._hook = None
+
+    def before_joining(self) -> None:
+        """Fetch the state if a job is running, and its model is too large to come at once."""
+        self.stop_watching()
+        if not self._has_tried and _bytes_in(self._state.save()) > AT_ONCE_BYTES:
+            self._fetch()
+
+    def _before_forward(self, module: torch.nn.Module, _: object) -> None:
+        if threading.current_thread() is not self._thread:
+            return
+        first = next(module.parameters(), None)
+        modules = self._comparison.modules().values()
+        if any(first is it for registered in modules for it in registered.parameters()):
+            self.stop_watching()
+            self._fetch()
+
+    def _fetch(self) -> None:
+        """Read from the members that the lighthouse names, until all has come or none trains."""
+        self._has_tried = True
+        timekeeper = self._presence.timekeeper
+        timekeeper.mark(Activity.RECOVERING)
+        with timekeeper.section("state"):
+            for _ in range(TRIES_MAX):
+                donor = self._ask()
+                if not donor.addresses or self._fetch_from(donor):
+                    break
+        timekeeper.mark(Activity.STARTING)
+
+    def _fetch_from(self, donor: Donor) -> bool:
+        """Return False if another try may go better."""
+        presence = self._presence
+        assert isinstance(presence.transport, HttpTransport)
+        started_at = time.monotonic()
+        pieces = Pieces(
+            self._state.save(),
+            roles_of(self._comparison),
+            lambda it: range(it.chunk_count),
+            spare=self.spare,
+        )
+        address = donor.addresses[presence.group_rank]
+        presence.log.info("fetching the weights from=%s, which trains on", donor.name)
+        fetch = BackgroundFetch(presence.transport.read(address, standing_key(presence), pieces))
+        fetch.start()
+        try:
+            while not fetch.has_ended(ASK_AGAIN_S) and self._ask(otherwise=donor) == donor:
+                pass
+        finally:
+            fetch.stop()
+            self.has_written |= bool(pieces.fetched)
+        if fetch.state is None:
+            presence.log.info("the weights of %s did not come: %s", donor.name, fetch.error)
+            # The group learns of a state that does not fit when it joins, with its whole script.
+            return isinstance(fetch.error, StateMismatch)
+        self.spare.update(pieces.new_regions())
+        self._state.load_parts(fetch.state, self._comparison.modules())
+        self.have_come = True
+        sent = sum(pieces.report.bytes_from.values())
+        took_ms = (time.monotonic() - started_at) * 1e3
+        presence.log.info("fetched the weights sent=%d fetch_ms=%.1f", sent, took_ms)
+        return True
+
+    def _ask(self, otherwise: Donor | None = None) -> Donor:
+        """Return the lighthouse's answer, or `otherwise` if none comes in time."""
+        presence = self._presence
+        replica = presence.replica
+        with presence.changed:
+            named = replica.donors_named
+            presence.feed(LookForDonor())
+            has_come = presence.changed.wait_for(lambda: replica.donors_named > named, ANSWER_S)
+            presence.check()
+            if replica.has_left:
+                raise GroupDrained
+            return replica.donor if has_come else otherwise or Donor()
+
+
+def _bytes_in(value: object) -> int:
+    """Return the size of the tensors and arrays in a state."""
+    if isinstance(value, dict):
+        return sum(map(_bytes_in, value.values()))
+    if isinstance(value, list | tuple):
+        return sum(map(_bytes_in, value))
+    return int(getattr(value, "nbytes", 0))

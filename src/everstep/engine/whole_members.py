@@ -1,0 +1,64 @@
+"""The quorum's process group as if it had only its whole members.
+
+A partial member takes part in every operation and gets every result, but brings nothing. It stands
+in for the last whole member: it has that member's rank, and all that it brings is replaced by the
+neutral element. So the reductions of a step need not know that anybody runs along.
+"""
+
+import dataclasses
+from collections.abc import Collection, Sequence
+
+import torch
+from torch import Tensor
+
+from everstep.collectives.process_group import Membership, ReduceOp, Work
+from everstep.collectives.votes import ProcessGroupWithVotes
+
+# This never wins a vote.
+_GREATEST = (1 << 63) - 1
+
+
+class WholeMembers(ProcessGroupWithVotes):
+    """A view of a process group that is configured already. All its members must use one."""
+
+    def __init__(self, everybody: ProcessGroupWithVotes, partial: Collection[int]) -> None:
+        """`partial` are the ranks that run along."""
+        super().__init__(everybody)
+        self._everybody = everybody
+        self._whole = [rank for rank in range(everybody.size) if rank not in partial]
+        self._is_partial = everybody.rank in partial
+        assert everybody.membership is not None
+        size = len(self._whole)
+        rank = size - 1 if self._is_partial else self._whole.index(everybody.rank)
+        self._membership = dataclasses.replace(everybody.membership, rank=rank, size=size)
+
+    @property
+    def membership(self) -> Membership:
+        return self._membership
+
+    def allreduce(
+        self, tensor: Tensor, op: ReduceOp = ReduceOp.SUM, what: str | None = "a reduction"
+    ) -> Work:
+        if self._is_partial:
+            tensor.fill_(_neutral(op, tensor.dtype))
+        return self._everybody.allreduce(tensor, op, what)
+
+    def least(
+        self, what: str, numbers: Sequence[int], *, is_patient: bool = False
+    ) -> Sequence[int]:
+        brought = [_GREATEST] * len(numbers) if self._is_partial else numbers
+        return self._everybody.least(what, brought, is_patient=is_patient)
+
+    def allgather(self, tensor: Tensor) -> Tensor:
+        return self._everybody.allgather(tensor)[self._whole]
+
+
+def _neutral(op: ReduceOp, dtype: torch.dtype) -> float:
+    if op is ReduceOp.SUM:
+        return 0
+    if dtype is torch.bool:
+        return op is ReduceOp.MIN
+    if dtype.is_floating_point:
+        return torch.inf if op is ReduceOp.MIN else -torch.inf
+    limits = torch.iinfo(dtype)
+    return limits.max if op is ReduceOp.MIN else limits.min

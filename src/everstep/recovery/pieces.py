@@ -1,0 +1,278 @@
+"""A state that travels in pieces, over several steps, while both ends train.
+
+Nothing here promises that two chunks are of the same step, or that a chunk is of any. A joiner finds
+that out later, by comparing digests while the donor stands at a vote (engine/catching_up.py).
+"""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+import torch
+
+from everstep.errors import StateMismatch
+from everstep.recovery.arrival import Arrival, TensorsOfRegion, tensors_by_region
+from everstep.recovery.fit import REFUSAL, WHY_CHARS_MAX
+from everstep.recovery.layout import as_bytes, lay_out
+from everstep.recovery.manifest import (
+    CHUNK_BYTES_MAX,
+    DTYPES,
+    Limits,
+    Manifest,
+    build,
+    decode,
+)
+from everstep.recovery.sharded import Meshes
+from everstep.recovery.snapshot import Snapshot, digest_of, memory_of
+
+# A state is cut into about this many chunks. Several must fit into a step, and each costs some work
+# in every step.
+CHUNKS_WANTED = 512
+CHUNK_BYTES_LEAST = 64 << 10
+# A script needs tensors up to this size before it begins: counters, scales and generators' states.
+SMALL_BYTES = 8 << 10
+
+
+class Role(NamedTuple):
+    """What a tensor is to the training. Tensors with lower values travel first."""
+
+    # The number of the parameter that it belongs to. It is infinite if no optimizer steps one.
+    parameter: float = math.inf
+    # The members compare it, so it must stay equal. An optimizer's state is no weight.
+    is_weight: bool = False
+
+
+# The roles of a process's tensors, by their addresses.
+Roles = Mapping[int, Role]
+# This names a chunk in every step: each of its pieces by a tensor's path, and by a range of bytes.
+ChunkName = tuple[tuple[str, int, int], ...]
+
+
+class NotLent(StateMismatch):
+    """The donor could not lay out its state. The text says why."""
+
+
+class LiveSnapshot(Snapshot):
+    """A snapshot whose owner trains on. Each chunk is copied as it is read, to fit its digest."""
+
+    @classmethod
+    def of(cls, state: Mapping[str, object], roles: Roles) -> "LiveSnapshot":
+        """Lend `state`, with the small tensors first, and each weight beside its optimizer's state.
+
+        Raises as `Snapshot.lend` does.
+        """
+        manifest, sources = lay_out(state)
+        sizes = manifest.region_bytes
+
+        def position(region: int) -> tuple[bool, Role]:
+            return sizes[region] > SMALL_BYTES, roles.get(sources[region].data_ptr(), Role())
+
+        order = sorted(range(len(sources)), key=position)
+        moved_to = {region: number for number, region in enumerate(order)}
+        share = 1 << (manifest.total_bytes // CHUNKS_WANTED).bit_length()
+        manifest = msgspec.structs.replace(
+            manifest,
+            chunk_bytes=min(CHUNK_BYTES_MAX, max(CHUNK_BYTES_LEAST, share)),
+            region_bytes=tuple(sizes[region] for region in order),
+            tensors=tuple(
+                msgspec.structs.replace(node, region=moved_to[node.region])
+                for node in manifest.tensors
+            ),
+        )
+        regions = [as_bytes(sources[region]) for region in order]
+        gpu = next((region.device for region in regions if region.is_cuda), None)
+        return cls(manifest, [it if it.device == gpu else it.cpu() for it in regions])
+
+    def chunk(self, index: int) -> list[memoryview]:
+        if self._copies is not None:
+            return super().chunk(index)
+        return [memoryview(b"".join(map(memory_of, self._parts(index))))]
+
+    def digest(self, index: int) -> bytes:
+        if self._copies is not None:
+            return digest_of(super().chunk(index))
+        return digest_of([memory_of(part) for part in self._parts(index)])
+
+    def _parts(self, index: int, most: int = CHUNK_BYTES_MAX) -> list[torch.Tensor]:
+        """Return zeros for a tensor whose memory the script has taken away meanwhile."""
+        parts = []
+        for region, low, high in self.chunks.pieces(index):
+            size = min(high - low, most)
+            most -= size
+            if size and _has_memory(self._regions[region]):
+                parts.append(self._regions[region][low : low + size])
+            elif size:
+                parts.append(torch.zeros(size, dtype=torch.uint8, device="cpu"))
+        return parts
+
+
+class Repair(NamedTuple):
+    """A piece of a weight that differed from the donor's, and was replaced."""
+
+    path: str
+    # The largest difference of an element, as a share of the largest one, in units of the type's
+    # precision. It is infinite for integers.
+    roundings: float
+
+
+class Pieces(Arrival):
+    """An arrival of some chunks. Each is verified, and then written over this member's tensors.
+
+    A fetch may be cut off at any time. What has come by then stays in place.
+    """
+
+    def __init__(
+        self,
+        own: Mapping[str, object],
+        roles: Roles,
+        choose: Callable[["Pieces"], Sequence[int]],
+        *,
+        spare: Mapping[TensorsOfRegion, torch.Tensor] | None = None,
+        compares: bool = False,
+    ) -> None:
+        """`choose` returns the chunks to fetch, in their order, once the manifest has come.
+
+        `spare` is the `new_regions` of an earlier arrival. With `compares`, the bytes that are
+        overwritten are looked at first, to fill `changed` and `repairs`.
+        """
+        super().__init__(own, in_place=True)
+        self._own.update(spare or {})
+        self._roles = roles
+        self._choose = choose
+        self._compares = compares
+        self._tensors: list[TensorsOfRegion] = []
+        self._landing: dict[int, torch.Tensor] = {}
+        # The donor's state has these parts, which this member's script has not registered.
+        self.unknown_parts: list[str] = []
+        # These chunks had the donor's digest already, and these have been fetched.
+        self.equal: set[int] = set()
+        self.fetched: set[int] = set()
+        # The addresses of the storages in which a byte has changed.
+        self.changed: set[int] = set()
+        self.repairs: list[Repair] = []
+
+    # ---- what a transport calls
+
+    def begin(self, manifest: bytes | bytearray | Manifest) -> None:
+        if not isinstance(manifest, Manifest):
+            manifest = decode(manifest, Limits())
+        theirs = build(manifest)
+        if REFUSAL in theirs:
+            raise NotLent(str(theirs[REFUSAL])[:WHY_CHARS_MAX])
+        self.unknown_parts = [name for name in theirs if name not in (self.expected or {})]
+        self._tensors = tensors_by_region(manifest)
+        super().begin(manifest)
+
+    def wanted(self) -> Sequence[int]:
+        return self._choose(self)
+
+    def chunk(self, index: int) -> list[memoryview]:
+        if index not in self._landing:
+            size = self.chunks.size(index)
+            is_pinned = self._staging is not None
+            buffer = torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
+            self._landing[index] = buffer
+        return [memory_of(self._landing[index])]
+
+    def filled(self, index: int) -> None:
+        """Put a chunk that has arrived sound in place."""
+        buffer = self._landing.pop(index, None)
+        regions = [region for region, _, _ in self.chunks.pieces(index)]
+        if buffer is None or not all(_has_memory(self._regions[it]) for it in regions):
+            return
+        parts = self._parts(index)
+        buffers = torch.split(buffer, [len(part) for part in parts])
+        if self._compares:
+            for region, part, theirs in zip(regions, parts, buffers, strict=True):
+                self._compare(region, part.cpu(), theirs)
+        if self._staging is not None:
+            self._staging.upload(parts, buffers)
+        else:
+            for part, theirs in zip(parts, buffers, strict=True):
+                memory_of(part)[:] = memory_of(theirs)
+        self.fetched.add(index)
+
+    def verified(self, index: int) -> None:
+        super().verified(index)
+        if index not in self.fetched:
+            self.equal.add(index)
+
+    def state(self) -> dict[str, object]:
+        """Return the state, with this member's own bytes in the chunks that were not chosen."""
+        assert self._manifest is not None
+        return build(self._manifest, self._tensor, Meshes(self.expected).build)
+
+    def discard(self) -> None:
+        """Keep the regions, since the caller still asks about them."""
+        self._landing = {}
+
+    # ---- questions about the chunks, once the manifest has come
+
+    @property
+    def has_begun(self) -> bool:
+        return self._manifest is not None
+
+    def name_of(self, index: int) -> ChunkName:
+        pieces = self.chunks.pieces(index)
+        return tuple((self._tensors[region][0].path, low, high) for region, low, high in pieces)
+
+    def is_bulk(self, index: int) -> bool:
+        """Return whether the chunk has only large tensors, which this member has a place for.
+
+        Only such a chunk may be left for later.
+        """
+        return all(
+            self._regions[region] is self._mine[region] and len(self._regions[region]) > SMALL_BYTES
+            for region, _, _ in self.chunks.pieces(index)
+        )
+
+    def bulk_in_order(self) -> list[int]:
+        """Return the bulk, with each piece of a weight right after that of its optimizer's state.
+
+        With weight decay each is computed from the other, so they must come in the same step.
+        """
+
+        def position(index: int) -> tuple[float, int, int]:
+            region, low, _ = next(self.chunks.pieces(index))
+            parameter = self._role_of(region).parameter
+            return parameter, 0 if math.isinf(parameter) else low, index
+
+        return sorted(filter(self.is_bulk, range(self.chunk_count)), key=position)
+
+    def new_regions(self) -> dict[TensorsOfRegion, torch.Tensor]:
+        """Return what has arrived for tensors that this member does not have yet."""
+        return {
+            tensors: region
+            for tensors, region, mine in zip(self._tensors, self._regions, self._mine, strict=True)
+            if region is not mine
+        }
+
+    def _role_of(self, region: int) -> Role:
+        mine = self._mine[region]
+        return Role() if mine is None else self._roles.get(mine.data_ptr(), Role())
+
+    def _compare(self, region: int, own: torch.Tensor, theirs: torch.Tensor) -> None:
+        is_new = self._regions[region] is not self._mine[region]
+        if not is_new and torch.equal(own, theirs):
+            return
+        self.changed.add(self._regions[region].untyped_storage().data_ptr())
+        if not is_new and self._role_of(region).is_weight:
+            node = self._tensors[region][0]
+            self.repairs.append(Repair(node.path, _roundings(own, theirs, DTYPES[node.dtype])))
+
+
+def _roundings(own: torch.Tensor, theirs: torch.Tensor, dtype: torch.dtype) -> float:
+    """Return the `roundings` of a Repair, from the bytes of both pieces."""
+    if not dtype.is_floating_point or len(own) % dtype.itemsize:
+        return math.inf
+    # The copies begin at whole elements, which a piece of a chunk need not do.
+    here, there = (piece.clone().view(dtype).double() for piece in (own, theirs))
+    largest = max(float(there.abs().max()), torch.finfo(dtype).tiny)
+    found = float((here - there).abs().max()) / largest / torch.finfo(dtype).eps
+    return math.inf if math.isnan(found) else found
+
+
+def _has_memory(region: torch.Tensor) -> bool:
+    """Return whether the bytes are still there. Offloading resizes a tensor's storage to zero."""
+    return int(region.storage_offset()) + len(region) <= region.untyped_storage().nbytes()
