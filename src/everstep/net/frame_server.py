@@ -1,12 +1,13 @@
 """A server that exchanges frames (frames.py) with the callers that its gate has let in.
 
-One thread runs it, and it never waits for a single peer: what a peer has not read yet is queued.
+One thread runs it, and `send` never waits for a single peer: what a peer has not read yet is queued.
 The server knows no protocol. Its handler gets each message, and decides what to send.
 """
 
 import contextlib
 import selectors
 import socket
+import threading
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
@@ -35,6 +36,8 @@ class Connection:
     received: bytearray = field(default_factory=bytearray)
     # These are views, so all receivers of one frame share one copy of it.
     unsent: deque[memoryview] = field(default_factory=deque)
+    # This is the error that has ended the connection, for people to read.
+    why_closed: str = ""
 
 
 class Handler(Protocol[_MessageT_contra]):
@@ -50,7 +53,10 @@ class Handler(Protocol[_MessageT_contra]):
 
 
 class FrameServer(Generic[_MessageT]):
-    """Serves the connections of one gate, which it owns. Call `poll` in a loop."""
+    """Serves the connections of one gate, which it owns. Call `poll` in a loop.
+
+    Any thread may call `send`, `hang_up` and `fds`. The rest belongs to the thread that polls.
+    """
 
     def __init__(
         self,
@@ -58,14 +64,20 @@ class FrameServer(Generic[_MessageT]):
         handler: Handler[_MessageT],
         decoder: "msgspec.msgpack.Decoder[_MessageT]",
         frame_bytes_max: int,
+        buffered_bytes_max: int = BUFFERED_BYTES_MAX,
     ) -> None:
         self.connections: set[Connection] = set()
-        self._gate = gate
+        # This is None once the gate is closed.
+        self._gate: Gate | None = gate
         self._handler = handler
         self._decoder = decoder
         self._frame_bytes_max = frame_bytes_max
+        self._buffered_bytes_max = buffered_bytes_max
         self._received_bytes = 0
         self._is_stopped = False
+        # The lock guards the connections' queues, and keeps a socket open while it is written to.
+        # It is never held while the handler runs.
+        self._sending = threading.Lock()
         self._selector = selectors.DefaultSelector()
         self._selector.register(gate, selectors.EVENT_READ)
 
@@ -77,61 +89,90 @@ class FrameServer(Generic[_MessageT]):
 
     def poll(self, timeout_s: float | None) -> None:
         """Wait up to `timeout_s` for something to do, and do it. None means no limit."""
-        limits = [limit for limit in (timeout_s, self._gate.next_s()) if limit is not None]
+        gate_s = self._gate.next_s() if self._gate is not None else None
+        limits = [limit for limit in (timeout_s, gate_s) if limit is not None]
         for key, events in self._selector.select(min(limits, default=None)):
             if key.data is _STOP:
                 self._is_stopped = True
             elif key.data in self.connections:
                 self._attend(key.data, events)
+        if self._gate is None:
+            return
         for sock, about in self._gate.admit():
             connection = Connection(sock, about)
-            self.connections.add(connection)
             self._selector.register(sock, selectors.EVENT_READ, connection)
+            self.connections.add(connection)
             self._handler.on_connect(connection)
 
     def send(self, connection: Connection, encoded: bytes) -> None:
         """Send a frame, or queue it. If that fails, a later `poll` disconnects the peer."""
-        if connection not in self.connections:
-            return
-        connection.unsent.append(memoryview(encoded))
-        try:
-            if sum(map(len, connection.unsent)) > BUFFERED_BYTES_MAX:
-                raise ConnectionAbortedError("the peer does not read")
-            self._flush(connection)
-        except OSError:
-            connection.unsent.clear()
+        with self._sending:
+            if connection not in self.connections:
+                return
+            connection.unsent.append(memoryview(encoded))
+            try:
+                if sum(map(len, connection.unsent)) > self._buffered_bytes_max:
+                    raise ConnectionAbortedError("the peer does not read")
+                self._flush(connection)
+            except OSError:
+                _shut_down(connection)
+
+    def hang_up(self, connection: Connection, patience_s: float) -> None:
+        """Send what is queued, and then end the connection. A later `poll` tells the handler.
+
+        The queue is dropped if the peer takes longer than `patience_s` for a frame.
+        """
+        with self._sending:
+            if connection not in self.connections:
+                return
             with contextlib.suppress(OSError):
-                connection.sock.shutdown(socket.SHUT_RDWR)
+                for rest in connection.unsent:
+                    connection.sock.settimeout(patience_s)
+                    connection.sock.sendall(rest)
+            _shut_down(connection)
 
     def disconnect(self, connection: Connection) -> None:
         """Close the connection and tell the handler, unless that has been done already."""
-        if connection not in self.connections:
-            return
-        self.connections.remove(connection)
-        self._selector.unregister(connection.sock)
-        connection.sock.close()
+        with self._sending:
+            if connection not in self.connections:
+                return
+            self.connections.remove(connection)
+            self._selector.unregister(connection.sock)
+            connection.sock.close()
         self._received_bytes -= len(connection.received)
         self._handler.on_disconnect(connection)
 
     def fds(self) -> list[int]:
         """List all sockets for the fork guard, without taking a lock."""
-        return self._gate.fds() + [each.sock.fileno() for each in tuple(self.connections)]
+        gate = self._gate
+        of_peers = [each.sock.fileno() for each in tuple(self.connections)]
+        return (gate.fds() if gate is not None else []) + [fd for fd in of_peers if fd >= 0]
+
+    def close_gate(self) -> None:
+        """Stop listening. The connections that are open stay so."""
+        gate = self._gate
+        if gate is not None:
+            self._gate = None
+            self._selector.unregister(gate)
+            gate.close()
 
     def close(self) -> None:
         for connection in tuple(self.connections):
             self.disconnect(connection)
-        self._gate.close()
+        self.close_gate()
         self._selector.close()
 
     def _attend(self, connection: Connection, events: int) -> None:
         try:
             if events & selectors.EVENT_WRITE:
-                self._flush(connection)
+                with self._sending:
+                    self._flush(connection)
             if events & selectors.EVENT_READ:
                 self._read(connection)
         except BlockingIOError:
             return
-        except OSError:  # includes IllegalFrame
+        except OSError as error:  # includes IllegalFrame
+            connection.why_closed = str(error)
             self.disconnect(connection)
 
     def _read(self, connection: Connection) -> None:
@@ -139,7 +180,7 @@ class FrameServer(Generic[_MessageT]):
         data = connection.sock.recv(_READ_BYTES)
         if not data:
             raise ConnectionResetError("its connection closed")
-        if self._received_bytes + len(data) > BUFFERED_BYTES_MAX:
+        if self._received_bytes + len(data) > self._buffered_bytes_max:
             raise IllegalFrame("too many frames are incomplete")
         connection.received += data
         self._received_bytes += len(data)
@@ -162,3 +203,10 @@ class FrameServer(Generic[_MessageT]):
         wanted = selectors.EVENT_READ | (selectors.EVENT_WRITE if connection.unsent else 0)
         if self._selector.get_key(connection.sock).events != wanted:
             self._selector.modify(connection.sock, wanted, connection)
+
+
+def _shut_down(connection: Connection) -> None:
+    """Drop the queue and end the connection. The thread that polls then sees its end."""
+    connection.unsent.clear()
+    with contextlib.suppress(OSError):
+        connection.sock.shutdown(socket.SHUT_RDWR)
