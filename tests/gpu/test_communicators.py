@@ -12,7 +12,7 @@ from everstep.collectives.process_group import Membership, ReduceOp
 from everstep.collectives.store import HostedStore, connect_store
 from everstep.core.types import QuorumId, host_and_port
 from everstep.engine.buckets import BUCKET_BYTES
-from everstep.engine.module_buffers import ModuleBuffers
+from everstep.engine.module_buffers import Broadcast, ModuleBuffers, buffers_of
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
 from everstep.settings.config import NCCL_VARIABLES
 from everstep.settings.torch_version import release_of
@@ -184,12 +184,16 @@ def test_members_take_the_first_ones_buffers_but_for_one_whose_shape_it_has_chan
         module.register_buffer("mask", torch.full((3,), rank == 0, device=f"cuda:{rank}"))
         module.register_buffer("cache", torch.full((5,), 10.0 + rank, device=f"cuda:{rank}"))
         module.register_buffer("count", torch.tensor(20 + rank, device=f"cuda:{rank}"))
-    buffers = [ModuleBuffers(module) for module in modules]
+    buffers = [ModuleBuffers(buffers_of(module)) for module in modules]
     modules[0].cache = torch.zeros(6, device="cuda:0")
-    works = [own.issue(group, None) for own, group in zip(buffers, pair.groups, strict=True)]
-    for own, work in zip(buffers, works, strict=True):
+    broadcasts = [
+        Broadcast(own.snapshot(), lambda _, own=own: own is buffers[0], own.write)
+        for own in buffers
+    ]
+    works = [own.issue(group, None) for own, group in zip(broadcasts, pair.groups, strict=True)]
+    for own, work in zip(broadcasts, works, strict=True):
         work.wait()
-        own.step_decided(is_committed=True)
+        own.hand_over()
     assert [[buffer.tolist() for buffer in module.buffers()] for module in modules] == [
         [[True] * 3, [0.0] * 6, 20],
         [[True] * 3, [11.0] * 5, 20],

@@ -76,7 +76,7 @@ def obey(folder: Path, step_s: float) -> None:
 def digest_of(net: Net, optimizer: torch.optim.Optimizer) -> str:
     moments = [value for state in optimizer.state.values() for value in state.values()]
     digest = xxhash.xxh3_64()
-    for tensor in (*net.state_dict().values(), *moments):
+    for tensor in (*(parameter.detach() for parameter in net.parameters()), *moments):
         digest.update(bytes_of(local_part(tensor).cpu().contiguous()))
     return digest.hexdigest()
 

@@ -23,7 +23,7 @@ class Kit:
         torch.manual_seed(0)
 
     def wrap(self, module: torch.nn.Module, **ddp: Any) -> Any:
-        """`ddp`: what torch's DDP has to be told, and Everstep has not."""
+        """`ddp` has options of torch's class."""
         self.keep(module)
         return torch.nn.parallel.DistributedDataParallel(module, **ddp)
 
@@ -58,12 +58,22 @@ class Kit:
         """Committed steps; a group that returns goes on where the others are."""
         return self._number
 
+    @property
+    def is_first(self) -> bool:
+        return self._rank == 0
+
     def results(self) -> list[torch.Tensor]:
-        states = [
-            thing.state_dict() if isinstance(thing, torch.nn.Module) else {"": thing}
+        """Return what must be equal in all processes: kept tensors, and the modules' parameters."""
+        found = [
+            thing.parameters() if isinstance(thing, torch.nn.Module) else [thing]
             for thing in self._kept
         ]
-        return [value.detach().clone() for state in states for value in state.values()]
+        return [value.detach().clone() for values in found for value in values]
+
+    def buffers(self) -> list[torch.Tensor]:
+        """Return the modules' buffers. Each process has its own."""
+        modules = [thing for thing in self._kept if isinstance(thing, torch.nn.Module)]
+        return [value.detach().clone() for module in modules for value in module.buffers()]
 
 
 class EverstepKit(Kit):
@@ -82,7 +92,7 @@ class EverstepKit(Kit):
         self.keep(module)
         module.register_forward_pre_hook(_pass)
         name = self._models.setdefault(id(module), f"model {len(self._models)}")
-        return es.DistributedDataParallel(self._manager, module, name=name)
+        return es.DistributedDataParallel(self._manager, module, name=name, **ddp)
 
     def optimize(self, optimizer: torch.optim.Optimizer) -> Any:
         optimizer.register_step_pre_hook(_pass)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from multiprocessing.connection import Connection
 from multiprocessing.context import ForkServerProcess
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -28,6 +28,13 @@ _context = multiprocessing.get_context("forkserver")
 _context.set_forkserver_preload(["tests.train.preloaded", "tests.loops.habits"])
 
 
+class Outcome(NamedTuple):
+    """What one process has at the end of a loop."""
+
+    equal_everywhere: list[torch.Tensor]
+    buffers: list[torch.Tensor]
+
+
 def serve(rank: int, meeting: str, pipe: Connection) -> None:
     """A process's whole life: run what it is asked to, until the pipe closes."""
     torch.set_num_threads(1)
@@ -41,22 +48,22 @@ def serve(rank: int, meeting: str, pipe: Connection) -> None:
                 pipe.send(traceback.format_exc())
 
 
-def _run(loop: str, rank: int, place: dict[str, Any] | None) -> list[torch.Tensor]:
+def _run(loop: str, rank: int, place: dict[str, Any] | None) -> Outcome:
     if place is None:
         kit = Kit(rank)
         LOOPS[loop](kit)
-        return kit.results()
+        return Outcome(kit.results(), kit.buffers())
     with es.Manager(
         replica_group_id=rank, replica_groups=2, group_rank=0, group_size=1, **place
     ) as manager:
         kit = EverstepKit(rank, manager)
         LOOPS[loop](kit)
-        return kit.results()
+        return Outcome(kit.results(), kit.buffers())
 
 
-def _packed(tensors: list[torch.Tensor]) -> bytes:
+def _packed(outcome: Outcome) -> bytes:
     file = io.BytesIO()
-    torch.save(tensors, file)
+    torch.save(tuple(outcome), file)
     return file.getvalue()
 
 
@@ -97,13 +104,13 @@ class Pair:
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    def under_ddp(self, loop: str) -> list[torch.Tensor]:
-        """What its first rank has in the end."""
+    def under_ddp(self, loop: str) -> list[Outcome]:
+        """What each rank has in the end."""
         for worker in self._workers:
             worker.pipe.send((loop, None))
-        return _results(self._workers)[0]
+        return _results(self._workers)
 
-    def under_everstep(self, loop: str) -> list[list[torch.Tensor]]:
+    def under_everstep(self, loop: str) -> list[Outcome]:
         """What each group has in the end."""
         place = {"lighthouse": self._lighthouse, "job_id": f"loop {next(self._jobs)}"}
         for worker in self._workers:
@@ -111,8 +118,8 @@ class Pair:
         return _results(self._workers)
 
 
-def _results(workers: Sequence[Worker]) -> list[list[torch.Tensor]]:
+def _results(workers: Sequence[Worker]) -> list[Outcome]:
     answers = [worker.answer() for worker in workers]  # of all, or the next loop would get them
     for answer in answers:
         assert isinstance(answer, bytes), answer
-    return [torch.load(io.BytesIO(answer)) for answer in answers]
+    return [Outcome(*torch.load(io.BytesIO(answer))) for answer in answers]

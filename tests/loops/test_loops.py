@@ -51,10 +51,13 @@ def test_two_groups_learn_what_torchs_ddp_learns(pair: Pair, loop: str) -> None:
     expected = pair.under_ddp(loop)
     one, other = pair.under_everstep(loop)
     tolerance = TOLERANCE.get(loop, 0.0)
-    assert len(one) == len(expected) > 0
-    for of_one, of_other, of_ddp in zip(one, other, expected, strict=True):
-        torch.testing.assert_close(of_other, of_one, rtol=0.0, atol=0.0, equal_nan=True)
-        torch.testing.assert_close(of_one, of_ddp, rtol=tolerance, atol=tolerance, equal_nan=True)
+    assert one.equal_everywhere
+    exactly = {"rtol": 0.0, "atol": 0.0, "equal_nan": True}
+    torch.testing.assert_close(other.equal_everywhere, one.equal_everywhere, **exactly)
+    # Each group is compared with the rank of the same number, whose buffers it must have.
+    torch.testing.assert_close(
+        [one, other], expected, rtol=tolerance, atol=tolerance, equal_nan=True
+    )
 
 
 def returned(loop: str, dies_at: int) -> None:

@@ -63,6 +63,11 @@ def accumulate(model, batches):
             (nn.functional.mse_loss(model(x), y) / len(batches)).backward()
 
 
+def weights_of(state):
+    """Return the state without BatchNorm's statistics, which each rank has for itself."""
+    return {name: value for name, value in state.items() if "running" not in name}
+
+
 def replay(recipe, initial, steps):
     """Return the state after these steps. Each is a list of every rank's batches of sample ids."""
     data, net = make_data(), Net(recipe)

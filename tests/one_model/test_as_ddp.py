@@ -23,6 +23,7 @@ from tests.one_model.recipe import (
     make_net,
     make_optimizer,
     replay,
+    weights_of,
 )
 
 PLAIN = Recipe()
@@ -103,7 +104,7 @@ def sizes():
 @pytest.mark.parametrize(("groups", "ranks", "recipe"), list(sizes()))
 def test_all_ranks_end_with_the_weights_of_torchs_ddp(tmp_path, groups, ranks, recipe):
     states = run_groups(groups, readme_loop, recipe, tmp_path, on=Processes(ranks=ranks))
-    assert_same_weights(states)
+    assert_same_weights([weights_of(state) for state in states])
     steps, mains = committed(tmp_path)
     assert mains == [["0-0"]] * recipe.steps
     samples = [sample for step in steps for own in step for ids in own for sample in ids]
@@ -112,7 +113,8 @@ def test_all_ranks_end_with_the_weights_of_torchs_ddp(tmp_path, groups, ranks, r
     initial = torch.load(tmp_path / "initial.pt")
     one_world = Processes(ranks=len(states), has_process_group=True)
     of_torch = run_groups(0, with_torchs_ddp, recipe, initial, steps, on=one_world)
-    torch.testing.assert_close(states[0], of_torch[0])
+    # Each rank has the buffers of the same rank of torch's.
+    torch.testing.assert_close(states, of_torch)
 
 
 @pytest.mark.parametrize(
@@ -132,7 +134,7 @@ def test_through_a_kill_and_a_return_they_end_as_a_replay_of_the_committed_batch
     on = Processes(ranks=ranks)
     states = run_groups(groups, readme_loop, EVERYTHING, tmp_path, 3, victim, on=on)
     assert len(states) == groups * ranks
-    assert_same_weights(states)
+    assert_same_weights([weights_of(state) for state in states])
     steps, mains = committed(tmp_path)
     assert [len(steps[step]) for step in (2, 3, -1)] == [
         groups * ranks,

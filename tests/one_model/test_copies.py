@@ -141,7 +141,7 @@ def saves(manager, group, folder, steps):
 def test_a_job_of_copies_resumes_from_its_checkpoint_as_if_it_had_never_stopped(tmp_path):
     undisturbed = run_groups(2, saves, tmp_path / "one", 6, on=TWO_RANKS)
     run_groups(2, saves, tmp_path / "two", 3, on=TWO_RANKS)
-    assert_same_weights([*undisturbed, *run_groups(2, saves, tmp_path / "two", 6, on=TWO_RANKS)])
+    assert_same_weights([undisturbed, run_groups(2, saves, tmp_path / "two", 6, on=TWO_RANKS)])
 
 
 def saves_a_model_on_each_rank(manager, group, folder, ranks, steps):

@@ -7,7 +7,7 @@ import torch
 
 from tests.kit.loop import assert_same_weights
 from tests.launcher.agents import ROOT, start_agent, stderr_of
-from tests.one_model.recipe import replay
+from tests.one_model.recipe import replay, weights_of
 from tests.one_model.test_as_ddp import committed
 from tests.one_model.trainers import RECIPE
 
@@ -28,15 +28,14 @@ def assert_one_model(folder, workers):
     """All ranks have the same bits, those of a replay, and each sample was trained on once."""
     finals = [torch.load(file) for file in sorted(folder.glob("final-*"))]
     assert [is_main for _, is_main in finals] == [True] + [False] * (workers - 1)
-    assert_same_weights([state for state, _ in finals])
+    assert_same_weights([weights_of(state) for state, _ in finals])
     steps, _ = committed(folder)
     assert len(steps) == RECIPE.steps
     assert len(steps[0]) == len(steps[-1]) == workers
     samples = [sample for step in steps for own in step for ids in own for sample in ids]
     assert len(set(samples)) == len(samples)
     replayed = replay(RECIPE, torch.load(folder / "initial.pt"), steps)
-    weights = {name: value for name, value in replayed.items() if "running" not in name}
-    torch.testing.assert_close({name: finals[0][0][name] for name in weights}, weights)
+    torch.testing.assert_close(weights_of(finals[0][0]), weights_of(replayed))
 
 
 def test_a_world_of_a_trainer_starts_again_as_replica_groups(spawn, tmp_path, kind):

@@ -85,7 +85,7 @@ class Commits:
         """When the vote is cast: what it is about is fixed then."""
         presence = self._engine.presence
         stepper = self._engine.stepper
-        self._units = [str(unit.issued_in) for unit in stepper._journal.units]
+        self._units = [str(unit.issued_in) for unit in stepper._journal.needed_units]
         with presence.changed:
             self._tag, lineage = presence.replica.tag, presence.replica.lineage
         self._lineage = (
@@ -118,14 +118,14 @@ def lineage_text(lineage: Lineage) -> str:
 
 
 def digest_of(net: torch.nn.Module, optimizer: torch.optim.Optimizer) -> str:
-    """Of parameters, buffers, gradients and the optimizer's state, all bits of them."""
+    """Of parameters, gradients and the optimizer's state, all bits. Buffers are each group's own."""
     digest = xxhash.xxh3_64()
     parameters = list(net.parameters())
     momenta = [
         optimizer.state[p].get("momentum_buffer") for p in parameters if p in optimizer.state
     ]
     gradients = [p.grad for p in parameters]
-    for tensor in [*net.state_dict().values(), *gradients, *momenta]:
+    for tensor in [*(p.detach() for p in parameters), *gradients, *momenta]:
         if tensor is not None:
             digest.update(tensor.numpy().tobytes())
     return digest.hexdigest()

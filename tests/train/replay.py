@@ -153,8 +153,10 @@ class Conductor(Engine):
     def end_step(self) -> LineageEntry:
         """What the lineage says of this step, by what was reduced here."""
         assert self._step is not None
-        self.modules.flush()
-        self.complete_reductions()
+        if len(self._journal.units) < len(self._step.units):
+            # This stands for the buffers, on which no weight depends.
+            self.reduce(TensorReduction(torch.zeros(1), ReduceOp.SUM, is_average=False))
+            self.complete_reductions()
         assert self._header is not None
         recorded = self._step.entry
         entry = LineageEntry(
@@ -189,7 +191,7 @@ class Rank:
             conductor = Conductor(group)
             manager = es.Manager()
             manager._engine = conductor
-            model = es.DistributedDataParallel(manager, self._net)
+            model = es.DistributedDataParallel(manager, self._net, broadcast_buffers=False)
             for quorum, steps in itertools.groupby(
                 self._course.steps, key=lambda step: step.quorum
             ):

@@ -234,14 +234,12 @@ def test_a_module_wrapped_while_the_job_runs_begins_with_the_first_groups_weight
                 optimizer.zero_grad()
                 (x - 1).square().mean().backward()  # type: ignore[no-untyped-call]
                 assert optimizer.step()
-        return [
-            value.detach() for layer in layers for value in layer.state_dict().values()
-        ], wrapped_with
+        return [value.detach() for layer in layers for value in layer.parameters()], wrapped_with
 
     (one, first_wrapped), (other, _) = run_groups(2, train)
     for of_one, of_other in zip(one, other, strict=True):
         assert torch.equal(of_one, of_other)
-    assert (one[7] - first_wrapped).abs().max() < 0.2, "not the first group's"
+    assert (one[4] - first_wrapped).abs().max() < 0.2, "not the first group's"
 
 
 def test_one_group_asks_torchs_checkpoint_functions_for_the_optimizers_state_and_votes_on_nothing() -> (

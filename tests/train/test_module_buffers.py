@@ -1,4 +1,4 @@
-"""A module's buffers in two replica groups: the first member's, bit for bit, as soon as the step commits."""
+"""A module's buffers in two replica groups: those of any dtype travel bit for bit."""
 
 import torch
 
@@ -30,11 +30,12 @@ class Net(torch.nn.Module):
         return result
 
 
-def train(manager: es.Manager, net: torch.nn.Module, xs: list[torch.Tensor]) -> None:
+def train(manager: es.Manager, net: torch.nn.Module, xs: list[torch.Tensor]) -> torch.nn.Module:
     model, optimizer = wrap(manager, net)
     for x in xs:
         result = make_step(model, optimizer, x)
         assert result, result.why
+    return model
 
 
 def bytes_of(tensor: torch.Tensor) -> list[int]:
@@ -51,13 +52,14 @@ def test_buffers_of_every_dtype_stay_as_they_are() -> None:
             assert bytes_of(net.get_buffer(name.replace(" ", "_"))) == bytes_of(value), name
 
 
-def test_batch_norm_has_the_first_members_statistics() -> None:
+def test_batch_norm_validates_with_the_first_members_statistics() -> None:
     nets = [Net() for _ in range(2)]
     batches = [[torch.randn(8, 4) + 10 * group for _ in range(3)] for group in range(2)]
     ranks = [0, 0]
 
     def script(manager: es.Manager, group: int) -> None:
-        train(manager, nets[group], batches[group])
+        model = train(manager, nets[group], batches[group])
+        model.eval()(batches[group][0])
         ranks[group] = manager.participating_rank() or 0
 
     run_groups(2, script)

@@ -10,7 +10,7 @@ from everstep.core.types import Member, MemberId, Quorum, QuorumId
 from everstep.engine.buckets import Bucket, GradientReduction
 from everstep.engine.header import Contribution, StepHeader
 from everstep.engine.journal import Reduction
-from everstep.engine.module_buffers import ModuleBuffers
+from everstep.engine.module_buffers import Broadcast, ModuleBuffers, buffers_of
 from tests.support.local_group import LocalProcessGroup
 
 PAIR = Quorum(QuorumId(1, 1), (Member(MemberId("a", 1)), Member(MemberId("b", 1))))
@@ -93,11 +93,13 @@ def test_a_modules_buffers() -> None:
     nets = [torch.nn.BatchNorm1d(4) for _ in range(2)]
     for net in nets:
         net(torch.randn(8, 4))
-    has, lacks = (ModuleBuffers(net) for net in nets)
-    one_has_it_and_gives_it_to_the_other(has, lacks)
     first = {name: buffer.clone() for name, buffer in nets[0].named_buffers()}
-    for buffers, net in zip((has, lacks), nets, strict=True):
-        buffers.step_decided(is_committed=True)
+    has, lacks = (ModuleBuffers(buffers_of(net)) for net in nets)
+    one_has_it_and_gives_it_to_the_other(
+        Broadcast(has.snapshot(), lambda _: True, has.write),
+        Broadcast(lacks.snapshot(), lambda _: False, lacks.write),
+    )
+    for net in nets:
         assert all(torch.equal(buffer, first[name]) for name, buffer in net.named_buffers())
 
 

@@ -26,6 +26,7 @@ from torch._C import _distributed_c10d as _c10d
 from torch._C._distributed_c10d import Store as Store
 from torch._compile import _disable_dynamo
 from torch.distributed.rendezvous import _rendezvous_handlers
+from torch.distributed.utils import _to_kwargs
 
 from everstep.collectives.process_group import Membership, ReduceOp
 from everstep.collectives.sockets import OpenSocket, is_open, open_recognised
@@ -479,6 +480,8 @@ def enclosing_backward_node() -> "torch.autograd.graph.Node | None":
 # `Module._parameters` and `_modules`: each step asks whether a model still has the same parameters,
 # and `parameters()` takes ten times as long to tell.
 #
+# `Module._non_persistent_buffers_set`: the public way is to make the whole `state_dict()`.
+#
 # `Module._load_from_state_dict` and `_load_state_dict_post_hooks`: `load_state_dict` looks through
 # all keys for each child of a module. With 10,000 children that takes half a minute, in which the
 # other groups wait for a joiner.
@@ -491,6 +494,11 @@ def enclosing_backward_node() -> "torch.autograd.graph.Node | None":
 def tables_of(module: torch.nn.Module) -> list[Mapping[str, object]]:
     """Return the live dicts in which `module` and its submodules keep parameters and children."""
     return [table for each in module.modules() for table in (each._parameters, each._modules)]
+
+
+def is_persistent(owner: torch.nn.Module, buffer: str) -> bool:
+    """Return whether this buffer is a part of its module's `state_dict()`."""
+    return buffer not in owner._non_persistent_buffers_set
 
 
 def load_module_state(module: torch.nn.Module, state: dict[str, Any]) -> None:
@@ -583,6 +591,24 @@ def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
     """
     if targets:
         torch._foreach_copy_(list(targets), list(sources))
+
+
+def writes_to(tensor: Tensor) -> int:
+    """Return a number that grows when something writes to the tensor, except by way of `.data`."""
+    return -1 if tensor.is_inference() else tensor._version
+
+
+def is_within_transform() -> bool:
+    """Return whether `torch.func` is at work, so that a module may hold its stand-ins."""
+    return torch._C._are_functorch_transforms_active()
+
+
+def moved_to(
+    device: torch.device, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Move the tensors in a forward pass's arguments, exactly as torch's DDP does."""
+    moved_args, moved_kwargs = _to_kwargs(args, kwargs, device, False)
+    return (moved_args[0], moved_kwargs[0]) if moved_args else (args, kwargs)
 
 
 def cpus_near_gpus(mode: str) -> list[list[int]]:

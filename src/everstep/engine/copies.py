@@ -1,7 +1,7 @@
 """Keeps the copies of a module equal on the ranks of a replica group.
 
-They begin with the weights of rank 0, take over its buffers in every step, and compare a part of
-their weights after every step. copied_gradients.py averages their gradients.
+They begin with the weights of rank 0, and compare a part of their weights after every step.
+copied_gradients.py averages their gradients, and shared_buffers.py shares their buffers.
 """
 
 import logging
@@ -52,9 +52,7 @@ class Copies:
         self._comparison.watch(name, module)
 
     def make_equal(self, module: torch.nn.Module) -> bool:
-        """Give all ranks the weights and buffers of rank 0. Return whether any weight differed."""
-        ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
-        self.share([buffer for name, buffer in module.named_buffers() if name not in ignored])
+        """Give all ranks the weights of rank 0. Return whether any weight differed."""
         weights = list(module.parameters())
         if self._are_equal("the first weights", digest_of_all(weights)):
             return False

@@ -23,6 +23,7 @@ from torch.utils.hooks import RemovableHandle
 from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.torch_private import backward_pass_id
 from everstep.core.member.replica_events import ReplicaConfig
+from everstep.core.types import Quorum
 from everstep.engine.advice import BETWEEN_STEPS, SKIPPED, Advice
 from everstep.engine.comparison import Comparison
 from everstep.engine.copies import Copies
@@ -347,6 +348,11 @@ class Engine:
         if not self._sits_out:
             self.stepper.complete()
 
+    def reduce_optional(self, reduction: Reduction) -> None:
+        """Make a reduction that the step can do without, such as of buffers, and wait for it."""
+        if not self._sits_out and self.stepper.makes_optional:
+            self.stepper.reduce_optional(reduction)
+
     def end_batches(self) -> None:
         """Average now, if the step's last batch had no backward pass."""
         # Without a begun batch, the script has only listed the batches.
@@ -587,6 +593,16 @@ class Engine:
         is_main = self._main_rank.is_main
         return is_main_before_first_step(self._place()) if is_main is None else is_main
 
+    def is_first_in(self, quorum: Quorum) -> bool:
+        """Return whether this is the first of the quorum's groups that made the last step."""
+        presence = self.presence
+        return self._main_rank.first_among(presence, quorum.member_ids) == presence.replica.member
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other group has a part in the step at hand."""
+        return len(self.stepper.drawn_among().members) == 1
+
     def members(self) -> tuple[tuple[str, ...], str]:
         """Return the groups that share the samples out, in rank order, and this group.
 
@@ -642,6 +658,7 @@ class Engine:
             "since_checkpoint_s": self.live_state.checkpoints.since_due_s,
             "turns": self._turns.state_dict(),
             "time": self.times.state_dict(),
+            "makes_optional": self._stepper is None or self._stepper.makes_optional,
         }
 
     def _load_own(self, state: dict[str, Any]) -> None:
@@ -650,4 +667,7 @@ class Engine:
         self._turns.load_state_dict(state["turns"])
         self.batches_committed = state["batches_committed"]
         self.times.load_state_dict(state["time"])
+        # After a checkpoint the script may have been mended.
+        if self._stepper is not None and not self.live_state.is_from_checkpoint:
+            self._stepper.makes_optional = state.get("makes_optional", True)
         self.live_state.checkpoints.state_replaced(state["since_checkpoint_s"])

@@ -29,6 +29,7 @@ from everstep.collectives.store import MEMBERS_MAX
 from everstep.engine.comparison import Comparison
 from everstep.engine.copies import Copies
 from everstep.engine.inner_parallelism import has_parameters_of_each_rank, spans_ranks
+from everstep.engine.module_buffers import buffers_of
 from everstep.engine.regrouping import start_again_as_groups
 from everstep.engine.siblings import Siblings
 from everstep.engine.watched import digest_of_all
@@ -70,6 +71,8 @@ class _Held:
     module: torch.nn.Module
     # What the script or the module itself has said, if anything.
     said: Holding | None
+    # Copies begin with the buffers of rank 0, unless the script has said otherwise.
+    shares_buffers: bool = True
     # None until the ranks have decided.
     holding: Holding | None = None
 
@@ -107,13 +110,15 @@ class Holdings:
     def end(self) -> None:
         self._copies = None
 
-    def add(self, name: str, module: torch.nn.Module, ranks: str | None) -> None:
+    def add(
+        self, name: str, module: torch.nn.Module, ranks: str | None, *, shares_buffers: bool = True
+    ) -> None:
         """Note a module that is being wrapped. Raises ConfigError where `ranks` cannot be right.
 
         Where nothing can change the answer any more, copies are made equal at once, as by torch's
         DDP: the script may derive a target network or an average from them next.
         """
-        held = self._held[name] = _Held(module, _said(ranks, module))
+        held = self._held[name] = _Held(module, _said(ranks, module), shares_buffers)
         if held.said is not None or grouping() is Grouping.AUTOMATIC:
             self.copies_of(name)
 
@@ -133,7 +138,7 @@ class Holdings:
         """
         held = self._held[name]
         if self._copies is not None and held.holding is Holding.COPIES:
-            self._make_equal(held.module, self._copies)
+            self._make_equal(held, self._copies)
         return self.copies_of(name)
 
     def copies_of_all(self) -> Copies | None:
@@ -191,13 +196,15 @@ class Holdings:
         if held.said is None and grouping() is Grouping.AUTOMATIC and siblings.rank == 0:
             log.warning(_TAKEN_FOR_COPIES, name, siblings.size)
         copies.add(name, held.module)
-        self._make_equal(held.module, copies)
+        self._make_equal(held, copies)
         return Holding.COPIES
 
-    def _make_equal(self, module: torch.nn.Module, copies: Copies) -> None:
+    def _make_equal(self, held: _Held, copies: Copies) -> None:
         """If a checkpoint has weights of each rank, it has a momentum of each rank, too."""
-        if copies.make_equal(module):
-            copies.share(self._comparison.optimizer_state(module))
+        if held.shares_buffers:
+            copies.share([place.tensor() for place in buffers_of(held.module)])
+        if copies.make_equal(held.module):
+            copies.share(self._comparison.optimizer_state(held.module))
 
     def _compare_in_doubt(self, siblings: Siblings) -> None:
         """A rank without such a module takes part, too, since the others may have one."""

@@ -109,6 +109,8 @@ class Unit:
     # Every member's script waits for this unit before it issues a later one.
     is_awaited: bool = False
     is_released: bool = False
+    # The step can do without this unit, and nothing of it goes into the lineage.
+    is_optional: bool = False
 
     def release(self) -> None:
         if not self.is_released:
@@ -146,6 +148,23 @@ class StepJournal:
         if self.is_between_units:
             self.units.append(Unit())
         self.units[-1].reductions.append(reduction)
+
+    def append_optional(self, reduction: Reduction) -> None:
+        """Add a unit of its own, for which the script waits, and which may be withdrawn."""
+        self.units.append(Unit([reduction], is_closed=True, is_awaited=True, is_optional=True))
+
+    @property
+    def awaits_optional(self) -> bool:
+        return not self.is_given and self.units[-1].is_optional
+
+    def withdraw_optional(self) -> None:
+        """Forget the optional unit that the script waits for, if there is one."""
+        if self.awaits_optional:
+            self.units.pop().release()
+
+    @property
+    def needed_units(self) -> list[Unit]:
+        return [unit for unit in self.units if not unit.is_optional]
 
     def close(self, *, is_awaited: bool) -> None:
         """End the current unit."""
@@ -216,7 +235,7 @@ class StepJournal:
         """
         return b"".join(
             number.to_bytes(8, "little")
-            for unit in self.units
+            for unit in self.needed_units
             if unit.issued_in is not None
             for number in (unit.issued_in.epoch, unit.issued_in.seq, len(unit.reductions))
         )

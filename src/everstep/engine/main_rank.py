@@ -1,5 +1,7 @@
 """Which rank of the job is the main one: rank 0 of the first group that made the last step."""
 
+from collections.abc import Sequence
+
 from everstep.core.member.replica_events import Beginning
 from everstep.core.types import Lineage, MemberId, genesis
 from everstep.engine.presence import Presence
@@ -24,26 +26,36 @@ class MainRank:
         self.last_members: tuple[MemberId, ...] = ()
         # It is None before this group's first step.
         self.is_main: bool | None = None
+        # This group has lost its state since it made `last_members`' step.
+        self._is_left_out = False
 
     def step_begun(self, presence: Presence, begun: Beginning) -> None:
         """A group that has just joined does not know who made the last step, and is not main."""
-        first = next((member for member in self.last_members if member in begun.members), None)
+        first = self.first_among(presence, begun.members)
+        self.is_main = first == begun.member and presence.group_rank == 0
+
+    def first_among(self, presence: Presence, members: Sequence[MemberId]) -> MemberId | None:
+        """Return the first of these members that made the last step, or None if that is unknown."""
+        made_it = () if self._is_left_out else self.last_members
+        first = next((member for member in made_it if member in members), None)
         if first is None:
             with presence.changed:
                 lineage = presence.replica.lineage
             if lineage is not None and _has_no_step(lineage):
-                first = next(iter(begun.members), None)
-        self.is_main = first == begun.member and presence.group_rank == 0
+                return next(iter(members), None)
+        return first
 
     def step_committed(self, presence: Presence, members: tuple[MemberId, ...]) -> bool:
         """Return whether this group is the first of the `members` that have made the step."""
         self.last_members = members
+        self._is_left_out = False
         is_first = members[:1] == (presence.replica.member,)
         self.is_main = is_first and presence.group_rank == 0
         return is_first
 
     def left_out(self) -> None:
         self.is_main = False
+        self._is_left_out = True
 
     def participating_rank(self, presence: Presence) -> int | None:
         """Return this group's rank among the quorum's members that made the last step, or None."""

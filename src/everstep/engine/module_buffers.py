@@ -1,7 +1,11 @@
-"""Keeps a module's buffers, such as BatchNorm's statistics, equal to the first member's."""
+"""Copies a module's buffers into one flat tensor and back, and sends that to the other members.
+
+shared_buffers.py decides when that happens. Nothing here makes the host wait for a device.
+"""
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import NamedTuple
 
 import torch
 
@@ -14,84 +18,117 @@ from everstep.errors import ConfigError
 
 # The widest dtype, complex128, has so many bytes.
 _ALIGNMENT = 16
+_WORD_BYTES = 8
+
+
+class Place(NamedTuple):
+    """Where a tensor is found. It is looked up each time, since its module may replace it."""
+
+    name: str
+    owner: torch.nn.Module
+    attribute: str
+
+    def tensor(self) -> torch.Tensor | None:
+        return getattr(self.owner, self.attribute, None)
+
+
+def buffers_of(module: torch.nn.Module) -> Iterator[Place]:
+    """Yield the module's buffers, except empty ones and those that DDP is told to ignore."""
+    ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
+    for path, owner in module.named_modules():
+        for attribute, value in owner.named_buffers(recurse=False):
+            name = f"{path}.{attribute}".lstrip(".")
+            if not torch.nn.parameter.is_lazy(value) and value.numel() and name not in ignored:
+                yield Place(name, owner, attribute)
+
+
+def parameters_of(module: torch.nn.Module) -> Iterator[Place]:
+    for path, owner in module.named_modules():
+        for attribute, value in owner.named_parameters(recurse=False):
+            if value.numel():
+                yield Place(f"{path}.{attribute}".lstrip("."), owner, attribute)
 
 
 class ModuleBuffers:
-    """A Reduction that is issued once in each step, and takes effect when the step commits.
+    """Some tensors of a module, which are read and written together.
 
-    Buffers travel as bytes, so any dtype will do. The first member brings its values, and the
-    others add zeros. A buffer whose shape has changed since the module was wrapped, such as a cache
-    that grows, stays each member's own. So do those that torch's DDP is told to ignore.
+    A *snapshot* is a flat tensor of their bytes, so any dtype will do. It begins with a flag for
+    each tensor that it has. It lacks one whose shape or dtype is no longer the first, such as a
+    cache that grows. Such a tensor is never written to.
     """
 
-    def __init__(self, module: torch.nn.Module) -> None:
-        ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
-        ignored &= dict(module.named_buffers()).keys()
-        # Each buffer has its full name, and the module and attribute at which it is found.
-        self._names: list[str] = []
-        self._owners: list[tuple[torch.nn.Module, str]] = []
-        for path, owner in module.named_modules():
-            for attribute, value in self._of(owner):
-                name = f"{path}.{attribute}".lstrip(".")
-                if value.numel() and name not in ignored:
-                    self._names.append(name)
-                    self._owners.append((owner, attribute))
-        values = [local_part(getattr(owner, name).detach()) for owner, name in self._owners]
+    def __init__(self, places: Iterable[Place]) -> None:
+        self.places = list(places)
+        values = [local_part(getattr(place.owner, place.attribute).data) for place in self.places]
         self._layout = [(value.shape, value.dtype) for value in values]
         self._device = values[0].device if values else torch.device("cpu")
-        # These hold the values before the step at hand, and the first member's after it.
-        self._committed = _Values(self._layout, self._device)
-        self._firsts = _Values(self._layout, self._device)
-        self._work: Work | None = None
-
-    def _of(self, owner: torch.nn.Module) -> list[tuple[str, torch.Tensor]]:
-        return list(owner.named_buffers(recurse=False))
+        # It is made at its first use, since it is as large as the tensors.
+        self._staging: _Staging | None = None
 
     def __len__(self) -> int:
-        return len(self._owners)
+        return len(self.places)
 
-    def _now(self) -> list[torch.Tensor | None]:
-        """Return the buffers. They are looked up each time, since modules may replace them."""
-        values = [getattr(owner, name, None) for owner, name in self._owners]
-        return [None if value is None else local_part(value.detach()) for value in values]
+    def snapshot(self) -> torch.Tensor:
+        tensors = self._now()
+        staging = self._stage(tensors)
+        staging.flag(list(tensors))
+        return staging.flat.clone()
 
-    def unchanged(self) -> list[torch.Tensor | None]:
-        """Return the buffers, with None for each whose shape or dtype is no longer the first."""
-        return [
-            buffer if buffer is not None and (buffer.shape, buffer.dtype) == first else None
-            for buffer, first in zip(self._now(), self._layout, strict=True)
-        ]
+    def write(
+        self,
+        snapshot: torch.Tensor,
+        *,
+        spared: Collection[str] = (),
+        unless_changed_since: torch.Tensor | None = None,
+    ) -> None:
+        """Give the tensors the snapshot's values, except those whose names are `spared`.
 
-    def remember(self) -> None:
-        """Keep the values that the buffers have now, so that an aborted step returns to them."""
-        if self._owners:
-            self._committed.keep(self._now())
+        `unless_changed_since` is an earlier snapshot. Tensors that differ from it are spared, too.
+        """
+        tensors = self._now()
+        if spared:
+            tensors = {i: it for i, it in tensors.items() if self.places[i].name not in spared}
+        if self._device.type == "cpu" and unless_changed_since is None:
+            staging = self._stage({})
+            staging.words.copy_(staging.words_of(snapshot))
+            flags = staging.flags_of(snapshot).tolist()
+            tensors = {index: tensor for index, tensor in tensors.items() if flags[index] == 1}
+        else:
+            staging = self._stage(tensors)
+            staging.take_over(snapshot, unless_changed_since)
+        copy_each(list(tensors.values()), [staging.views[index] for index in tensors])
 
-    def step_decided(self, is_committed: bool) -> None:
-        if self._owners and is_committed:
-            self._take_firsts()
-        elif self._owners:
-            self._committed.write_to(self._now())
+    def _now(self) -> dict[int, torch.Tensor]:
+        """Return the tensors that still have their first shape and dtype, by their numbers.
 
-    def _take_firsts(self) -> None:
-        """Give the buffers the first member's values, except those for which it had none."""
-        buffers = self._now()
-        if self._device.type == "cpu":
-            self._firsts.read_flags()
-            self._firsts.write_to(buffers)
-            return
-        # To read its flags the host would wait for the device. So the device chooses.
-        self._committed.keep(buffers)
-        self._committed.take_over(self._firsts)
-        self._committed.write_to(buffers)
+        To write to `.data` keeps a graph valid that the script has retained for a backward pass.
+        """
+        found = {}
+        for index, (place, first) in enumerate(zip(self.places, self._layout, strict=True)):
+            tensor = place.tensor()
+            # What a validation has made in inference mode cannot be written to outside of it.
+            if tensor is not None and not tensor.is_inference():
+                values = local_part(tensor.data)
+                if (values.shape, values.dtype) == first:
+                    found[index] = values
+        return found
+
+    def _stage(self, tensors: dict[int, torch.Tensor]) -> "_Staging":
+        """Return the staging area, with the values of these tensors in it."""
+        if self._staging is None:
+            with torch.inference_mode(mode=False):
+                self._staging = _Staging(self._layout, self._device)
+        if tensors:
+            copy_each([self._staging.views[index] for index in tensors], list(tensors.values()))
+        return self._staging
 
     # ---- part of the live state, so that a joiner whose buffers have other sizes is told
 
     def state_dict(self) -> dict[str, object]:
         """Return the dtype and shape that each buffer had when the module was wrapped."""
         return {
-            name: f"{str(dtype).removeprefix('torch.')} {list(shape)}"
-            for name, (shape, dtype) in zip(self._names, self._layout, strict=True)
+            place.name: f"{str(dtype).removeprefix('torch.')} {list(shape)}"
+            for place, (shape, dtype) in zip(self.places, self._layout, strict=True)
         }
 
     def load_state_dict(self, theirs: dict[str, object]) -> None:
@@ -104,102 +141,96 @@ class ModuleBuffers:
                     "every group"
                 )
 
-    # ---- the Reduction
 
-    def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:  # noqa: ARG002
-        # Something may still write to a tensor whose operation is not known to have ended.
-        if self._work is None or not self._work.is_completed():
-            self.clear()
-        if group.rank == 0:
-            self._firsts.keep(self._now())
-        else:
-            self._firsts.flat.zero_()
-        self._work = group.allreduce(self._firsts.flat, ReduceOp.SUM)
-        return self._work
+class _Staging:
+    """A flat tensor that is laid out as a snapshot is, with a view for each tensor."""
 
-    def result(self) -> torch.Tensor:
-        return self._firsts.flat
-
-    def clear(self) -> torch.Tensor:
-        self._work = None
-        self._firsts = _Values(self._layout, self._device)
-        return self._firsts.flat
-
-    def hand_over(self) -> None:
-        """Do nothing yet. `step_decided` writes the result to the buffers."""
-
-    def release(self) -> None:
-        """Keep the result: `step_decided` still reads it, and the next step uses its memory."""
-
-
-class InitialValues(ModuleBuffers):
-    """Gives a module that is wrapped while the job runs the first member's weights, at once.
-
-    Modules that are there when the job begins, or when a group joins, get them with the live state.
-    """
-
-    def _of(self, owner: torch.nn.Module) -> list[tuple[str, torch.Tensor]]:
-        return [*owner.named_parameters(recurse=False), *super()._of(owner)]
-
-    def hand_over(self) -> None:
-        self._firsts.read_flags()
-        self._firsts.write_to(self._now())
-
-
-class _Values:
-    """A copy of the buffers in one flat tensor. It begins with a flag for each that is there."""
-
-    def __init__(
-        self, layout: Sequence[tuple[torch.Size, torch.dtype]], device: torch.device
-    ) -> None:
+    def __init__(self, layout: list[tuple[torch.Size, torch.dtype]], device: torch.device) -> None:
         sizes = [len(layout), *(shape.numel() * dtype.itemsize for shape, dtype in layout)]
-        starts = [0]
-        for size in sizes:
-            starts.append(starts[-1] + -(-size // _ALIGNMENT) * _ALIGNMENT)
-        self.flat = torch.zeros(starts[-1] // 8, dtype=torch.int64, device=device)
+        starts = [0, *itertools.accumulate(size + -size % _ALIGNMENT for size in sizes)]
+        self.flat = torch.zeros(starts[-1] // _WORD_BYTES, dtype=torch.int64, device=device)
         as_bytes = self.flat.view(torch.uint8)
-        self._flags = as_bytes[: len(layout)]
-        # The host's copy of the flags. After a reduction it is out of date, until `read_flags`.
-        self._is_there = [False] * len(layout)
-        self._words = self.flat[starts[1] // 8 :]
-        counts = [(end - start) // 8 for start, end in itertools.pairwise(starts[1:])]
-        self._words_of_each = torch.empty(len(layout), dtype=torch.int64, device=device)
-        upload(self._words_of_each, torch.tensor(counts, dtype=torch.int64, device="cpu"))
-        self._views = [
+        self.views = [
             as_bytes[start : start + size].view(dtype).view(shape)
             for start, size, (shape, dtype) in zip(starts[1:], sizes[1:], layout, strict=False)
         ]
+        self._first_word = starts[1] // _WORD_BYTES
+        self.words = self.words_of(self.flat)
+        # The numbers of the tensors whose flags are set.
+        self._flagged: list[int] = []
+        # So many of the words belong to each tensor.
+        counts = [(end - start) // _WORD_BYTES for start, end in itertools.pairwise(starts[1:])]
+        self._counts = torch.empty(len(layout), dtype=torch.int64, device=device)
+        upload(self._counts, torch.tensor(counts, dtype=torch.int64, device="cpu"))
 
-    def keep(self, buffers: Sequence[torch.Tensor | None]) -> None:
-        there = self._fitting(buffers)
-        self._is_there = [index in there for index in range(len(buffers))]
-        upload(self._flags, torch.tensor(self._is_there, device="cpu"))
-        copy_each([self._views[i] for i in there], [buffer.detach() for buffer in there.values()])
+    def flags_of(self, snapshot: torch.Tensor) -> torch.Tensor:
+        return snapshot.view(torch.uint8)[: len(self.views)]
 
-    def read_flags(self) -> None:
-        """Find out which values a reduction has brought. The host waits for the device."""
-        self._is_there = [bool(flag) for flag in self._flags.tolist()]
+    def words_of(self, snapshot: torch.Tensor) -> torch.Tensor:
+        return snapshot[self._first_word :]
 
-    def take_over(self, other: "_Values") -> None:
-        """Replace the values that `other` has, too. Its flags are read on the device alone."""
-        has_word = other._flags.bool().repeat_interleave(
-            self._words_of_each, output_size=len(self._words)
-        )
-        torch.where(has_word, other._words, self._words, out=self._words)
+    def flag(self, numbers: list[int]) -> None:
+        """Set the flags of these tensors, and no others."""
+        if numbers != self._flagged:
+            self._flagged = numbers
+            flags = torch.zeros(len(self.views), dtype=torch.uint8, device="cpu")
+            flags[numbers] = 1
+            upload(self.flags_of(self.flat), flags)
 
-    def write_to(self, buffers: Sequence[torch.Tensor | None]) -> None:
-        """Copy the values that are there into the buffers.
+    def take_over(self, snapshot: torch.Tensor, earlier: torch.Tensor | None) -> None:
+        """Take the values that the snapshot has, for the tensors that are as they were `earlier`.
 
-        Writing to `.data` keeps a graph valid that the script has retained for another backward
-        pass.
+        The device chooses, since the host would have to wait for it to read the flags.
         """
-        there = {i: buffer for i, buffer in self._fitting(buffers).items() if self._is_there[i]}
-        copy_each([buffer.data for buffer in there.values()], [self._views[i] for i in there])
+        is_taken = self.flags_of(snapshot) == 1
+        if earlier is not None:
+            changed_words = (self.words != self.words_of(earlier)).cumsum(0)
+            up_to_each = changed_words[self._counts.cumsum(0) - 1]
+            is_taken &= up_to_each.diff(prepend=up_to_each.new_zeros(1)) == 0
+        has_word = is_taken.repeat_interleave(self._counts, output_size=len(self.words))
+        torch.where(has_word, self.words_of(snapshot), self.words, out=self.words)
 
-    def _fitting(self, buffers: Sequence[torch.Tensor | None]) -> dict[int, torch.Tensor]:
-        """Return the buffers that still have their first shape and dtype, by their places."""
-        return {
-            place: buffer
-            for place, (buffer, view) in enumerate(zip(buffers, self._views, strict=True))
-            if buffer is not None and buffer.shape == view.shape and buffer.dtype == view.dtype
-        }
+
+class Broadcast:
+    """Sends one member's snapshot to all. It is a Reduction of journal.py.
+
+    The source brings its snapshot to a sum, and the others bring zeros. Should no member take
+    itself for the source, or more than one, then no flag of the sum is 1, and nothing is written.
+    """
+
+    def __init__(
+        self,
+        own: torch.Tensor,
+        is_source: Callable[[Quorum], bool],
+        receive: Callable[[torch.Tensor], object],
+        what: str = "a module's values",
+    ) -> None:
+        """`receive` is called with the source's snapshot, once that is final.
+
+        `what` names the operation. Members compare that, to see that all do the same.
+        """
+        self._what = what
+        self._own = own
+        self._is_source = is_source
+        self._receive = receive
+        self._sum = own
+
+    def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:
+        # The tensor is new each time, since an abandoned operation may still write to the old one.
+        self._sum = self._own.clone() if self._is_source(quorum) else torch.zeros_like(self._own)
+        return group.allreduce(self._sum, ReduceOp.SUM, self._what)
+
+    def result(self) -> torch.Tensor:
+        return self._sum
+
+    def clear(self) -> torch.Tensor:
+        self._sum = torch.zeros_like(self._own)
+        return self._sum
+
+    def hand_over(self) -> None:
+        self._receive(self._sum)
+
+    def release(self) -> None:
+        """Let go of the snapshots. A step with many forward passes would keep them all."""
+        self._own = self._own.new_empty(0)
+        self._sum = self._own

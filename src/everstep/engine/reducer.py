@@ -19,8 +19,11 @@ from everstep.collectives.torch_private import (
     backward_pass_id,
     enclosing_backward_node,
     flat_parameters,
+    is_within_transform,
     queue_backward_callback,
+    untraced,
 )
+from everstep.core.types import Quorum
 from everstep.engine.buckets import Bucket, GradientReduction, make_buckets
 from everstep.engine.copied_gradients import CopiedGradients
 from everstep.engine.copies import Copies
@@ -31,8 +34,9 @@ from everstep.engine.inner_parallelism import (
     parameters_in_order,
     spread_gradient_as_parameter,
 )
-from everstep.engine.module_buffers import InitialValues, ModuleBuffers
+from everstep.engine.module_buffers import Broadcast, ModuleBuffers, buffers_of, parameters_of
 from everstep.engine.same_batches import SameBatches
+from everstep.engine.shared_buffers import SharedBuffers
 from everstep.errors import ConfigError
 from everstep.recovery.sharded import is_sharded
 
@@ -68,7 +72,10 @@ class _BackwardPass:
 class Reducer:
     """Averages one module's gradients. Its state says which of the parameters are trained."""
 
-    def __init__(self, engine: Engine, module: torch.nn.Module, name: str) -> None:
+    def __init__(
+        self, engine: Engine, module: torch.nn.Module, name: str, *, init_sync: bool = True
+    ) -> None:
+        """Without `init_sync`, a module that is wrapped while the job runs keeps its weights."""
         self._name = name
         self._engine = engine
         self._module = module
@@ -76,7 +83,7 @@ class Reducer:
         self._parameter_ids = frozenset(map(id, self._parameters))
         self._is_sharded = any(map(is_sharded, self._parameters))
         self._fsdp2_parts = fsdp2_parts(module)
-        self.buffers = ModuleBuffers(module)
+        self.buffers = SharedBuffers(engine, module)
         self._same_batches = SameBatches(engine.advice.same_batches)
         # The key says for each parameter whether it is trained.
         self._buckets_for: dict[tuple[bool, ...], list[Bucket]] = {}
@@ -85,11 +92,13 @@ class Reducer:
 
         # It is False within `no_sync()`.
         self.is_syncing = True
+        # A trainer has hidden the wrapper, and calls the module where it would call torch's DDP.
+        self.is_wrapper_hidden = False
         # These names are in this module's state or in the state to be taken over, but not in both.
         self.differing: list[str] = []
         # All members have the same weights. If the module is wrapped after the first step, its
         # first forward pass has to see to that.
-        self._is_shared = not engine.has_begun
+        self._is_shared = not (init_sync and engine.has_begun)
         self._has_begun = False
 
         # Whether the ranks of this group hold copies is asked once, before the first pass.
@@ -128,6 +137,8 @@ class Reducer:
             self._hook(flat)
         # This must run before FSDP2's own hook gathers the weights: a joiner has no good ones yet.
         begin = BeforeForward(weakref.ref(self._engine), self.before_forward, module)
+        if len(self.buffers.all):
+            begin.then = self._before_module_is_called
         self._hooks.append(module.register_forward_pre_hook(begin, prepend=True))
 
     def let_go(self) -> None:
@@ -186,17 +197,50 @@ class Reducer:
         self._find_holding()
         if not self._is_shared:
             self._is_shared = True
-            self._engine.reduce(InitialValues(self._module))
-            self._engine.complete_reductions()
+            self._share_initial_values()
         self._buckets()
         if self._pass is not None and not self._pass.launched:
             # The last backward pass has raised an exception, and so has never ended.
             self._pass = None
         if self._module.training:
             self._engine.note_forward()
-            if not self.is_used:
-                self.is_used = True
-                self.buffers.remember()
+            self.is_used = True
+
+    def _share_initial_values(self) -> None:
+        """Give a module that is wrapped while the job runs the weights of one member.
+
+        Modules that are there when the job begins, or when a group joins, get them with the state.
+        """
+        buffers = buffers_of(self._module) if self.buffers.are_shared_at_start else ()
+        values = ModuleBuffers([*parameters_of(self._module), *buffers])
+
+        def is_source(quorum: Quorum) -> bool:
+            return quorum.member_ids[0] == self._engine.presence.replica.member
+
+        self._engine.reduce(Broadcast(values.snapshot(), is_source, values.write))
+        self._engine.complete_reductions()
+
+    @untraced
+    def before_wrapper_is_called(self) -> None:
+        """Give the module the first group's buffers, as torch's DDP does at this point."""
+        if not len(self.buffers.all) or not _is_scripts_own_pass():
+            return
+        if torch.is_grad_enabled():
+            self.before_forward()
+        self.buffers.before_wrapped_pass(self._copies, is_syncing=self._reduces_next_pass)
+
+    @untraced
+    def _before_module_is_called(self) -> None:
+        if not _is_scripts_own_pass():
+            return
+        if self.is_wrapper_hidden:
+            self.buffers.before_wrapped_pass(self._copies, is_syncing=self._reduces_next_pass)
+        else:
+            self.buffers.before_inner_pass()
+
+    @property
+    def _reduces_next_pass(self) -> bool:
+        return self.is_syncing and not self._engine.step_so_far.accumulates
 
     def _find_holding(self) -> None:
         """Learn whether the other ranks of this group hold copies of the module."""
@@ -244,14 +288,10 @@ class Reducer:
 
     def flush(self) -> None:
         """Issue the module's buffers. The engine calls this after `average`, before the vote."""
-        if len(self.buffers):
-            if self._copies is not None:
-                self._copies.share(self.buffers.unchanged())
-            self._engine.reduce(self.buffers)
+        self.buffers.before_vote(self._copies)
 
     def step_decided(self, is_committed: bool) -> None:
-        if is_committed or self.is_used:
-            self.buffers.step_decided(is_committed)
+        self.buffers.step_decided(is_committed)
         self._pass = None
         self._passes = 0
         self.is_used = False
@@ -356,6 +396,11 @@ class Reducer:
         self._engine.reduce(GradientReduction(bucket))
 
 
+def _is_scripts_own_pass() -> bool:
+    """Return False where a checkpoint computes a forward pass again, or torch.func makes one."""
+    return backward_pass_id() < 0 and not is_within_transform()
+
+
 class BeforeForward:
     """The module's forward hook. It calls `begin` before each pass that may be trained on.
 
@@ -372,6 +417,8 @@ class BeforeForward:
         self._engine = engine
         self._begin = begin
         self._module = module
+        # This is called after `begin`, and also before passes without gradients.
+        self.then: Callable[[], None] | None = None
 
     def __call__(self, module: torch.nn.Module, _: object) -> None:
         if not module.training:
@@ -381,6 +428,8 @@ class BeforeForward:
         # Eval mode counts, too: some scripts train in it, to leave out dropout.
         if self._begin is not None and module is self._module and torch.is_grad_enabled():
             self._begin()
+        if self.then is not None and module is self._module:
+            self.then()
 
     def __deepcopy__(self, _: object) -> "BeforeForward":
         return BeforeForward(self._engine)

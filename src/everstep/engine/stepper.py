@@ -123,6 +123,9 @@ class Stepper:
 
         # Whether this process has ever begun a step.
         self.has_begun = False
+        # It becomes False when the members' scripts turn out to ask for optional reductions at
+        # different places. From then on none is made.
+        self.makes_optional = True
         # These keep warnings from being repeated: the reason that was logged last for the current
         # wait, and the group whose settings have last overruled this script's.
         self._logged_wait = ""
@@ -132,8 +135,8 @@ class Stepper:
 
     @property
     def is_open(self) -> bool:
-        """Whether something was reduced, or is being reduced, since the last decision."""
-        return self._begun is not None and bool(self._journal.units)
+        """Whether something that needs a vote was reduced, or is being reduced, since the last."""
+        return self._begun is not None and bool(self._attempt.headers)
 
     @property
     def is_left_out(self) -> bool:
@@ -208,6 +211,17 @@ class Stepper:
         # Issuing waits until the other members have come to the same reduction.
         self._timekeeper.mark(Activity.WAITING)
         self._collective(move.quorum, self._issue)
+
+    def reduce_optional(self, reduction: Reduction) -> None:
+        """Make a reduction that the step can do without, and block until it has ended.
+
+        It needs no header and no vote. If another member is about to do something else instead,
+        all go on without it.
+        """
+        self.begin()
+        self._journal.close(is_awaited=False)
+        self._journal.append_optional(reduction)
+        self._drive(lambda _: self._journal.is_given)
 
     def end_unit(self, *, is_awaited: bool) -> None:
         """End a unit: the script gets the results of the reductions since the last one together.
@@ -335,8 +349,27 @@ class Stepper:
         except StepInterrupted as error:
             with reporting(self._presence, quorum.id):
                 if isinstance(error, OperationsDiffer):
+                    # The ranks of one group could learn of it at different times.
+                    if self._presence.group_size == 1:
+                        self._give_up_optional()
                     self._blame(quorum, str(error))
                 raise
+
+    def _give_up_optional(self) -> None:
+        """Go on without optional reductions, if one of the differing operations is such.
+
+        This raises StepInterrupted then. Some members may have begun their operation, and only a
+        new process group ends that.
+        """
+        is_needed = int(not self._journal.awaits_optional)
+        (are_all_needed,) = self._presence.group.least("which operations are needed", [is_needed])
+        if are_all_needed:
+            return
+        self.makes_optional = False
+        self._journal.withdraw_optional()
+        if self._presence.group.rank == 0:
+            self._presence.log.warning(_OTHER_FORWARD_PASSES)
+        raise StepInterrupted("the groups' scripts make different numbers of forward passes")
 
     def _blame(self, quorum: Quorum, operation: str) -> NoReturn:
         """Find out whose script is the odd one, after the members have issued different operations.
@@ -376,8 +409,9 @@ class Stepper:
     def _reduce(self, quorum: Quorum) -> None:
         """Wait for the step's next unit, and give it to the script once the machine counts it."""
         self._journal.issue_pending(self._presence.group, quorum)
-        # The digest is computed now, while the other members' gradients are on their way.
-        self._attempt.weights = self._attempt.weights or self._weights()
+        if self._attempt.headers:
+            # The digest is computed now, while the other members' gradients are on their way.
+            self._attempt.weights = self._attempt.weights or self._weights()
         self._journal.wait_next()
         self._presence.feed(UnitReduced(quorum.id, self._journal.given))
         with self._presence.changed:
@@ -443,7 +477,7 @@ class Stepper:
             self._presence.log.warning(_OVERRULED, overruled, members[oldest].replica_id)
 
     def _ballot(self, objection: str) -> Ballot:
-        first = self._journal.units[0]
+        first = self._journal.needed_units[0]
         contributions = self.contributions
         digest = self._journal.made_by()
         assert first.issued_in is not None
@@ -512,6 +546,13 @@ class Stepper:
 _DO_ALIKE = (
     "Freeze and unfreeze layers, call backward() and manager.allreduce in all groups at the same "
     "step: let manager.current_step() decide, not a count of the script's own or this group's data"
+)
+
+
+_OTHER_FORWARD_PASSES = (
+    "the replica groups make different numbers of forward passes with gradients, so these can no "
+    "longer send the module's buffers. From now on a forward pass takes those that the first group "
+    "had at the last step. To avoid that, run a pass of one group alone under torch.no_grad()"
 )
 
 

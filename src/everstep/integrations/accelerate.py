@@ -23,7 +23,7 @@ import torch
 
 from everstep.errors import ConfigError
 from everstep.integrations.trainer import SharedLoader, announced_workers, make_manager, put_before
-from everstep.train.ddp import DistributedDataParallel
+from everstep.train.ddp import DistributedDataParallel, reducer_of
 from everstep.train.manager import Manager
 from everstep.train.optimizer import Optimizer
 
@@ -102,9 +102,14 @@ class Accelerated:
         )
         if is_trained and model not in self._averaged:
             name = f"model.{len(self._averaged)}"
-            self._averaged[model] = DistributedDataParallel(
-                self.manager, model, name=name, ranks="copies"
+            handler = self._accelerator.ddp_handler
+            # This leaves out accelerate's own options, such as its hooks for compression.
+            options = {} if handler is None else handler.to_kwargs()
+            wrapper = DistributedDataParallel(
+                self.manager, model, name=name, ranks="copies", **options
             )
+            reducer_of(wrapper).is_wrapper_hidden = True
+            self._averaged[model] = wrapper
         return model
 
     def prepare_optimizer(

@@ -27,7 +27,7 @@ from everstep.errors import ConfigError
 from everstep.integrations.trainer import SharedLoader, is_position, let_first_write, make_manager
 from everstep.monitor.client import RankMonitorClient
 from everstep.settings.worker_environment import Grouping, grouping, local_rank
-from everstep.train.ddp import DistributedDataParallel
+from everstep.train.ddp import DistributedDataParallel, reducer_of
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
 
@@ -226,6 +226,9 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
     def training_step(self, *args: Any, **more: Any) -> Any:
         """Run the module's step, and report its loss to the lighthouse when the Trainer logs."""
         assert self._manager is not None
+        assert self._module is not None
+        with self._accumulating():
+            reducer_of(self._module).before_wrapper_is_called()
         output = super().training_step(*args, **more)
         loss = output.get("loss") if isinstance(output, Mapping) else output
         if loss is not None and self._manager.current_step() % self._trainer.log_every_n_steps == 0:
@@ -237,11 +240,21 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
                     logger.log_metrics(job_metrics, self._manager.current_step())
         return output
 
+    def validation_step(self, *args: Any, **more: Any) -> Any:
+        """Validate with the first group's buffers. Lightning's own strategy calls its DDP here."""
+        if self._module is not None and self._trainer.state.fn == "fit":
+            reducer_of(self._module).before_wrapper_is_called()
+        return super().validation_step(*args, **more)
+
     def backward(self, *args: Any, **more: Any) -> Any:
+        with self._accumulating():
+            return super().backward(*args, **more)
+
+    def _accumulating(self) -> contextlib.AbstractContextManager[None]:
+        """Return `no_sync()` if more batches follow in this step."""
         assert self._module is not None
         accumulates = self._trainer.fit_loop._should_accumulate()
-        with self._module.no_sync() if accumulates else contextlib.nullcontext():
-            return super().backward(*args, **more)
+        return self._module.no_sync() if accumulates else contextlib.nullcontext()
 
     def optimizer_step(self, *args: Any, **more: Any) -> Any:
         """Step, and correct the Trainer's counters, since it counts aborted steps too."""

@@ -4,6 +4,7 @@ It checks the module and registers its state. engine/reducer.py averages the gra
 """
 
 import contextlib
+import copy
 import logging
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -14,7 +15,9 @@ import torch
 from everstep.collectives.torch_private import (
     flat_parameters,
     load_module_state,
+    moved_to,
 )
+from everstep.engine.engine import Engine
 from everstep.engine.inner_parallelism import (
     FlatState,
     is_tensor_parallel,
@@ -22,22 +25,13 @@ from everstep.engine.inner_parallelism import (
 from everstep.engine.reducer import BeforeForward as BeforeForward  # older pickles name it here
 from everstep.engine.reducer import Reducer
 from everstep.errors import ConfigError
+from everstep.train.ddp_options import read_options
 from everstep.train.manager import Manager, engine_of
 
-# These options tell torch's class how to collect gradients and share buffers. Here that works by
-# itself, so they are accepted and ignored.
-NOT_NEEDED = frozenset(
-    {
-        "device_ids",
-        "output_device",
-        "dim",
-        "broadcast_buffers",
-        "bucket_cap_mb",
-        "find_unused_parameters",
-        "check_reduction",
-        "gradient_as_bucket_view",
-        "static_graph",
-    }
+_AVERAGED_ALL_THE_SAME = (
+    "%s: torch's DDP is told to ignore this parameter, but it is averaged over the replica groups "
+    "like the others. Each group must hold the whole model, since a group that returns copies it "
+    "from another"
 )
 
 log = logging.getLogger("everstep")
@@ -47,9 +41,9 @@ class DistributedDataParallel(torch.nn.Module):
     """Wraps a module. When `backward()` returns, its gradients are the job's average, and final.
 
     Gradients are reduced in buckets while the backward pass still runs. A parameter that no member
-    has used keeps `.grad = None`. Buffers, such as BatchNorm's statistics, become the first
-    member's when the step commits. The module's state is registered with the manager as `name`, so
-    that joiners take it over. The script may call the inner module, too, on the same thread.
+    has used keeps `.grad = None`. A forward pass begins with the first group's buffers, such as
+    BatchNorm's statistics. The module's state is registered with the manager as `name`, so that
+    joiners take it over. The script may call the inner module, too, on the same thread.
 
     In a replica group of several ranks, `ranks="copies"` says that each holds the whole module: all
     begin with the weights of rank 0, and are averaged as one model. `ranks="parts"` says that they
@@ -57,9 +51,10 @@ class DistributedDataParallel(torch.nn.Module):
     `everstep help copies` says what is assumed without the argument.
 
     Sparse gradients are reduced as dense ones. A copy, or what comes out of a pickle, is an
-    `Unmanaged` module. Options of torch's class such as `find_unused_parameters` are accepted, and
-    not needed. Those that would change the training raise ConfigError, and so does a module with
-    nothing to train.
+    `Unmanaged` module. Of the `options` of torch's class, `broadcast_buffers`,
+    `forward_sync_buffers`, `init_sync` and `device_ids` mean what they mean there. Those that only
+    tune it, such as `find_unused_parameters`, are accepted and not needed. The others raise
+    ConfigError, and so does a module with nothing to train.
     """
 
     def __init__(
@@ -69,19 +64,24 @@ class DistributedDataParallel(torch.nn.Module):
         *,
         name: str = "model",
         ranks: str | None = None,
-        **not_needed: object,
+        **options: object,
     ) -> None:
         super().__init__()
         engine = engine_of(manager, "DistributedDataParallel")
-        unknown = sorted(not_needed.keys() - NOT_NEEDED)
-        if unknown:
-            raise ConfigError(
-                f"es.DistributedDataParallel has nothing like {', '.join(unknown)}: leave it out"
-            )
+        self._options = read_options(options, module)
+        self._engine = engine
         _check_module(module, manager.backend)
-        engine.holdings.add(name, module, ranks)
+        _warn_of_ignored_parameters(engine, module)
+        engine.holdings.add(
+            name, module, ranks, shares_buffers=self._options.shares_initial_buffers
+        )
         self.module = module
-        self._reducer = Reducer(engine, module, name)
+        self._reducer = Reducer(
+            engine, module, name, init_sync=self._options.shares_initial_parameters
+        )
+        self._reducer.buffers.are_shared = self._options.shares_buffers
+        self._reducer.buffers.are_shared_at_start = self._options.shares_initial_buffers
+        self._has_buffers = bool(len(self._reducer.buffers.all))
         self._save_state: Callable[[], dict[str, Any]] = module.state_dict
         self._load_state: Callable[[dict[str, Any]], None] = partial(load_module_state, module)
         if flat_parameters(module):
@@ -89,13 +89,37 @@ class DistributedDataParallel(torch.nn.Module):
             self._save_state = flat.state_dict
             self._load_state = flat.load_state_dict
         manager.register_state_dict_fn(name, self._load, self._save_state)
-        manager.register(f"{name}.buffers", self._reducer.buffers)
+        manager.register(f"{name}.buffers", self._reducer.buffers.all)
         manager.register(f"{name}.trained", self._reducer)
         engine.modules.add(name, self._reducer)
         engine.modules.share_batches |= is_tensor_parallel(module)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
+        if self._has_buffers:
+            self._reducer.before_wrapper_is_called()
+        if self._options.input_device is not None:
+            args, kwargs = moved_to(self._options.input_device, args, kwargs)
         return self.module(*args, **kwargs)
+
+    @property
+    def require_backward_grad_sync(self) -> bool:
+        """False within `no_sync()`. Scripts may set it, as they do on torch's class."""
+        return self._reducer.is_syncing
+
+    @require_backward_grad_sync.setter
+    def require_backward_grad_sync(self, is_syncing: bool) -> None:
+        self._reducer.is_syncing = bool(is_syncing)
+
+    @property
+    def broadcast_buffers(self) -> bool:
+        """Whether forward passes share the buffers. Scripts may set it, in all groups alike."""
+        return self._reducer.buffers.are_shared
+
+    @broadcast_buffers.setter
+    def broadcast_buffers(self, are_shared: bool) -> None:
+        self._reducer.buffers.are_shared = bool(are_shared)
+
+    forward_sync_buffers = broadcast_buffers
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -124,12 +148,34 @@ class DistributedDataParallel(torch.nn.Module):
             # The script may be about to change the module, such as by pruning. The next forward
             # pass loads the state again.
             return
+        # The copy keeps the `_metadata` that torch hangs on a state.
+        state = copy.copy(state)
+        state.update(self._own_initial_values())
         self._load_state(state)
-        # The buffers that an aborted step would return to are out of date now.
+        self._reducer.buffers.state_replaced()
         self._reducer.is_used = False
+
+    def _own_initial_values(self) -> dict[str, Any]:
+        """Return what this group keeps of its own, if the job is about to make its first step."""
+        engine = self._engine
+        if engine.batches_committed > 0 or engine.live_state.is_from_checkpoint:
+            return {}
+        own = self._save_state()
+        if not self._options.shares_initial_parameters:
+            return own
+        shared = {place.name for place in self._reducer.buffers.all.places}
+        if not self._options.shares_initial_buffers:
+            shared = set()
+        buffers = dict(self.module.named_buffers()).keys()
+        return {name: own[name] for name in (buffers - shared) & own.keys()}
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         return Unmanaged, (self.module,)
+
+
+def reducer_of(wrapper: DistributedDataParallel) -> Reducer:
+    """Return what follows the wrapped module's passes, for the integrations of trainers."""
+    return wrapper._reducer
 
 
 class Unmanaged(torch.nn.Module):
@@ -145,6 +191,16 @@ class Unmanaged(torch.nn.Module):
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         return self.module(*args, **kwargs)
+
+
+def _warn_of_ignored_parameters(engine: Engine, module: torch.nn.Module) -> None:
+    """In a group of several ranks they are parts, which each rank has for itself."""
+    ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
+    for name, parameter in module.named_parameters():
+        if name in ignored and parameter.requires_grad:
+            if engine.announced_groups > 1 and engine.announced_ranks == 1:
+                log.warning(_AVERAGED_ALL_THE_SAME, name)
+            return
 
 
 def _check_module(module: torch.nn.Module, backend: str) -> None:

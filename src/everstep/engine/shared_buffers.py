@@ -1,0 +1,222 @@
+"""When a module's buffers, such as BatchNorm's statistics, become those of the first group.
+
+As under torch's DDP, each group has buffers of its own from one forward pass to the next, and
+`step()` leaves them alone. "The first group" is the first of those that made the last step, so it
+is never one that has just returned. Its buffers reach the others in two ways:
+
+    sent     A forward pass that trains begins with a broadcast of the buffers as they are then.
+    kept     Before each vote the first group's buffers travel once more. The others keep them, for
+             the next forward pass that cannot send.
+
+A pass cannot send unless all groups are sure to make it. That holds for a validation, which one
+group may make alone, for a call of the inner module, and for ranks that hold parts, whose passes
+follow each other. Such a pass takes the kept values, except for buffers that the script has written
+to since the vote.
+
+After a step that has sent, only what a validation usually needs is kept: the small buffers that
+belong to the `state_dict()`. So masks and tables travel once in a step, as under torch's DDP.
+
+Buffers thus differ between groups, and so do those of copies such as an EMA. They must never be
+compared, and a group that returns needs those of any member, not of a certain one.
+"""
+
+import dataclasses
+
+import torch
+
+from everstep.collectives.torch_private import is_persistent, writes_to
+from everstep.engine.copies import Copies
+from everstep.engine.engine import Engine
+from everstep.engine.module_buffers import Broadcast, ModuleBuffers, Place, buffers_of
+
+# A larger buffer is not kept for a validation.
+SMALL_BYTES = 64 << 10
+
+
+@dataclasses.dataclass
+class _Kept:
+    """The first group's buffers at a vote, and how this rank's own were then."""
+
+    buffers: ModuleBuffers
+    own: torch.Tensor
+    # This tells for each buffer which tensor it was, and how often that had been written to. A
+    # script that writes the value which a buffer has already still means that value.
+    marks: list[tuple[int, int]]
+    firsts: torch.Tensor | None = None
+    is_taken: bool = False
+
+    def receive(self, firsts: torch.Tensor) -> None:
+        self.firsts = firsts
+
+    def take(self) -> None:
+        """Write the first group's values to the buffers that are unchanged."""
+        if self.is_taken or self.firsts is None:
+            return
+        self.is_taken = True
+        marks = zip(self.buffers.places, self.marks, _marks_of(self.buffers), strict=True)
+        written = {place.name for place, then, now in marks if then != now}
+        self.buffers.write(self.firsts, spared=written, unless_changed_since=self.own)
+
+    def offer_again(self) -> None:
+        """Note that the buffers have returned to what they were before the aborted step."""
+        self.is_taken = False
+        self.marks = _marks_of(self.buffers)
+
+
+@dataclasses.dataclass
+class _Step:
+    """What has happened to the buffers since the last vote."""
+
+    # This rank's values before the first pass that trained. An aborted step returns to them.
+    before: torch.Tensor | None = None
+    # Within `no_sync()` only the first pass sends.
+    sends_next: bool = True
+    has_sent: bool = False
+    kept: _Kept | None = None
+
+
+class SharedBuffers:
+    """The buffers of one wrapped module. Its Reducer tells of passes and votes."""
+
+    def __init__(self, engine: Engine, module: torch.nn.Module) -> None:
+        self._engine = engine
+        self._module = module
+        self.all = ModuleBuffers(buffers_of(module))
+        self._small = ModuleBuffers(filter(_is_kept_for_validation, self.all.places))
+        # These are DDP's options. Buffers that are not shared are still restored after an abort.
+        self.are_shared = True
+        self.are_shared_at_start = True
+
+        self._step = _Step()
+        self._kept: _Kept | None = None
+        # How the script calls the module, as far as this process has seen.
+        self._is_wrapper_called = False
+        self._is_inner_called = False
+        # Passes without gradients in training mode, such as a rollout, change the buffers. torch's
+        # DDP shares them before the first of these, and not before the pass that follows the last.
+        self._follows_rollout = False
+
+    def state_replaced(self) -> None:
+        """Forget all values that were noted: the module has loaded the state of another group."""
+        self._step.before = None
+        self._kept = None
+        self._follows_rollout = False
+
+    # ---- forward passes
+
+    def before_wrapped_pass(self, copies: Copies | None, *, is_syncing: bool) -> None:
+        """`copies` are the group's ranks, if they hold copies. `no_sync()` ends `is_syncing`."""
+        self._is_wrapper_called = True
+        if not self._trains or not self._can_send(copies):
+            self._take_kept()
+            return
+        step = self._step
+        own = self._remember()
+        if step.sends_next:
+            self._send(self.all.snapshot() if own is None else own, copies)
+        step.sends_next = is_syncing
+        self._follows_rollout = False
+
+    def before_inner_pass(self) -> None:
+        """As under torch's DDP this shares nothing, unless the script never calls the wrapper."""
+        self._is_inner_called = True
+        if self._is_wrapper_called:
+            self._remember()
+        else:
+            self._take_kept()
+
+    @property
+    def _trains(self) -> bool:
+        return self._module.training and torch.is_grad_enabled()
+
+    def _can_send(self, copies: Copies | None) -> bool:
+        if not self.are_shared:
+            return False
+        holds_part = copies is None and self._engine.presence.group_size > 1
+        return not holds_part and self._engine.stepper.makes_optional
+
+    def _remember(self) -> torch.Tensor | None:
+        """Before the step's first pass that trains, take a snapshot and return it."""
+        if self._step.before is not None or not self._trains:
+            return None
+        self._step.before = self.all.snapshot()
+        return self._step.before
+
+    def _send(self, own: torch.Tensor, copies: Copies | None) -> None:
+        received: list[torch.Tensor] = []
+        if copies is not None:
+            own = _of_first_rank(own, copies)
+            received.append(own)
+        if not self._engine.is_alone:
+            what = "the buffers for a forward pass"
+            self._engine.reduce_optional(
+                Broadcast(own, self._engine.is_first_in, received.append, what)
+            )
+        if not self._engine.stepper.makes_optional:
+            # The members have just found out that they make different passes.
+            self._take_kept()
+        elif received:
+            self._step.has_sent = True
+            shared_already = self._small.places if self._follows_rollout else ()
+            self.all.write(received[-1], spared={place.name for place in shared_already})
+            if self._kept is not None:
+                self._kept.is_taken = True
+
+    def _take_kept(self) -> None:
+        self._remember()
+        if self._kept is not None and not self._follows_rollout:
+            self._kept.take()
+        self._follows_rollout = self._module.training and not torch.is_grad_enabled()
+
+    # ---- votes
+
+    def before_vote(self, copies: Copies | None) -> None:
+        """Issue the first group's buffers, for the others to keep."""
+        buffers = self._small if self._step.has_sent else self.all
+        if not len(buffers) or not self.are_shared:
+            return
+        is_alone = self._engine.is_alone
+        if is_alone and copies is None:
+            return
+        own = buffers.snapshot()
+        kept = _Kept(buffers, own, _marks_of(buffers))
+        self._step.kept = kept
+        of_group = own if copies is None else _of_first_rank(own, copies)
+        if is_alone:
+            kept.receive(of_group)
+        else:
+            what = "the buffers at the end of the step"
+            self._engine.reduce(Broadcast(of_group, self._engine.is_first_in, kept.receive, what))
+
+    def step_decided(self, is_committed: bool) -> None:
+        step = self._step
+        self._step = _Step()
+        if is_committed:
+            self._kept = step.kept
+        elif step.before is not None:
+            self.all.write(step.before)
+            if self._kept is not None:
+                self._kept.offer_again()
+        is_never_called = not self._is_wrapper_called and not self._is_inner_called
+        if is_never_called and self._kept is not None:
+            # The script calls only parts of the module, so no forward pass will come for them.
+            self._kept.take()
+
+
+def _is_kept_for_validation(place: Place) -> bool:
+    tensor = place.tensor()
+    assert tensor is not None
+    is_small = tensor.numel() * tensor.element_size() <= SMALL_BYTES
+    return is_small and is_persistent(place.owner, place.attribute)
+
+
+def _marks_of(buffers: ModuleBuffers) -> list[tuple[int, int]]:
+    tensors = (place.tensor() for place in buffers.places)
+    return [(id(tensor), 0 if tensor is None else writes_to(tensor)) for tensor in tensors]
+
+
+def _of_first_rank(own: torch.Tensor, copies: Copies) -> torch.Tensor:
+    """Return the snapshot of rank 0 of this group."""
+    firsts = own.clone()
+    copies.share([firsts])
+    return firsts

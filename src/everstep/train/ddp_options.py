@@ -1,0 +1,87 @@
+"""What the options of torch's DistributedDataParallel mean here.
+
+Each of them either takes effect, or only tunes torch's class, or is refused with a remedy.
+"""
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from everstep.errors import ConfigError
+from everstep.train.members_group import MembersGroup
+
+# These change how fast torch's class is, or what it can cope with, and never a result.
+ONLY_TUNING = (
+    "find_unused_parameters",
+    "static_graph",
+    "skip_all_reduce_unused_params",
+    "bucket_cap_mb",
+    "bucket_cap_mb_list",
+    "gradient_as_bucket_view",
+    "batched_grad_copy",
+    "delay_all_reduce_named_params",
+    "param_to_hook_all_reduce",
+    "output_device",
+    "dim",
+    "check_reduction",
+)
+_TAKE_EFFECT = ("broadcast_buffers", "forward_sync_buffers", "init_sync", "device_ids")
+# These are refused, unless they are None.
+_REMEDIES = {
+    "mixed_precision": "leave it out, and run the forward pass within torch.autocast(...)",
+    "device_mesh": "leave it out. The gradients are averaged over all replica groups",
+    "process_group": "leave it out. The gradients are averaged over all replica groups",
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class DdpOptions:
+    """The options that take effect."""
+
+    # Forward passes begin with the first group's buffers.
+    shares_buffers: bool
+    # All groups begin with the first one's parameters, and with its buffers.
+    shares_initial_parameters: bool
+    shares_initial_buffers: bool
+    # The tensors among the arguments of a forward pass are moved to this device.
+    input_device: torch.device | None
+
+
+def read_options(given: Mapping[str, Any], module: torch.nn.Module) -> DdpOptions:
+    """Return what these keyword arguments ask for. Raises ConfigError."""
+    unknown = sorted(given.keys() - {*ONLY_TUNING, *_TAKE_EFFECT, *_REMEDIES})
+    if unknown:
+        raise ConfigError(
+            f"es.DistributedDataParallel has nothing like {', '.join(unknown)}: leave it out"
+        )
+    for name, remedy in _REMEDIES.items():
+        if given.get(name) is not None and not _means_everybody(given[name]):
+            raise ConfigError(f"es.DistributedDataParallel cannot take this {name}: {remedy}")
+
+    # torch has two options for buffers. Only the older one also holds for their initial values.
+    older = given.get("broadcast_buffers")
+    newer = given.get("forward_sync_buffers")
+    shares_buffers = bool(next((it for it in (newer, older) if it is not None), True))
+    init_sync = bool(given.get("init_sync", True))
+    return DdpOptions(
+        shares_buffers=shares_buffers,
+        shares_initial_parameters=init_sync,
+        shares_initial_buffers=init_sync and (shares_buffers or newer is not None),
+        input_device=_input_device(given.get("device_ids"), module),
+    )
+
+
+def _means_everybody(group: object) -> bool:
+    return isinstance(group, MembersGroup) or group is dist.group.WORLD
+
+
+def _input_device(device_ids: Any, module: torch.nn.Module) -> torch.device | None:
+    """Return the module's device if `device_ids` names one, and the module is on one GPU."""
+    devices = {parameter.device for parameter in module.parameters()}
+    if not device_ids or len(devices) != 1:
+        return None
+    (device,) = devices
+    return None if device.type == "cpu" else device
