@@ -16,16 +16,25 @@ from typing import TYPE_CHECKING, Any
 
 from everstep import __version__
 from everstep.compat.releases import NO_CRASH_LOOPS, say_outdated
-from everstep.core.commands import everstep_command
+from everstep.core.commands import everstep_command, option_words
 from everstep.errors import ConfigError, EverstepError
 from everstep.settings import addresses, spelling
 
 if TYPE_CHECKING:
     from everstep.link.dial import LinkTarget
 
-TROUBLES_SHOWN_MAX = 5
 # Scripts of earlier releases may run these. `everstep --help` does not list them.
 FORMER_COMMANDS = ("admit",)
+# `everstep --help` lists the commands under these headings.
+HEADINGS = {
+    "run": ("run", "demo", "lighthouse", "doctor", "config", "help"),
+    "look": ("status", "why", "top", "page", "jobs", "events", "report"),
+    "act": ("stop", "restart", "drain", "kill", "nodes", "keep", "new-history"),
+}
+OF_THE_LAUNCHER = {
+    "run": "Run a script as torchrun does, and watch it. It takes torchrun's options.",
+    "config": "`config show`: print every option of `run`, and where its value is from.",
+}
 
 # `everstep demo` drops variables with these prefixes. They would make it part of the job that this
 # shell belongs to, or of a job on the shell's cluster.
@@ -105,16 +114,16 @@ def _explain(arguments: list[str]) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     about = "Keeps PyTorch training jobs stepping while machines under them fail."
-    parser = argparse.ArgumentParser(prog="everstep", description=about)
+    parser = argparse.ArgumentParser(
+        prog="everstep",
+        description=f"{about}\n\n{_commands_in_groups()}",
+        epilog="`everstep COMMAND --help` shows a command's options.",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--version", action="version", version=f"everstep {__version__}")
-    commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    commands.add_parser(
-        "run",
-        help="Start the workers of a job and keep them running; takes every option of torchrun.",
-    )
-    config = commands.add_parser(
-        "config", help="`config show`: print every option of `run`, and where its value is from."
-    )
+    commands = parser.add_subparsers(metavar="COMMAND", required=True, help="One of the above.")
+    commands.add_parser("run")
+    config = commands.add_parser("config")
     config.set_defaults(command=lambda _: config.print_help())
     of_config = config.add_subparsers(metavar="COMMAND")
     of_config.add_parser(
@@ -122,12 +131,20 @@ def _parser() -> argparse.ArgumentParser:
     )
     of_config.add_parser("explain", help="Say what one option of `everstep run` does.")
     for name, (command, options) in COMMANDS.items():
-        listed: dict[str, Any] = {} if name in FORMER_COMMANDS else {"help": command.__doc__}
-        one = commands.add_parser(name, description=command.__doc__, **listed)
+        one = commands.add_parser(name, description=command.__doc__)
         one.set_defaults(command=command)
         for flags, how in options:
             one.add_argument(*flags, **how)
     return parser
+
+
+def _commands_in_groups() -> str:
+    about = {name: str(command.__doc__) for name, (command, _) in COMMANDS.items()}
+    about |= OF_THE_LAUNCHER
+    return "\n\n".join(
+        "\n".join([f"{heading}:", *(f"  {name:<13}{about[name]}" for name in names)])
+        for heading, names in HEADINGS.items()
+    )
 
 
 def option(*flags: str, kind: spelling.Kind[Any] | None = None, **how: Any) -> Option:
@@ -200,6 +217,15 @@ OF_A_JOB = (
 )
 GROUP = option(
     "group", kind=spelling.NAME, help="The replica group's id, as `everstep status` shows it."
+)
+ANY_GROUP = option(
+    "group",
+    nargs="?",
+    kind=spelling.NAME,
+    help="The replica group's id. A job without replica groups needs none.",
+)
+FORCE = option(
+    "--force", action="store_true", help="Do it even if no other group has the job's state."
 )
 
 
@@ -325,6 +351,18 @@ def stop(said: Said) -> None:
     _ask(said, "stop")
 
 
+@command(ANY_GROUP, FORCE, *OF_A_JOB)
+def restart(said: Said) -> None:
+    """Start a group again that hangs or was given up."""
+    _ask(said, "restart", group=said.group or "", force=str(int(said.force)))
+
+
+@command(ANY_GROUP, FORCE, *OF_A_JOB)
+def kill(said: Said) -> None:
+    """Kill a worker of a group, to see how the job survives that."""
+    _ask(said, "kill", group=said.group or "", force=str(int(said.force)))
+
+
 @command(GROUP, *OF_A_JOB)
 def keep(said: Said) -> None:
     """If a job has two states, keep this group's. The other groups copy it."""
@@ -400,6 +438,7 @@ def status(said: Said) -> None:
     import json
 
     from everstep.commands import status as shown
+    from everstep.core.status import explanation
     from everstep.link.operate import job_status
 
     target = _target(said)
@@ -409,10 +448,32 @@ def status(said: Said) -> None:
         return
     summary = found["summary"]
     width = shutil.get_terminal_size().columns
-    _say(f"{shown.headline(summary)}\n\n{shown.groups_table(summary, width)}")
-    in_trouble = [group for group in summary["groups"] if not group["is_well"]]
-    for group in in_trouble[:TROUBLES_SHOWN_MAX]:
-        _say("\n" + shown.why(summary, group["name"], target))
+    _say(f"{shown.in_colour(summary)}\n\n{shown.groups_table(summary, width)}")
+    for paragraph in explanation.troubles(summary, option_words(**target.options)):
+        _say(f"\n{paragraph}")
+    _say(f"\n{explanation.title(summary)}")
+
+
+@command(JSON, LIGHTHOUSE, TOKEN_FILE, TLS_CA)
+def jobs(said: Said) -> None:
+    """List the jobs that run or have ended, on this machine or at a lighthouse."""
+    import json
+
+    from everstep.commands import status as shown
+    from everstep.link import local_jobs
+    from everstep.link.operate import lighthouse_status
+
+    if _names_lighthouse(said):
+        said.job = None
+        summaries = [job["summary"] for job in lighthouse_status(_target(said))["jobs"].values()]
+    else:
+        summaries = local_jobs.all_jobs()
+    if said.json:
+        _say(json.dumps(summaries))
+    elif summaries:
+        _say(shown.jobs_table(summaries, shutil.get_terminal_size((200, 24)).columns))
+    else:
+        _say("no job runs or has ended here")
 
 
 @command(*OF_A_JOB)
@@ -423,14 +484,25 @@ def top(said: Said) -> None:
     shown.top(_target(said))
 
 
-@command(GROUP, *OF_A_JOB)
+@command(
+    option("group", nargs="?", kind=spelling.NAME, help="Explain only this replica group."),
+    *OF_A_JOB,
+)
 def why(said: Said) -> None:
-    """Explain why a group is not training, and what to do."""
+    """Explain how a job or one of its groups does, and what to do."""
     from everstep.commands import status as shown
+    from everstep.link import local_jobs, local_lighthouses
     from everstep.link.operate import job_status
 
+    if said.group is None and not (_names_lighthouse(said) or local_lighthouses.running(said.job)):
+        _say(shown.why_of_ended_job(local_jobs.last_ended(said.job)))
+        return
     target = _target(said)
-    _say(shown.why(job_status(target)["summary"], said.group, target))
+    summary = job_status(target)["summary"]
+    if said.group is None:
+        _say(shown.why_of_job(summary, target))
+    else:
+        _say(shown.why(summary, said.group, target))
 
 
 @command(option("file", type=_path, help="Where to write it."), *OF_A_JOB)

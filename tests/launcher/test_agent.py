@@ -545,6 +545,7 @@ def test_a_spare_that_was_never_needed_is_told_nothing_about_a_training(
             "job",
             "--replica-group-id",
             "0",
+            "--no-step-watch",
         )
         first = start_agent(spawn, tmp_path, *common, source, str(end))
         first.expect_line("node")

@@ -680,22 +680,3 @@ def test_a_checkpoint_of_another_model_ends_all_groups_and_the_last_line_says_wh
     assert "or use another folder for checkpoints, script.py:11, " in last_line(agent)
     assert "new-history" not in said
     assert said.count("Traceback") <= 2  # of each group, once
-
-
-def test_groups_without_a_manager_are_told_so_while_they_train(
-    spawn: Spawner, tmp_path: Path
-) -> None:
-    path = script(tmp_path, "import signal; signal.pause()")
-    source = """
-import everstep.launcher.agent as agent
-from everstep.cli import main
-agent.MANAGER_S = 0.1
-main()
-"""
-    command = spawn(
-        ["-c", source, "run", "--no-standby", "--replica-groups", "2", path], env=dict(QUIET)
-    )
-    warning = "no replica group has made an es.Manager: if they train, each has a model of its own"
-    wait_until(lambda: warning in stderr_of(command), 30.0)
-    command.kill(signal.SIGTERM)
-    command.wait()

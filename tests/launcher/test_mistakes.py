@@ -147,7 +147,10 @@ def test_the_last_line_says_what_is_wrong_and_what_to_do(spawn: Spawner, tmp_pat
             (("package.train",), "say `-m package.train` if it is a module"),
             ((str(tmp_path / "folder"),), "give the path of the script in it"),
             (("--no-python", ends), "make it executable: chmod +x"),
-            (("--replica-groups", "2", ends), "if they train, each has a model of its own"),
+            (
+                ("--replica-groups", "2", "--no-step-watch", ends),
+                "if they train, each has a model of its own",
+            ),
             (("--token-file", token, *elsewhere, up), "Cannot connect to host no-such-host"),
             (
                 ("--lighthouse", f"127.0.0.1:{port_of_another}", up),

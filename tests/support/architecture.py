@@ -172,7 +172,7 @@ WALL_CLOCK_FILES = frozenset(
             "lighthouse/job",
             "launcher/workers",
         ),
-        *("launcher/node_health", "monitor/error_file", "engine/job_time"),
+        *("launcher/node_health", "launcher/launched", "monitor/error_file", "engine/job_time"),
         *("train/checkpoints/ownership", "train/checkpoints/saving"),
     ]
 )

@@ -1,30 +1,30 @@
 """Prints a job's summary in a terminal, for `everstep status`, `top` and `why`.
 
-The lighthouse makes the summary (core/status/summary.py). This file only lays it out.
+The lighthouse makes the summary (core/status/summary.py), and core/status/explanation.py has the
+sentences. This file only lays them out.
 """
 
 import datetime
 import shutil
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from everstep.core.commands import option_words
+from everstep.core.status import explanation
 from everstep.core.status.chronicle import GroupState
+from everstep.core.status.explanation import headline, span
 from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
 
-UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
 # `everstep top` asks the lighthouse again after this long.
 INTERVAL_S = 1.0
-SLOW_SHOWN_MAX = 2
-# A cause of lost time is shown if it took at least this part of the job's time.
-LOST_SHOWN_MIN = 0.001
 # The error about an unknown group lists at most so many known ones.
 NAMED_MAX = 20
 COLUMNS = ("group", "host", "state", "for", "step", "restarts", "last failure")
+JOB_COLUMNS = ("job", "started", "state", "step", "goodput", "lost", "script")
 RIGHT_ALIGNED = ("for", "step", "restarts")
 
 # These are the terminal's escape sequences.
@@ -42,37 +42,16 @@ CLEAR_REST_OF_SCREEN = "\x1b[J"
 Summary = Mapping[str, Any]
 
 
-def headline(summary: Summary) -> str:
-    """Return the lines above the table: the job's state, its pace, and its slow groups."""
-    words = [summary["state"].upper()]
-    if summary["wanted"]:
-        words.append(f"{summary['training']} of {summary['wanted']} groups")
-    if summary["step_s_ago"] is not None:
-        words.append(f"step {summary['step']:,}")
-    if summary["state"] == "training" and summary["steps_per_s"] is not None:
-        pace = f"{speed(summary['steps_per_s'])} steps/s"
-        if summary["usual_steps_per_s"]:
-            pace += f" (usual {speed(summary['usual_steps_per_s'])})"
-        words.append(pace)
-    more = []
-    if summary["loss"] is not None:
-        more.append(f"loss {float(summary['loss']):.4g}")
-    if summary["saved_s_ago"] is not None and summary["state"] != "finished":
-        more.append(f"checkpoint {span(summary['saved_s_ago'])} ago")
-    if summary["goodput"] is not None:
-        lost = [
-            f"{why} {100 * part:.1f}%"
-            for why, part in summary["lost"].items()
-            if part >= LOST_SHOWN_MIN
-        ]
-        goodput = f"goodput {100 * summary['goodput']:.1f}%"
-        if lost:
-            goodput += f"; lost to {', '.join(lost)}"
-        more.append(goodput)
-    slow = [
-        f"group {one['group']} is slow: {one['why']}" for one in summary["slow"][:SLOW_SHOWN_MAX]
-    ]
-    return "\n".join(filter(None, ("  ".join(words), summary["why"], "  ".join(more), *slow)))
+def in_colour(summary: Summary) -> str:
+    """Return the headline. On a terminal, its first line has the colour of the job's condition."""
+    first, *rest = headline(summary).splitlines()
+    ending = summary.get("ending") or {}
+    colour = YELLOW
+    if summary["state"] in ("stalled", "not training") or ending.get("outcome") == "failed":
+        colour = RED
+    elif summary["state"] in ("training", "running", "finished") and not summary.get("is_degraded"):
+        colour = GREEN
+    return "\n".join([f"{colour}{first}{PLAIN}" if sys.stdout.isatty() else first, *rest])
 
 
 def groups_table(summary: Summary, width: int, rows_max: int | None = None) -> str:
@@ -127,32 +106,51 @@ def why(summary: Summary, name: str, target: LinkTarget) -> str:
         raise ConfigError(
             f"no group {name!r} is known in job {summary['job']}; its groups: {known}"
         )
-    where = f" on {group['host']}" if group["host"] else ""
-    lines = [f"group {name}{where}: {group['state']} for {span(summary['at'] - group['since'])}"]
-    log = f" (log: {group['host']}:{group['log']})" if group["log"] and not group["is_well"] else ""
-    if group["why"] or log:
-        lines.append(f"why:  {group['why']}{log}")
-    if around := group.get("next_around_lighthouse"):
-        # Only the one who asks knows how the lighthouse is reached from here.
-        lines.append(f"next: {option_words(**target.options).join(around)}")
-    elif group["next"]:
-        lines.append(f"next: {group['next']}")
-    return "\n".join(lines)
+    return explanation.of_group(summary, group, option_words(**target.options))
+
+
+def why_of_job(summary: Summary, target: LinkTarget) -> str:
+    """Explain the whole job, with the stacks of ranks that hang."""
+    stacks = [group["stacks"].rstrip() for group in summary["groups"] if group.get("stacks")]
+    lines = "\n".join(stacks[:1]).splitlines()
+    text = explanation.of_job(summary, option_words(**target.options))
+    return "\n\n".join(filter(None, (text, "\n".join(map(explanation.one_line, lines)))))
+
+
+def why_of_ended_job(summary: Summary) -> str:
+    text = explanation.of_job(summary, option_words(lighthouse="HOST:PORT"))
+    return f"No job of yours runs here. This is how one ended, {day_and_time(summary['at'])}:\n\n{text}"
+
+
+def jobs_table(summaries: Sequence[Summary], width: int) -> str:
+    """Return a table with a row for each job, the one that was started last first."""
+    rows: list[tuple[str, ...]] = [JOB_COLUMNS]
+    for summary in sorted(summaries, key=lambda it: -(it.get("started_at") or 0)):
+        started_at = summary.get("started_at")
+        has_goodput = summary["goodput"] is not None
+        rows.append(
+            (
+                summary["job"],
+                day_and_time(started_at) if started_at else "",
+                summary.get("headline") or summary["state"].upper(),
+                f"{summary['step']:,}" if summary["step_s_ago"] is not None else "",
+                f"{100 * summary['goodput']:.1f}%" if has_goodput else "",
+                explanation.exact_span(summary["lost_s"]) if summary.get("wall_s") else "",
+                summary.get("script", ""),
+            )
+        )
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    lines = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    return "\n".join(_fitted(explanation.one_line(line), width) for line in lines)
+
+
+def day_and_time(at: float) -> str:
+    return datetime.datetime.fromtimestamp(at).strftime("%b %d %H:%M")
 
 
 def clock(at: float) -> str:
     """Write a Unix time as the local time of day."""
     return datetime.datetime.fromtimestamp(at).strftime("%H:%M:%S")
-
-
-def speed(steps_per_s: float) -> str:
-    return f"{steps_per_s:.1f}" if steps_per_s >= 1 else f"{steps_per_s:.3g}"
-
-
-def span(seconds: float) -> str:
-    """Write a duration in the largest unit that fits, such as `3 min`."""
-    size, unit = next((unit for unit in UNITS if seconds >= unit[0]), UNITS[-1])
-    return f"{max(0, int(seconds / size))} {unit}"
 
 
 def top(target: LinkTarget) -> None:

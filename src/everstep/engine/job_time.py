@@ -41,7 +41,10 @@ class JobTimes:
         """Add the time up to this step, which the fraction `share` of the job's groups has made."""
         self._share = share
         self._stepped_at.append(time.monotonic())
-        self._add_up()
+        if self._time.began_at:
+            self._add_up()
+        else:
+            self._begin_job()
         self._publish()
 
     def goodput(self) -> float:
@@ -68,7 +71,16 @@ class JobTimes:
         if self._stopwatch is not None:
             self._stopwatch.job_time = self._time
 
+    def _begin_job(self) -> None:
+        """Begin the job's time with its first step. Starting up is no loss."""
+        spent = self._spent_now()
+        first_step = Spent(training_ms=spent.training_ms - self._added.training_ms)
+        self._time = JobTime().after(Spent(), first_step, 1.0, time.time())
+        self._added = spent
+
     def _add_up(self) -> None:
+        if not self._time.began_at:
+            return
         spent = self._spent_now()
         self._time = self._time.after(self._added, spent, self._share, time.time())
         self._added = spent

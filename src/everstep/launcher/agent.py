@@ -14,7 +14,6 @@ import contextlib
 import dataclasses
 import functools
 import logging
-import math
 import os
 import queue
 import signal
@@ -35,6 +34,7 @@ from everstep.core.restarts.restart_events import (
     Closed,
     CloseGroup,
     DrainAsked,
+    EndAsked,
     Exit,
     GroupEnded,
     JobFinished,
@@ -42,6 +42,8 @@ from everstep.core.restarts.restart_events import (
     JoinNext,
     Report,
     RestartAction,
+    RestartAsked,
+    ReviveGroup,
     RoundOver,
     StartWorkers,
     Stop,
@@ -52,6 +54,7 @@ from everstep.core.restarts.restart_events import (
     closing_reason,
 )
 from everstep.core.restarts.restart_policy import BudgetPolicy, RestartConfig, RestartMachine
+from everstep.core.status.node_news import NodeNews, Order, OrderKind
 from everstep.errors import ConfigError, RendezvousEnded
 from everstep.exit_codes import ExitCode
 from everstep.launcher import automatic_groups
@@ -66,6 +69,7 @@ from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
 from everstep.launcher.health_verdict import NodeHealth
 from everstep.launcher.machine import cpus_near_gpus, cuda_devices, torch_accelerator
 from everstep.launcher.node_health import quick
+from everstep.launcher.notifier import Notifier
 from everstep.launcher.option_table import OPTIONS
 from everstep.launcher.report import (
     CODE_USAGE,
@@ -96,14 +100,12 @@ WAIT_S = 1.0
 STANDBYS_MAX = 8
 # So many incidents are remembered, so that each is logged only once.
 INCIDENTS_MAX = 1024
-# So long after the first workers have started, one of them should have made an es.Manager.
-MANAGER_S = 60.0
 # This is the name of the only group of a plain world.
 WORLD = ""
 
 log = logging.getLogger("everstep.launcher")
 
-_Event = Event | Failure | Incident
+_Event = Event | Failure | Incident | Order
 
 
 def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
@@ -119,28 +121,36 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     with (
         lighthouse_of(settings) as (lighthouse, hosted),
         cordon_if_excluded(settings, _link_target(settings, lighthouse)),
+        Notifier(
+            settings, _link_target(settings, lighthouse), is_beside_lighthouse=hosted is not None
+        ).running() as notifier,
     ):
         meeting = dataclasses.replace(settings.meeting, hosts_lighthouse=hosted is not None)
         settings = dataclasses.replace(settings, meeting=meeting)
         why = "--replica-groups auto"
         if not settings.has_automatic_groups:
-            code = _run_agent(settings, budget, lighthouse)
+            code = _run_agent(settings, budget, lighthouse, notifier)
             if code is not None:
                 return code
             why = "this script trains copies of one model, so its workers start as with " + why
         log.info("%s: %s", why, automatic_groups.described(settings))
         if automatic_groups.has_several_nodes(settings):
-            code = _run_as_group(settings, budget, lighthouse, hosted)
+            code = _run_as_group(settings, budget, lighthouse, hosted, notifier)
             if code == CODE_OK and hosted is not None:
                 wait_for_other_nodes(hosted)
         else:
-            code = _run_agent(automatic_groups.groups_of_workers(settings), budget, lighthouse)
+            of_workers = automatic_groups.groups_of_workers(settings)
+            code = _run_agent(of_workers, budget, lighthouse, notifier)
         assert code is not None, "only a world is regrouped"
         return code
 
 
 def _run_as_group(
-    world: JobSettings, budget: BudgetPolicy | None, lighthouse: str, hosted: Lighthouse | None
+    world: JobSettings,
+    budget: BudgetPolicy | None,
+    lighthouse: str,
+    hosted: Lighthouse | None,
+    notifier: Notifier,
 ) -> int | None:
     """Get this node's number among the nodes, and run the replica group of that name."""
     seats = automatic_groups.seat_client(world, _link_target(world, lighthouse))
@@ -154,13 +164,15 @@ def _run_as_group(
         log.info("this node is replica group %d; the job has %d", seat.number, seat.groups)
         if hosted is not None:
             lighthouse = url_for_workers(lighthouse, hosted, world.said.local_addr)
-        return _run_agent(automatic_groups.group_of_node(world, seat), budget, lighthouse, seats)
+        of_node = automatic_groups.group_of_node(world, seat)
+        return _run_agent(of_node, budget, lighthouse, notifier, seats)
 
 
 def _run_agent(
     settings: JobSettings,
     budget: BudgetPolicy | None,
     lighthouse: str,
+    notifier: Notifier,
     seats: SeatClient | None = None,
 ) -> int | None:
     """Run an Agent. Return its exit code, or None if its world is to go on as replica groups."""
@@ -171,7 +183,7 @@ def _run_agent(
         )
         starter = stack.enter_context(contextlib.closing(_starter(settings)))
         monitor = stack.enter_context(Monitor(settings.monitor))
-        agent = Agent(settings, budget, lighthouse, starter, monitor, Path(folder), seats)
+        agent = Agent(settings, budget, lighthouse, starter, monitor, Path(folder), notifier, seats)
         with agent.signals():
             return agent.run()
 
@@ -229,6 +241,7 @@ class Agent:
         starter: Starter,
         monitor: Monitor,
         scratch: Path,
+        notifier: Notifier,
         seats: SeatClient | None = None,
     ) -> None:
         """Prepare the agent. `scratch` is a folder for temporary files.
@@ -236,6 +249,7 @@ class Agent:
         If this node is an automatic replica group, `seats` is the link that holds its number.
         """
         self._seats = seats
+        self._notifier = notifier
         self.settings = settings
         self.lighthouse = lighthouse
         self.starter = starter
@@ -281,8 +295,7 @@ class Agent:
         )
         # This agent has logged this failure itself, since there was no lighthouse to tell.
         self._logged_failure = ""
-        # At this time the agent looks whether any worker has made an es.Manager.
-        self._manager_due = math.inf
+        self._has_warned_of_manager = False
         # In these groups a script has left its es.Manager by itself, and has exited cleanly.
         self._done: dict[str, None] = {}
         # These groups have ended with their training complete.
@@ -303,8 +316,6 @@ class Agent:
             while self._code is None:
                 event = self._next_event()
                 now = time.monotonic()
-                if now > self._manager_due:
-                    self._look_for_manager()
                 self._look_at_groups()
                 if isinstance(event, Closed) and self._is_world_regrouped():
                     self._is_regrouped = True
@@ -315,6 +326,8 @@ class Agent:
                     self._move(event.group, event.needed_in)
                 elif isinstance(event, Incident):
                     self._on_incident(event)
+                elif isinstance(event, Order):
+                    self._obey(event, now)
                 elif event is None:
                     self._perform(self._machine.tick(now))
                 else:
@@ -327,15 +340,21 @@ class Agent:
 
     def _conclude(self, code: int) -> int:
         """Print how the job went, and turn the machine's exit code into that of this process."""
-        has_run_groups = bool(self.settings.replica_groups and self._workers)
+        has_stepped = any(workers.steps.has_stepped for workers in self._workers.values())
+        may_have_trained = has_stepped or (self._workers and self.settings.said.no_step_watch)
         if code not in (CODE_OK, CODE_DRAINED):
             self._report()
-        elif code == CODE_OK and has_run_groups and not self._is_too_late:
-            self._look_for_manager()
+        elif code == CODE_OK and may_have_trained and not self._is_too_late:
+            self._warn_if_no_manager()
         if last_line := agent_notes.last_line(self.scratch):
             sys.stderr.write(f"everstep: {last_line}\n")
         if unsaved := agent_notes.unsaved(self.scratch):
             sys.stderr.write(f"everstep: {unsaved}\n")
+        saved_step = agent_notes.saved_step(self.scratch)
+        if saved_step is not None and not self._done and code in (CODE_OK, CODE_DRAINED):
+            sys.stderr.write(
+                f"everstep: saved step {saved_step}; the same command goes on from there\n"
+            )
         if len(self._signals) > 1:
             # A shell gives this code to a program that a signal has ended.
             return 128 + self._signals[-1]
@@ -422,10 +441,12 @@ class Agent:
         """Return whether any worker has made an es.Manager, which writes into its steps file."""
         return any(file.stat().st_size for file in self.scratch.glob("steps-*"))
 
-    def _look_for_manager(self) -> None:
-        """Warn if there is no es.Manager. With torch's DDP each group trains its own model."""
-        self._manager_due = math.inf
-        if not self._finds_manager():
+    def _warn_if_no_manager(self) -> None:
+        """Warn once if several groups train without an es.Manager. Any thread may call this."""
+        settings = self.settings
+        may_be_several = bool(settings.replica_groups) and settings.replica_groups_total != 1
+        if may_be_several and not self._has_warned_of_manager and not self._finds_manager():
+            self._has_warned_of_manager = True
             log.warning(
                 "no replica group has made an es.Manager: if they train, each has a model of its "
                 "own; leave --replica-groups out, or change the script as `everstep help "
@@ -510,6 +531,8 @@ class Agent:
                 case JoinNext(group, restarts):
                     self.stores.close(group)
                     self._rendezvous[group].join_next(restarts)
+                case ReviveGroup(group):
+                    self._revive(group)
                 case StartWorkers():
                     self._start_workers(action)
                 case StopWorkers(group, _, how):
@@ -528,6 +551,35 @@ class Agent:
                     self._tell_failure(action)
                 case Report():
                     _log_report(action)
+
+    def _obey(self, order: Order, now: float) -> None:
+        """Carry out an operator's order, which the lighthouse has passed on."""
+        # The lighthouse may know a plain world by the name that `--rdzv-conf group` gives it.
+        group = order.group if self.settings.replica_groups else WORLD
+        workers = self._workers.get(group)
+        match order.kind:
+            case OrderKind.KILL if workers is not None:
+                workers.kill_as_failure(order.why)
+            case OrderKind.END_HUNG if workers is not None:
+                workers.steps.end_hung()
+            case OrderKind.RESTART:
+                restart = RestartAsked(group, order.why, order.within_s)
+                self._perform(self._machine.receive(restart, now))
+            case OrderKind.END | OrderKind.LET_END:
+                is_by_themselves = order.kind is OrderKind.LET_END
+                end = EndAsked(group, order.why, order.within_s, is_by_themselves)
+                self._perform(self._machine.receive(end, now))
+
+    def _revive(self, group: str) -> None:
+        """Connect again for a group that had ended here, and forget why it had."""
+        self._ended_for = {
+            why: others
+            for why, groups in self._ended_for.items()
+            if (others := [other for other in groups if other != group])
+        }
+        revived = self._make_rendezvous(group)
+        self._rendezvous = {**self._rendezvous, group: revived}
+        revived.start()
 
     def _stop_workers(self, group: str, how: Stop) -> None:
         # An es.Manager leaves at a step boundary on SIGTERM. Any other worker gets the signal that
@@ -590,12 +642,11 @@ class Agent:
     def _start_workers(self, start: StartWorkers) -> None:
         group = start.group
         rendezvous = self._rendezvous[group]
-        if not self._workers and self.settings.replica_groups:
-            self._manager_due = time.monotonic() + MANAGER_S
         if group in self._workers:
             self._workers[group].logs.finish()
         self._failures.pop(group, None)
         self._workers[group] = GroupWorkers(self, rendezvous, start, rendezvous.round)
+        self._workers[group].steps.on_training = self._warn_if_no_manager
         self._workers[group].start()
         if rendezvous.round.rank == 0 and shares_store(self.settings) and not self.stores.pid:
             self._queue.put(RoundOver(group, "the workers' store ended before they began"))
@@ -619,6 +670,9 @@ class Agent:
             code,
             why,
         )
+        if not self._is_regrouped:
+            is_known = self._rendezvous[group].tell(NodeNews(exit_code=code, why=why))
+            self._notifier.group_ended(code, why, is_known=is_known)
         self._rendezvous[group].leave(why)
         self.stores.close(group)
 
@@ -667,6 +721,7 @@ class Agent:
         )
         made.show_logs = lambda: self._workers[group].log_ends() if group in self._workers else ""
         made.on_incident = self._queue.put
+        made.on_order = self._queue.put
         return made
 
     def _on_store_end(self, why: str) -> None:

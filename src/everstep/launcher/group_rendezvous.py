@@ -28,6 +28,7 @@ from everstep.core.restarts.restart_events import (
     RoundOver,
 )
 from everstep.errors import EverstepError, NodeNeededElsewhere, RendezvousEnded
+from everstep.launcher.launched import launched
 from everstep.launcher.worker_variables import shares_store
 from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
@@ -67,7 +68,11 @@ class GroupRendezvous(NodeClient):
     def __init__(
         self, agent: "Agent", group: str, target: LinkTarget, tell: Callable[[Event], None]
     ) -> None:
-        spec = msgspec.structs.replace(agent.settings.node, nonce=secrets.token_hex(8))
+        spec = msgspec.structs.replace(
+            agent.settings.node,
+            nonce=secrets.token_hex(8),
+            launched=launched(agent.settings, group),
+        )
         super().__init__(target, group or agent.settings.rendezvous.group, spec)
         self.group = group
         self._agent = agent

@@ -10,6 +10,7 @@ from typing import Any, Literal, TypeVar, overload
 
 from everstep.launcher import option_kinds as kinds
 from everstep.settings.addresses import PORT
+from everstep.settings.receiver import SHARE
 from everstep.settings.spelling import (
     BARE,
     COUNT,
@@ -68,6 +69,8 @@ class Option:
     more: str = ""
     # An option without effect is accepted, and one warning names all that were given.
     has_effect: bool = True
+    # The value is never shown.
+    is_secret: bool = False
     # Few people need this option, so the short help leaves it out.
     is_rare: bool = False
 
@@ -211,13 +214,51 @@ class EverstepOptions:
         value="PATH",
         otherwise="the system's",
     )
-    no_standby: bool = switch("Keep no spare interpreters, which makes restarts slower.")
+    notify: str | None = option(
+        VERBATIM,
+        "A webhook or a shell command that is told when the job needs a person, or has ended.",
+        more="The command reads the text from its standard input. Other users of a machine can "
+        "read a command line, so give a URL in the variable.",
+        value="URL|COMMAND",
+        otherwise="none",
+        is_secret=True,
+    )
+    notify_goodput: float = option(
+        SHARE,
+        "Notify when the goodput of the last hour falls below this; 0 means never.",
+        value="SHARE",
+        default="0.8",
+        is_rare=True,
+    )
+    restart_on_hang: bool = option(
+        FLAG,
+        "Restart the workers when a script without a Manager hangs.",
+        more="This makes 3 the default of --max-restarts.",
+        default="0",
+    )
+    hang_timeout: float | None = option(
+        LIMIT,
+        "The time without an optimizer step after which --restart-on-hang acts.",
+        value="SECONDS",
+        otherwise="when all ranks have stood still for a minute, or after 30 minutes",
+        is_rare=True,
+    )
+    no_step_watch: bool = option(
+        FLAG,
+        "Do not count the optimizer steps of a script without a Manager, and report no stalls.",
+        default="0",
+        is_rare=True,
+    )
+    no_standby: bool = option(
+        FLAG, "Keep no spare interpreters, which makes restarts slower.", default="0", is_rare=True
+    )
     preload: tuple[str, ...] = option(
         ITEMS,
         "Modules that the spare interpreters import in advance.",
         value="A,B",
         default="",
         otherwise="none",
+        is_rare=True,
     )
     log_level: str = option(
         choice("debug", "info", "warning", "error"),

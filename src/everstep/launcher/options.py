@@ -27,7 +27,7 @@ from everstep.launcher.option_table import (
     Option,
     TorchrunOptions,
 )
-from everstep.settings import spelling
+from everstep.settings import receiver, spelling
 from everstep.settings.spelling import Written
 
 COMMAND_LINE = "command line"
@@ -86,6 +86,9 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
     def _read(self, option: Option) -> object:
         if not self.is_given(option.name) and option.default is None:
             return None
+        if option.is_secret and not isinstance(self.said(option.name).value, str):
+            # The usual error would repeat the value.
+            raise ConfigError(f"{self.named(option.name)} must be one text, not a list or a table")
         return option.kind.of(self.said(option.name).value, self.named(option.name))
 
 
@@ -148,6 +151,8 @@ def show(arguments: Sequence[str], environ: Mapping[str, str]) -> None:
     for option in OPTIONS:
         written, origin = values.said(option.name)
         shown = _shown(getattr(values, option.name), written)
+        if option.is_secret and shown:
+            shown = receiver.HIDDEN
         sys.stdout.write(f"{option.flag:{width}}  {shown}  ({origin})\n")
     script = shell_command(values.script, *values.script_args) if values.script else ""
     sys.stdout.write(f"{SCRIPT:{width}}  {script}\n")
@@ -170,6 +175,8 @@ def _as_json(values: Values, option: Option) -> object:
     value = getattr(values, option.name)
     if value is None and not values.is_given(option.name):
         return option.default
+    if option.is_secret:
+        return receiver.HIDDEN
     if isinstance(value, int | float) and not isinstance(value, enum.Enum):
         return value
     if option.kind in (spelling.ITEMS, FILTERS):

@@ -36,6 +36,7 @@ from everstep.core.commands import shell_command
 from everstep.monitor.agent_notes import was_shown_before
 from everstep.monitor.error_file import write_error
 from everstep.monitor.page import show_stacks_on_request
+from everstep.monitor.step_hook import count_steps
 
 READY = b"S"
 GO = b"G"
@@ -221,6 +222,7 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     if run_as == COMMAND:
         _exec(channel, [target, *args])
     _write_whole_lines_if_shared()
+    count_steps()
     _report_import_of_torch(channel)
 
     # The frames below this one run in the old `__main__`, so it must live until the script ends.

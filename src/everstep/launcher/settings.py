@@ -35,13 +35,15 @@ from everstep.launcher.option_kinds import AUTO
 from everstep.launcher.option_table import SCRIPT
 from everstep.launcher.options import Values, read
 from everstep.monitor.reader import MonitorSettings
-from everstep.settings import spelling
+from everstep.settings import receiver, spelling
 from everstep.settings.config import check_job_id, is_loopback, job_token, name_in
 from everstep.settings.rendezvous_conf import NodeNumber, RendezvousConf, rendezvous_conf, scheduled
 from everstep.settings.worker_environment import without_job
 
 SHUTDOWN_TIMEOUT_S = 30  # torchrun's default
 WORKERS_MAX = 10_000
+# With --restart-on-hang, this is the default of --max-restarts.
+RESTARTS_ON_HANG = 3
 
 
 class RunAs(enum.Enum):
@@ -98,6 +100,7 @@ class JobSettings:
     # A worker has so long between the first signal and SIGKILL. With 0 it is killed at once.
     shutdown_timeout_s: float
     monitor: MonitorSettings
+    notify: receiver.Receiver | None = None
 
     @property
     def token_file(self) -> Path | None:
@@ -150,7 +153,7 @@ def job_settings(values: Values, machine: Machine) -> JobSettings:
     node = msgspec.structs.replace(
         spec,
         machine=values.node_name or conf.node_id or name,
-        max_restarts=0 if values.max_restarts == AUTO else values.max_restarts,
+        max_restarts=_max_restarts(values),
         role=values.role,
         local_world_size=workers,
         any_group=may_move and spec.ranks is not RankPolicy.INFRASTRUCTURE,
@@ -181,7 +184,24 @@ def job_settings(values: Values, machine: Machine) -> JobSettings:
         or machine.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"),
         shutdown_timeout_s=_shutdown_timeout(values, machine.environ),
         monitor=monitor_settings(values),
+        notify=receiver.receiver(values.notify or "", values.named("notify")),
     )
+
+
+def _max_restarts(values: Values) -> int:
+    """Return the number of restarts, and check the options that let a hang use them."""
+    if values.restart_on_hang and values.no_step_watch:
+        raise ConfigError(
+            f"{values.named('restart_on_hang')} needs the steps that "
+            f"{values.named('no_step_watch')} turns off; give one of them"
+        )
+    if values.hang_timeout is not None and not values.restart_on_hang:
+        raise ConfigError(
+            f"{values.named('hang_timeout')} says when --restart-on-hang acts: give that too"
+        )
+    if values.restart_on_hang and not values.is_given("max_restarts"):
+        return RESTARTS_ON_HANG
+    return 0 if values.max_restarts == AUTO else values.max_restarts
 
 
 def _inherited_environment(conf: RendezvousConf, environ: Mapping[str, str]) -> dict[str, str]:
@@ -191,6 +211,8 @@ def _inherited_environment(conf: RendezvousConf, environ: Mapping[str, str]) -> 
     a script may change its folder.
     """
     inherited = dict(environ)
+    # Scripts print and upload their environment, and this is a secret.
+    inherited.pop(receiver.VARIABLE, None)
     if conf.token_file:
         inherited["EVERSTEP_TOKEN_FILE"] = os.path.abspath(conf.token_file)
     if conf.tls_ca:

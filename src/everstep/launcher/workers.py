@@ -32,6 +32,7 @@ from everstep.launcher.death_watch import ExitStatus, WatchedProcess
 from everstep.launcher.report import Failure, first_failure, log_end, read_error
 from everstep.launcher.settings import RunAs
 from everstep.launcher.starter import Launch, WorkerNotStarted
+from everstep.launcher.step_watch import StepWatch, with_plugin
 from everstep.launcher.worker_logs import WorkerFiles, WorkerLogs
 from everstep.launcher.worker_variables import place_on_node, rank_environment
 from everstep.link.node import NodeClient
@@ -97,6 +98,7 @@ class GroupWorkers:
         self.logs = WorkerLogs(
             agent.settings, agent.log_folder, start.group, start.restarts, self._ranks.base_rank
         )
+        self.steps = StepWatch(agent.settings, agent.monitor, client, round_)
 
     def start(self) -> None:
         started = []
@@ -105,6 +107,7 @@ class GroupWorkers:
             if worker is not None:
                 started.append(worker)
         self.logs.started()
+        self.steps.start()
         # Watching begins when all have started. Otherwise a worker that ends at once would have
         # its siblings told to end while they are still starting.
         for worker in started:
@@ -114,6 +117,7 @@ class GroupWorkers:
 
     def stop(self, how: Stop, number: int = signal.SIGTERM) -> None:
         """Ask the running workers to end with the signal `number`, or kill them."""
+        self.steps.excuse()
         for worker in self._running():
             if how is Stop.KILL:
                 worker.process.signal_group(signal.SIGKILL)
@@ -127,6 +131,12 @@ class GroupWorkers:
                     worker.process.signal(number)
                 # A stopped process would not handle the signal.
                 worker.process.signal_group(signal.SIGCONT)
+
+    def kill_as_failure(self, why: str) -> None:
+        """Kill one worker without a warning, so that all that follows is as after a real death."""
+        for worker in self._running()[:1]:
+            worker.process.why_ended = why
+            worker.process.signal_group(signal.SIGKILL)
 
     def _running(self) -> list[_Worker]:
         # The list is a copy, since another thread may be adding workers.
@@ -205,6 +215,10 @@ class GroupWorkers:
         # If the file cannot be made, restarts are counted as if the worker had made no step.
         with contextlib.suppress(OSError):
             steps_file.touch()
+        name = self._name(local_rank)
+        self.steps.add(name, number, steps_file)
+        if settings.run_as is RunAs.COMMAND and not settings.said.no_step_watch:
+            environment = with_plugin(environment, self._agent.scratch)
         place = place_on_node(settings, group, local_rank)
         launch = Launch(
             run_as=settings.run_as,
@@ -222,6 +236,7 @@ class GroupWorkers:
         try:
             process = self._agent.starter.start(launch)
         except WorkerNotStarted as error:
+            self.steps.remove(name)
             monitor.remove_rank(number)
             rank = self._ranks.base_rank + local_rank
             failure = Failure(
@@ -230,7 +245,6 @@ class GroupWorkers:
             self._tell_gone(local_rank, failure.status, failure, failure)
             return None
         stderr = STDERR if files.stderr is None else files.stderr
-        name = self._name(local_rank)
         on_finding = functools.partial(self._on_finding, name)
         monitor.add_rank(number, process, on_finding, stderr, name)
         name_at_lighthouse = worker_name(token, process.pid)
@@ -303,6 +317,7 @@ class GroupWorkers:
 
     def _on_exit(self, worker: _Worker, status: ExitStatus) -> None:
         """Tell the agent that the worker has been reaped, and how far it had come."""
+        self.steps.remove(self._name(worker.local_rank))
         self._agent.monitor.remove_rank(worker.number)
         worker.status = status
         failure = None

@@ -2,6 +2,7 @@
 
 import asyncio
 import concurrent.futures
+import functools
 import logging
 import time
 from collections.abc import Callable
@@ -15,12 +16,17 @@ from everstep.core.lighthouse.lighthouse import (
     StartNewHistory,
 )
 from everstep.core.messages import JournalRecord, LinkClosed, Refused, ToLighthouse
+from everstep.core.status.alarms import Alarms, Answer, Ask
+from everstep.core.status.events import EventKind, JobEvent
+from everstep.core.status.node_news import Order
+from everstep.core.status.summary import history
 from everstep.core.types import RefusalCode
 from everstep.errors import ConfigError
 from everstep.lighthouse.etcd import EtcdState
 from everstep.lighthouse.event_stream import EventStreams
 from everstep.lighthouse.job import Job, make_machine
 from everstep.lighthouse.journal import StateDir
+from everstep.lighthouse.orders import Orders
 from everstep.lighthouse.rendezvous import RendezvousServer
 from everstep.link.server import LinkServer
 from everstep.settings.config import LighthouseSettings
@@ -29,6 +35,8 @@ from everstep.settings.config import LighthouseSettings
 DURABLE_S = 5.0
 # So many journals can be written at the same time.
 WRITERS = 4
+# Alarms are judged from a summary of so many groups, those in trouble first.
+ALARM_ROWS_MAX = 20
 
 NewMachine = Callable[[str, LighthouseSettings, JournalRecord | None, bool], LighthouseMachine]
 
@@ -67,6 +75,9 @@ class Jobs:
         self.rendezvous = RendezvousServer(settings, self)
         # The tasks that close dropped jobs. Such a job cannot start again until its task has ended.
         self._closing: dict[str, asyncio.Task[None]] = {}
+        # These outlive a job's crash, as the links of its agents do.
+        self._orders: dict[str, Orders] = {}
+        self._alarms: dict[str, Alarms] = {}
         self.streams = EventStreams(self._status_of, settings.events_kept_max)
         self._executor = concurrent.futures.ThreadPoolExecutor(WRITERS, "everstep-journal")
 
@@ -78,6 +89,8 @@ class Jobs:
         """Stop every state machine."""
         self.streams.close()
         self.rendezvous.close()
+        for orders in self._orders.values():
+            orders.close()
         jobs = list(self._jobs.values())
         self._jobs.clear()
         self._job_of.clear()
@@ -102,8 +115,24 @@ class Jobs:
         status = self._status_of(job_id)
         if status is None:
             return None
-        pace: Any = status["pace"]
-        return {**self.streams.summary(job_id, status, rows_max), "history": pace["history"]}
+        return {**self.streams.summary(job_id, status, rows_max), "history": history(status)}
+
+    def alarms(self, job_id: str, ask: Ask) -> Answer:
+        """Return the job's alarms that are due, and count them as told. Raises LookupError."""
+        status = self._status_of(job_id)
+        if status is None:
+            raise LookupError(f"no job {job_id!r} here; jobs: {', '.join(self._jobs) or 'none'}")
+        summary = self.streams.summary(job_id, status, ALARM_ROWS_MAX)
+        return self._alarms.setdefault(job_id, Alarms()).answer(ask, summary)
+
+    def orders(self, job_id: str) -> Orders:
+        if job_id not in self._orders:
+            self._orders[job_id] = Orders(self._send_order)
+        return self._orders[job_id]
+
+    def _send_order(self, order: Order, links: list[int]) -> None:
+        assert self._server is not None
+        self._server.send(order, links)
 
     def names(self) -> list[str]:
         return list(self._jobs)
@@ -112,14 +141,18 @@ class Jobs:
         job = self._jobs.get(job_id)
         if job is None:
             return None
+        now = time.monotonic()
         return {
-            **job.machine.status(time.monotonic()),
+            **job.machine.status(now),
             "links": len(job.open_links),
+            "agents": self.orders(job_id).book.status(now),
             "rendezvous": self.rendezvous.status(job_id),
             "excluded_nodes": self.rendezvous.excluded(job_id),
         }
 
-    async def operate(self, request: str, job_id: str, name: str) -> str:
+    async def operate(
+        self, request: str, job_id: str, name: str, *, is_forced: bool = False
+    ) -> str:
         """Do what an operator asks for, and return a sentence that says what will happen.
 
         `name` names the group or node that the request is about. Raises LookupError if the request
@@ -129,8 +162,17 @@ class Jobs:
         if job is None:
             raise LookupError(f"no job {job_id!r} here; jobs: {', '.join(self._jobs) or 'none'}")
         members = job.machine.members()
+        orders = self.orders(job_id)
+        status: Any = self._status_of(job_id)
+        grace_s = job.machine.drain_grace_s()
         match request:
+            case "kill":
+                return orders.kill(name, status, is_forced=is_forced)
+            case "restart":
+                return orders.restart(name, status, is_forced=is_forced)
             case "drain" if name not in members:
+                if ended := orders.drain_outsider(name, status, grace_s):
+                    return ended
                 known = ", ".join(members) or "none"
                 raise LookupError(
                     f"no group {name!r} in the quorum of job {job_id!r}; its groups: {known}"
@@ -155,9 +197,12 @@ class Jobs:
                     "minute by default for a group to take its state over, and else the job ends"
                 )
             case "stop":
+                orders.stop(members, status, grace_s)
                 for group in members:
                     job.receive(DrainGroup(group, is_stop=True))
                 said = "every group leaves at a step boundary, and the job ends"
+                if not members and orders.book.groups():
+                    said = "the workers get SIGTERM, and the job ends"
                 if waits := job.machine.status(time.monotonic())["waits"]:
                     said += f"; but just now the job waits: {waits}"
             case "admit-node":
@@ -233,7 +278,7 @@ class Jobs:
         record = journal.load() if journal is not None else self._memory.get(job_id)
         is_doubtful = journal is not None and bool(journal.doubt)
         machine = self._new_machine(job_id, self._settings, record, is_doubtful)
-        publish = self.streams.begin(job_id)
+        publish = functools.partial(self._publish, job_id, self.streams.begin(job_id))
         if record is not None:
             self.returned.add(job_id)
         job = Job(job_id, machine, self._server, self._crashed, publish, journal, self._executor)
@@ -242,6 +287,12 @@ class Jobs:
         # Agents that were connected before this start do not repeat which workers they run.
         for message in self.rendezvous.running(job_id):
             job.receive(message)
+
+    def _publish(self, job_id: str, append: Callable[[JobEvent], None], event: JobEvent) -> None:
+        append(event)
+        if event.kind is EventKind.JOB_ENDED:
+            grace_s = self._jobs[job_id].machine.drain_grace_s()
+            self.orders(job_id).job_ended(lambda: self._status_of(job_id), grace_s)
 
     def _make_room(self) -> bool:
         """Drop a job that nobody is connected to, and return False if there is none.
@@ -260,6 +311,9 @@ class Jobs:
         self.returned.discard(job.job_id)
         self.streams.forget(job.job_id)
         self.rendezvous.forget(job.job_id)
+        self._alarms.pop(job.job_id, None)
+        if orders := self._orders.pop(job.job_id, None):
+            orders.close()
         self._begin_closing(job)
         return True
 

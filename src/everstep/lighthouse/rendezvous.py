@@ -18,6 +18,7 @@ from everstep.core.rendezvous.node_messages import (
     FromAgent,
     FromNode,
     LogsShown,
+    NodeHeartbeat,
     NodeHello,
     ShowLogs,
     WorkersRunning,
@@ -172,6 +173,7 @@ class RendezvousServer:
             rendezvous.open_links[link] = None
             # Make the agent known to the job before it has workers, so that it hears of incidents.
             self._hear_agent(link, WorkersRunning(()))
+            self._jobs.orders(self._job_of[link]).book.came(link, message.group, message.node)
         elif (
             isinstance(message, NodeHello)
             and self._open.get((self._job_of[link], message.group)) is not rendezvous
@@ -183,6 +185,8 @@ class RendezvousServer:
             if asked is not None:
                 asked.set_result(message.text)
             return
+        if isinstance(message, NodeHeartbeat) and message.news is not None:
+            self._jobs.orders(self._job_of[link]).heard(link, message.news)
         if isinstance(message, FromAgent):
             self._hear_agent(link, message)
             return
@@ -201,6 +205,7 @@ class RendezvousServer:
         job_id = self._job_of.pop(link, None)
         if self._running.pop(link, None) is not None and job_id is not None:
             self._jobs.agent(job_id, LinkClosed(link))
+            self._jobs.orders(job_id).book.gone(link)
         rendezvous = self._rendezvous_of.pop(link, None)
         if rendezvous is not None:
             rendezvous.open_links.pop(link, None)

@@ -105,6 +105,9 @@ class LinkClient(Generic[MessageT]):
         self._first = threading.Event()
         self._error: Exception | None = None
         self._last_reason = ""
+        # If the lost link is not open again at this time, the log says so.
+        self._say_lost_at: float | None = None
+        self._has_said_lost = False
         self._thread: threading.Thread | None = None
         self._selector: selectors.BaseSelector | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -244,7 +247,7 @@ class LinkClient(Generic[MessageT]):
                         raise
                     self._report_once(
                         f"the lighthouse refuses this process ({error.code.value}): {error}",
-                        is_warning=error.code is RefusalCode.BAD_VERSION,
+                        is_warning=self._was_open or error.code is RefusalCode.BAD_VERSION,
                     )
                 except (
                     aiohttp.ClientError,
@@ -367,12 +370,17 @@ class LinkClient(Generic[MessageT]):
         self._was_open = True
         self._is_refused = False
         self._last_reason = ""
+        self._say_lost_at = None
+        if self._has_said_lost:
+            self._has_said_lost = False
+            log.warning("the lighthouse is back")
         self._first.set()
         self._handler.on_open()
         return outbox
 
     def _end(self, detail: str) -> None:
         self._outbox = None
+        self._say_lost_at = time.monotonic() + SAY_AFTER_S
         if not self._is_stopping and not self._is_refused:
             self._report_once(detail)
         self._handler.on_close(detail)
@@ -389,11 +397,22 @@ class LinkClient(Generic[MessageT]):
             self._ending.set_result(reason)
 
     def _report_once(self, reason: str, is_warning: bool = False) -> None:
-        """Log why there is no link, unless the reason is the same as last time."""
-        if reason != self._last_reason and not self._is_stopping:
-            level = logging.WARNING if self._was_open or is_warning else logging.INFO
-            log.log(level, "no link lighthouse=%s reason=%s", self._target.url, reason)
+        """Log why there is no link. People are told only of a loss that lasts, and only once."""
+        if self._is_stopping:
+            return
+        if reason != self._last_reason:
+            level = logging.WARNING if is_warning else logging.DEBUG
+            log.log(level, "not connected to the lighthouse at %s: %s", self._target.url, reason)
         self._last_reason = reason
+        if self._say_lost_at is not None and time.monotonic() >= self._say_lost_at:
+            self._say_lost_at = None
+            self._has_said_lost = True
+            log.warning(
+                "the lighthouse at %s is gone (%s). This process goes on, and connects again when "
+                "it is back; until then no failure is handled",
+                self._target.url,
+                reason,
+            )
 
     def _unreachable(self, how_long: str) -> str:
         return (

@@ -130,6 +130,16 @@ def kept_report(job_id: str | None) -> str:
     return newest.read_text(encoding="utf-8")
 
 
+def kept_reports() -> list[str]:
+    """Return the stored web pages of all jobs that have ended. Raises ConfigError."""
+    reports = []
+    for path in _folder().glob("*.html"):
+        # Another job's end may have just removed it.
+        with contextlib.suppress(FileNotFoundError):
+            reports.append(path.read_text(encoding="utf-8"))
+    return reports
+
+
 def temporary_folder() -> Path:
     """Return the folder for temporary files. Raises ConfigError if none can be written."""
     try:

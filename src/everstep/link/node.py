@@ -35,6 +35,7 @@ from everstep.core.rendezvous.node_messages import (
     VouchFor,
     WorkerEnded,
 )
+from everstep.core.status.node_news import NodeNews, Order
 from everstep.core.types import RendezvousRound
 from everstep.errors import (
     ConfigError,
@@ -73,9 +74,10 @@ class NodeClient:
     - `vouch(worker)` returns the state of the worker's process: a letter as in /proc, or "" if the
       process is gone.
     - `on_incident(incident)` is told of each failure in the job.
+    - `on_order(order)` gets an operator's orders, if the node's spec says how it was `launched`.
     - `show_logs()` returns the end of what the workers have written. It may take its time.
 
-    The first three run on the link's thread, and must not block or raise. The worker that they are
+    The first four run on the link's thread, and must not block or raise. The worker that they are
     asked about may belong to another node.
     """
 
@@ -84,6 +86,7 @@ class NodeClient:
         self.on_fence: Callable[[str], object] = lambda _: None
         self.vouch: Callable[[str], str] = lambda _: ""
         self.on_incident: Callable[[Incident], object] = lambda _: None
+        self.on_order: Callable[[Order], object] = lambda _: None
         self.show_logs: Callable[[], str] = lambda: ""
         self._changed = threading.Condition()
         # The condition's lock guards the machine and the fields below it.
@@ -348,6 +351,14 @@ class NodeClient:
             self._say(messages)
             return bool(messages)
 
+    def tell(self, news: NodeNews) -> bool:
+        """Send news for people, or drop them and return False if there is no lighthouse now.
+
+        Any thread may call this, and it never blocks.
+        """
+        with self._changed:
+            return self._machine.is_registered and not self._client.send(NodeHeartbeat(news))
+
     def _answer_logs(self, number: int) -> None:
         self._client.send(LogsShown(number, self.show_logs()))
 
@@ -372,6 +383,8 @@ class NodeClient:
                 threading.Thread(target=self._answer_logs, args=(number,), daemon=True).start()
             case Incident():
                 self.on_incident(message)
+            case Order():
+                self.on_order(message)
             case _:
                 self._hear(message)
 

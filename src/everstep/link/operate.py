@@ -26,6 +26,7 @@ from urllib.parse import urlencode, urlsplit
 
 import msgspec
 
+from everstep.core.status.alarms import Answer, Ask
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.errors import ConfigError, EverstepError, LighthouseUnreachable
 from everstep.link import auth
@@ -55,6 +56,8 @@ def ask(target: LinkTarget, request: str, **query: str) -> str:
 
     - `drain` with `group` lets that group leave at a step boundary.
     - `stop` lets every group leave at a step boundary.
+    - `restart` and `kill` with `group` have its agent do that. `force=1` allows it for the only
+      group that has the job's state.
     - `admit-node` with `node` lets that node in, although a script has excluded it.
     - `keep` with `group` chooses among rival states the one that this group holds.
     - `new-history` gives up the state that the job's members hold.
@@ -64,6 +67,15 @@ def ask(target: LinkTarget, request: str, **query: str) -> str:
     """
     path = f"/api/v1/{request}?{urlencode({'job': target.credentials.job_id, **query})}"
     return _request(target, "POST", path, "operate")
+
+
+def due_alarms(target: LinkTarget, wanted: Ask) -> Answer:
+    """Return the job's alarms that are due, which the caller is to send. Raises as `ask` does."""
+    text = ask(target, "alarms", ask=msgspec.json.encode(wanted).decode())
+    try:
+        return msgspec.json.decode(text, type=Answer)
+    except msgspec.MsgspecError as error:
+        raise ConfigError(f"{target.url} answers with no alarms: {error}") from error
 
 
 def lighthouse_status(target: LinkTarget) -> dict[str, Any]:
@@ -173,6 +185,8 @@ def _request(target: LinkTarget, method: str, path: str, scope: str) -> str:
     if response.status != http.client.OK:
         if text == NO_SUCH_ROUTE and urlsplit(url).path:
             raise ConfigError(page_instead(url))
+        if text == NO_SUCH_ROUTE:
+            raise ConfigError(f"the lighthouse at {url} does not know this request: upgrade it")
         raise ConfigError(text or f"HTTP {response.status}")
     return text
 

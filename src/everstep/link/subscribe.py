@@ -12,14 +12,12 @@ import datetime
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 import msgspec
 
-from everstep.core.commands import option_words
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.errors import ConfigError
-from everstep.link import local_lighthouses
+from everstep.link import local_jobs, local_lighthouses
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.local_lighthouses import LocalLighthouse
@@ -99,7 +97,7 @@ def target(
         token = token or local_lighthouses.own_token().encode()
         job = here.job_id if job == "default" else job
     if url is None:
-        last = "`everstep report FILE` shows how the last one ended"
+        last = "`everstep why` shows how the last one ended"
         raise ConfigError(
             f"which lighthouse? No job of yours runs here ({last}): "
             "set EVERSTEP_LIGHTHOUSE, or give host:port"
@@ -119,10 +117,8 @@ def _local(url: str | None, job_id: str | None) -> LocalLighthouse | None:
         return local_lighthouses.find(url)
     found = local_lighthouses.running(job_id)
     if len(found) > 1:
-        jobs = "; ".join(
-            option_words(lighthouse=urlsplit(here.url).netloc, job=here.job_id) for here in found
-        )
-        raise ConfigError(f"{len(found)} jobs run here; say which: {jobs}")
+        choices = "".join(f"\n  {local_jobs.how_to_name(here, found)}" for here in found)
+        raise ConfigError(f"{len(found)} jobs run here; say which:{choices}")
     return found[0] if found else None
 
 

@@ -1,8 +1,10 @@
 """The rank monitor: a worker writes heartbeats into shared memory, and its agent reads them.
 
-    in the worker    beats.py, sections.py, track.py, client.py, agent_pipe.py, error_file.py
+    in the worker    beats.py, sections.py, track.py, client.py, agent_pipe.py, error_file.py,
+                     step_hook.py
     between them     page.py, events.py, agent_notes.py, steps_file.py
-    in the agent     reader.py, watched_rank.py, page_reader.py, processes.py, ending.py
+    in the agent     reader.py, watched_rank.py, page_reader.py, processes.py, ending.py,
+                     step_probe.py
 
 Nothing here imports torch. The names below are loaded when they are first used, because every
 worker imports this package before its script begins.

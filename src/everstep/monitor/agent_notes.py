@@ -13,6 +13,7 @@ from everstep.settings.worker_environment import agent_folder, show_once_steps_f
 _WANTS_GROUPS = "wants-groups"
 _LAST_LINE = "last-line"
 _UNSAVED = "unsaved"
+_SAVED = "saved"
 _SHOWN = "shown-"
 
 
@@ -32,6 +33,11 @@ def leave_last_line(text: str) -> bool:
 def note_unsaved(text: str) -> None:
     """Say why the job's last checkpoint is missing, or with "" that it has been written."""
     _write(_UNSAVED, text)
+
+
+def note_saved(step: int) -> None:
+    """Say that the job ends with a complete checkpoint of this step."""
+    _write(_SAVED, str(step))
 
 
 def was_shown_before(error: BaseException) -> bool:
@@ -89,6 +95,12 @@ def last_line(folder: os.PathLike[str]) -> str:
 def unsaved(folder: os.PathLike[str]) -> str:
     """Return why the job's last checkpoint is missing, or "" if no worker has said that it is."""
     return _read(folder, _UNSAVED)
+
+
+def saved_step(folder: os.PathLike[str]) -> int | None:
+    """Return the step of the checkpoint with which the job has ended on this node, if it has."""
+    text = _read(folder, _SAVED)
+    return int(text) if text.isdecimal() else None
 
 
 def _read(folder: os.PathLike[str], name: str) -> str:

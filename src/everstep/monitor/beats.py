@@ -163,9 +163,11 @@ class Beats:
     def rebind(self, words: Words) -> None:
         """Write into this page from now on, and copy what stands in the old page into it."""
         with self._lock:
-            # The magic number, the pid and the agent's safety factor stay those of the new page.
+            # The magic number, the pid, the agent's safety factor and the words of the counted
+            # steps stay those of the new page.
             factor = words[page.W_FACTOR]
-            words[page.W_PID + 1 :] = self.words[page.W_PID + 1 :]
+            for part in (slice(page.W_PID + 1, page.W_STEP_PIPE), slice(page.HEADER_WORDS, None)):
+                words[part] = self.words[part]
             words[page.W_FACTOR] = factor
             self.words = words
 

@@ -48,6 +48,17 @@ W_FACTOR = 13
 W_ENDS_MS = 14
 # The agent sets this to ask for the end of that call. The worker clears it when it has obeyed.
 W_ASKED = 15
+# The next six words belong to step_hook.py. The agent's pipe for requests of stacks has this
+# descriptor. With 0, the agent does not want steps to be counted.
+W_STEP_PIPE = 58
+# This process counts the steps, and this thread of it shows the stacks.
+W_STEP_PID = 59
+W_STEP_THREAD = 60
+# That thread has shown them this often.
+W_STEP_SHOWN = 61
+# The script has made this many steps, and an optimizer last stepped at this instant.
+W_STEPS = 62
+W_STEP_AT = 63
 HEADER_WORDS = 64
 
 FACTOR_UNIT = 1_000_000

@@ -61,6 +61,7 @@ class Monitor:
         # A rank has its page, as a file and its mapping, before its process is started.
         self._pages: dict[int, tuple[int, Words]] = {}
         self._ranks: dict[int, WatchedRank] = {}
+        self._found_by_others: list[Hung] = []
         # Scripts write into this pipe. So do the agent's other threads, to wake the monitor's.
         self._pipe_read = -1
         self._pipe_write = -1
@@ -131,6 +132,17 @@ class Monitor:
             self._judge.watch(rank, process.started_at, time.monotonic())
         self._wake()
 
+    def page_of(self, rank: int) -> tuple[int, Words] | None:
+        """Return the file and the mapping of the page that `environment` has made, if it has."""
+        with self._lock:
+            return self._pages.get(rank)
+
+    def end_rank(self, hung: Hung) -> None:
+        """End a rank that somebody else has found to hang, as if this monitor had found that."""
+        with self._lock:
+            self._found_by_others.append(hung)
+        self._wake()
+
     def restarts_itself(self, rank: int) -> bool:
         """Return whether the rank runs a restartable function, which its process calls again."""
         with self._lock:
@@ -191,7 +203,10 @@ class Monitor:
             for rank in self._ending.tick(now):
                 self._judge.watch(rank, now, now)
             views = {rank: self._ranks[rank].view() for rank in self._judge.due(now)}
-            for finding in self._judge.receive(views, now):
+            findings = self._judge.receive(views, now)
+            findings += [hung for hung in self._found_by_others if hung.rank in self._ranks]
+            self._found_by_others.clear()
+            for finding in findings:
                 news = self._end(finding, now) if isinstance(finding, Hung) else finding
                 to_tell.append((self._ranks[news.rank].tell, news))
             return to_tell

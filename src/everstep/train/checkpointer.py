@@ -23,7 +23,7 @@ from everstep.monitor.beats import here
 from everstep.settings.config import check_count
 from everstep.train.checkpoints import files, resuming
 from everstep.train.checkpoints.background import BackgroundSave
-from everstep.train.checkpoints.ownership import Ownership
+from everstep.train.checkpoints.ownership import Ownership, date
 from everstep.train.checkpoints.pruning import Pruner
 from everstep.train.checkpoints.saving import Writer
 from everstep.train.checkpoints.storage import RETRY_S, Storage, StorageFailed, is_full
@@ -193,7 +193,7 @@ class Checkpointer(Checkpoints):
             self._say(
                 "the job begins at step %d: %s has no checkpoint", lineage.step, self._storage.url
             )
-            self._take_over(ownership, lineage.step, None)
+            self._take_over(ownership, lineage.step, is_resumed=False)
             return None
         proof = resumed.checkpoint.proof
         self.saved_job = files.EARLIER_RELEASE if proof is None else proof.job
@@ -203,16 +203,16 @@ class Checkpointer(Checkpoints):
             resumed.step,
             resumed.checkpoint.url,
             time.monotonic() - started_at,
-            "; it has no digests to check" if proof is None else "",
+            "; it has no digests to check" if proof is None else f"; saved {date(proof.saved_at)}",
         )
-        self._take_over(ownership, resumed.step, None if proof is None else proof.saved_at)
+        self._take_over(ownership, resumed.step, is_resumed=True)
         return resumed.step, resumed.state
 
-    def _take_over(self, ownership: Ownership, step: int, last_saved_at: float | None) -> None:
+    def _take_over(self, ownership: Ownership, step: int, *, is_resumed: bool) -> None:
         if self._rank > 0:
             return
         try:
-            ownership.take_over(last_saved_at)
+            ownership.take_over(is_resumed=is_resumed)
             resuming.say_what_is_further(self._storage, step)
         except StorageFailed as error:
             log.warning("%s; the folder's owner is looked up again before the first save", error)
@@ -313,7 +313,7 @@ class Checkpointer(Checkpoints):
             self._tell_agent()
 
     def _tell_agent(self) -> None:
-        """Have `everstep run` fail if the last step has no checkpoint.
+        """Have `everstep run` say that the last step is saved, or fail if it is not.
 
         Nothing is raised here, since the script may still save its model after the `with` block.
         """
@@ -321,6 +321,8 @@ class Checkpointer(Checkpoints):
             why = self._save.failure
             text = f"the job's last checkpoint, of step {self._step}, was not written: {why}"
             agent_notes.note_unsaved(text if why else "")
+        if self._step is not None and (self._save is None or not self._save.failure):
+            agent_notes.note_saved(self._step)
 
     @property
     def _has_news(self) -> bool:

@@ -31,6 +31,16 @@ def test_a_later_start_takes_the_folder_over_at_once_and_says_when_it_was_used(t
     assert saved(tmp_path) == [1]
 
 
+def test_an_ordinary_resume_says_when_its_checkpoint_was_saved_and_warns_of_nobody(
+    tmp_path, caplog
+):
+    Drifting(tmp_path).run(1)
+    Drifting(tmp_path).run(2)
+    assert "the job goes on at step 1" in caplog.text
+    assert "; saved 20" in caplog.text
+    assert "another job" not in caplog.text
+
+
 def test_the_earlier_job_moves_to_a_subfolder_and_touches_nothing_of_the_later(tmp_path, caplog):
     later = {}
 

@@ -11,6 +11,7 @@ import enum
 import msgspec
 
 from everstep.core.rendezvous.ranks import RankPolicy, WorkerRanks
+from everstep.core.status.node_news import Launched, NodeNews, Order
 from everstep.core.types import Interval, RendezvousRound, Seconds
 
 
@@ -87,6 +88,8 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     # If the node finds its place taken, it may go to any group with a number below this one that
     # has no node. Other nodes may have its number, because each job of a scheduler counts from 0.
     groups_to_choose_from: int = 0
+    # `everstep run` says here how it has started the group.
+    launched: Launched | None = None
 
     @property
     def excluded_as(self) -> str:
@@ -194,7 +197,9 @@ class CloseRendezvous(msgspec.Struct, frozen=True, tag="close_rendezvous"):
 
 
 class NodeHeartbeat(msgspec.Struct, frozen=True, tag="node_heartbeat"):
-    """The node lives."""
+    """The node lives. It may have news for people."""
+
+    news: NodeNews | None = None
 
 
 class WorkersRunning(msgspec.Struct, frozen=True, tag="workers_running"):
@@ -400,6 +405,5 @@ _OfRendezvous = (
 )
 FromNode = _OfRendezvous | ExcludeNode | RankReport | LogsShown | FromAgent
 _OfRounds = HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed | Seated
-ToNode = (
-    NodeWelcome | _OfRounds | NodeRefused | NodesExcluded | VouchFor | Fence | ShowLogs | Incident
-)
+_ToAgent = VouchFor | Fence | ShowLogs | Incident | Order
+ToNode = NodeWelcome | _OfRounds | NodeRefused | NodesExcluded | _ToAgent

@@ -112,6 +112,12 @@ class RestartBudget:
         self._restarts[group] = self.restarts(group) + 1
         return _pause(self._quick_failures, policy.pause_s, policy.pause_max_s)
 
+    def forgive(self, group: str) -> None:
+        """Give the whole budget back, since an operator has looked after this group."""
+        self._forgiven = dict(self._restarts)
+        self._quick_failures = 0
+        self._starts_in_vain.pop(group, None)
+
     def job_goes_on(self) -> None:
         """Note that other groups have trained on after a failure. A fixed budget ignores this."""
 
@@ -197,6 +203,9 @@ class AutomaticBudget(RestartBudget):
             failures.short += 1
         self._restarts[group] = self.restarts(group) + 1
         return _pause(failures.short, policy.pause_s, AUTOMATIC_PAUSE_MAX_S)
+
+    def forgive(self, group: str) -> None:
+        self._failures.pop(group, None)
 
     def job_goes_on(self) -> None:
         """Forgive the groups that fail before their first step, since the job makes progress."""

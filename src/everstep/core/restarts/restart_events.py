@@ -126,6 +126,26 @@ class DrainAsked(msgspec.Struct, frozen=True):
     why: str
 
 
+class RestartAsked(msgspec.Struct, frozen=True):
+    """The operator wants the group's workers started again, also if the group was given up."""
+
+    group: str
+    why: str
+    # Workers that run have this long to end. With None they have as long as in a drain.
+    within_s: float | None = None
+
+
+class EndAsked(msgspec.Struct, frozen=True):
+    """The operator wants the group ended, and not started again."""
+
+    group: str
+    why: str
+    # This is as in RestartAsked.
+    within_s: float | None = None
+    # The workers are about to leave at a step boundary, and get no signal.
+    is_by_themselves: bool = False
+
+
 class JobGoesOn(msgspec.Struct, frozen=True):
     """Other groups hold the trained state, so the job goes on after a failure."""
 
@@ -134,7 +154,8 @@ class JobFinished(msgspec.Struct, frozen=True):
     """A group has completed the training. Nobody needs to sit out a long pause any more."""
 
 
-GroupEvent = Joined | WorkerGone | RoundOver | NodesWait | Closed | JoinFailed | LinkChanged
+_OfRendezvous = Joined | RoundOver | NodesWait | Closed | JoinFailed | LinkChanged
+GroupEvent = _OfRendezvous | WorkerGone | RestartAsked | EndAsked
 RestartEvent = GroupEvent | DrainAsked | JobGoesOn | JobFinished
 
 
@@ -155,6 +176,12 @@ class JoinNext(msgspec.Struct, frozen=True):
 
     group: str
     restarts: int
+
+
+class ReviveGroup(msgspec.Struct, frozen=True):
+    """Connect to the rendezvous of a group again that had ended on this node."""
+
+    group: str
 
 
 class StartWorkers(msgspec.Struct, frozen=True):
@@ -230,6 +257,7 @@ class Report(msgspec.Struct, frozen=True):
 
 RestartAction = (
     JoinNext
+    | ReviveGroup
     | StartWorkers
     | StopWorkers
     | TellHealth

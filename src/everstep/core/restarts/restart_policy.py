@@ -8,7 +8,7 @@ that it returns. Each group of the node is in one of these stages:
     STOPPING   The workers were told to end. What follows their end is decided already.
     PAUSING    No worker runs. The node asks for the next rendezvous round after a pause.
     FINISHED   All workers of this node have ended cleanly, and other nodes are still at work.
-    ENDED      The group has ended for good on this node, with an exit code.
+    ENDED      The group has ended on this node, with an exit code. Only an operator revives it.
 
 `RestartPolicyName` says which workers start again after a failure, and budget.py says how often.
 Only failures use up the budget. A restart is free if its cause is that others have dissolved the
@@ -40,6 +40,7 @@ from everstep.core.restarts.restart_events import (
     Closed,
     CloseGroup,
     DrainAsked,
+    EndAsked,
     Exit,
     GroupEnded,
     GroupEvent,
@@ -52,7 +53,9 @@ from everstep.core.restarts.restart_events import (
     NodesWait,
     Report,
     RestartAction,
+    RestartAsked,
     RestartEvent,
+    ReviveGroup,
     RoundOver,
     StartWorkers,
     Stop,
@@ -159,6 +162,8 @@ class _Group(msgspec.Struct):
     link_lost_at: float | None = None
     # The group's rendezvous is closed, so there is no next rendezvous round.
     is_closed: bool = False
+    # The operator has stopped the job, and these workers are the group's last.
+    is_last_start: bool = False
 
     @property
     def is_in_round(self) -> bool:
@@ -269,6 +274,10 @@ class RestartMachine:
                     return self._end(group, _Outcome(code, why))
             case LinkChanged(_, is_open):
                 group.link_lost_at = None if is_open else now
+            case RestartAsked():
+                return self._on_restart_asked(group, event, now)
+            case EndAsked():
+                return self._on_end_asked(group, event, now)
         return []
 
     def _on_joined(self, group: _Group, joined: Joined, now: float) -> list[RestartAction]:
@@ -398,6 +407,48 @@ class RestartMachine:
         self._is_draining = True
         return out
 
+    # ---- the operator's orders
+
+    def _on_restart_asked(
+        self, group: _Group, asked: RestartAsked, now: float
+    ) -> list[RestartAction]:
+        is_ending = group.stage is GroupStage.STOPPING and group.outcome is not None
+        if self._is_draining or group.is_last_start or is_ending:
+            return []
+        self._budget.forgive(group.name)
+        group.pause_until = 0.0
+        out: list[RestartAction] = [Report(asked.why, {"group": group.name})]
+        if group.stage is GroupStage.ENDED:
+            self._groups[group.name] = _Group(group.name, start_number=group.start_number)
+            next_round = JoinNext(group.name, self._budget.restarts(group.name))
+            return [*out, ReviveGroup(group.name), next_round]
+        if group.is_in_round:
+            out += self._restart(group, now)
+        self._limit_stop(group, asked.within_s, now)
+        return out
+
+    def _on_end_asked(self, group: _Group, asked: EndAsked, now: float) -> list[RestartAction]:
+        if group.stage is GroupStage.ENDED:
+            return []
+        was_stopping = group.stage is GroupStage.STOPPING
+        if asked.is_by_themselves and (group.is_in_round or was_stopping):
+            group.is_last_start = True
+            return []
+        out: list[RestartAction] = [Report(asked.why, {"group": group.name})]
+        out += self._stop_for_good(group, group.outcome or _Outcome(CODE_OK, asked.why), now)
+        if not was_stopping or asked.within_s is not None:
+            self._limit_stop(group, asked.within_s, now)
+        return out
+
+    def _limit_stop(self, group: _Group, within_s: float | None, now: float) -> None:
+        """Give workers that were asked to end this time at most, or with None that of a drain."""
+        if group.kill_at is None:
+            return
+        if within_s is not None:
+            group.kill_at = min(group.kill_at, now + within_s)
+        elif self._config.drain_timeout_s is not None:
+            group.kill_at = now + self._config.drain_timeout_s
+
     # ---- starting again, and giving up
 
     def _ask_budget(
@@ -406,6 +457,8 @@ class RestartMachine:
         """Restart the workers after a failure if the budget allows it, and give up otherwise."""
         if group.is_closed:
             return self._give_up(group, CODE_FAILED, why, "its rendezvous is closed", now)
+        if group.is_last_start:
+            return self._give_up(group, CODE_FAILED, why, "no restart: the job is stopped", now)
         ran_s = now - group.started_at
         answer = self._budget.ask(group.name, ran_s, group.steps, group.reached, raised)
         if isinstance(answer, Exhausted):
@@ -503,6 +556,8 @@ class RestartMachine:
         group.abandon_at = None
         if group.outcome is not None:
             return self._end(group, group.outcome)
+        if group.is_last_start:
+            return self._end(group, _SUCCESS)
         if now < group.pause_until:
             group.stage = GroupStage.PAUSING
             return []

@@ -29,9 +29,11 @@ class GroupState(str, enum.Enum):
     RECOVERING = "recovering"
     # The group is ready, and has not been let in yet.
     WAITING = "waiting"
+    # The group trains on a state that is not the job's, until the operator chooses one.
+    RIVAL = "rival"
     # The group's processes run, but its first step has not begun.
     STARTING = "starting"
-    # Workers run without replica groups, so nothing more is known of them.
+    # The workers' script has no Manager, so at most its steps are known.
     RUNNING = "running"
     # Nothing is heard of the group. The others are about to go on without it.
     SILENT = "silent"
@@ -119,6 +121,14 @@ class Incident(msgspec.Struct):
         return "; ".join(filter(None, (failed, self.went_on, afterwards)))
 
 
+class Resumed(msgspec.Struct, frozen=True):
+    """Everything had died, and the job began again."""
+
+    at: float
+    # It began at this step. That is None for a script without a Manager.
+    step: int | None
+
+
 class Chronicle:
     """The records of a job's groups, and its latest incidents.
 
@@ -132,13 +142,24 @@ class Chronicle:
         self._open: dict[str, Incident] = {}
         # The time of the first event. Only an earlier lighthouse knew what happened before it.
         self.began_at = 0.0
+        self.resumed: Resumed | None = None
+        # Every group with the state has died, and no new history has begun yet.
+        self._is_history_lost = False
 
     def hear(self, event: JobEvent) -> None:
         at = event.at
         self.began_at = self.began_at or at
         match event.kind:
-            case EventKind.JOB_FOUNDED | EventKind.QUORUM_CHANGED:
+            case EventKind.JOB_FOUNDED:
+                if self._is_history_lost:
+                    self.resumed = Resumed(at, event.step or 0)
+                self._is_history_lost = False
                 self._quorum_changed(event)
+            case EventKind.QUORUM_CHANGED:
+                self._quorum_changed(event)
+            case EventKind.HISTORY_LOST:
+                # The event names no quorum if the operator has asked for this.
+                self._is_history_lost = bool(event.quorum_id)
             case EventKind.MEMBER_FAILED:
                 self._member_failed(event)
             case EventKind.GROUP_FAILED:
@@ -150,6 +171,9 @@ class Chronicle:
                 record = self._record(event.group)
                 if record.state is not GroupState.TRAINING:
                     record.enter(GroupState.STARTING if event.group else GroupState.RUNNING, at)
+                if not event.group and event.group in self._open:
+                    self.resumed = Resumed(at, None)
+                    self._note_return(event.group, at)
             case EventKind.RENDEZVOUS_CLOSED:
                 self._rendezvous_closed(event)
             case EventKind.JOB_ENDED:
@@ -165,7 +189,7 @@ class Chronicle:
             record = self._record(name)
             if record.state is not state:
                 record.enter(state, at)
-                if state is GroupState.TRAINING:
+                if state in (GroupState.TRAINING, GroupState.RUNNING):
                     self._note_return(name, at)
 
     def _record(self, name: str) -> GroupRecord:

@@ -93,13 +93,13 @@ class Ledger(msgspec.Struct):
 
 
 class JobTime(msgspec.Struct, frozen=True, array_like=True):
-    """The seconds since the job's first start, divided by what they went to.
+    """The seconds since the job's first step, divided by what they went to.
 
     While groups are missing, their share of each second counts as missing. The rest of the wall
     time is on no account: no group trained in it, or a restart has lost the steps made in it.
     """
 
-    # The Unix time of the job's first start. It is 0 until a step has committed.
+    # The Unix time at which the job's first step began. It is 0 until a step has committed.
     began_at: Seconds = 0.0
     # The accounts cover the time up to this Unix time.
     until: Seconds = 0.0
@@ -132,7 +132,7 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
         waited for it since, so the gap counts as disturbed. Otherwise the gap is a restart.
         """
         gap_s = at - self.until
-        if not 0 < gap_s < spent.total_ms / 1e3:
+        if not self.began_at or not 0 < gap_s < spent.total_ms / 1e3:
             return self
         return msgspec.structs.replace(self, until=at, disturbed_s=self.disturbed_s + gap_s)
 

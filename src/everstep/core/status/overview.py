@@ -147,6 +147,8 @@ def _row(peer: Peer, standing: str, now: float) -> dict[str, object]:
         "connected": peer.link is not None,
         "heard_s_ago": round(max(0.0, now - peer.heard_at), 3),
         "step": beat.step,
+        "steps": beat.steps,
+        "holds_state": peer.holds_state,
         "phase": Phase(beat.phase).name.lower(),
         "activity": beat.activity.name.lower(),
         "activity_s": round(beat.activity_s, 3),

@@ -7,8 +7,14 @@ Does it train, how fast, who is missing, why, and what happens next? The web pag
 from collections.abc import Mapping
 from typing import Any
 
+import msgspec
+
 from everstep.core.commands import option_words
+from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
+from everstep.core.status import standstill
+from everstep.core.status.advice import Advice, advice, as_entries, restart_command
 from everstep.core.status.chronicle import WELL, Chronicle, GroupRecord, GroupState
+from everstep.core.status.condition import condition
 from everstep.core.status.ledger import JobTime
 from everstep.core.types import natural_key
 
@@ -45,24 +51,30 @@ def summary(
         if record.name in missed:
             row |= _of_a_missed_group(missed[record.name], record, at)
         elif why_out := present.get(record.name, {}).get("kept_out_for"):
-            row |= {"why": why_out, "next": "it waits; the job goes on without it"}
+            row |= {"why": why_out, **as_entries(("it waits; the job goes on without it",))}
+        else:
+            told = _told_by_agents(job, record.name)
+            restart = restart_command(job_id, record.name) if told.get("can_restart") else None
+            row |= standstill.of_group(record, present.get(record.name), told, restart, at)
     # The job does not wait for these. RUNNING workers belong to no replica group.
     uncounted = (GroupState.RUNNING, GroupState.LEFT, GroupState.FINISHED)
     wanted = [record for record in records if record.state not in uncounted]
     training = sum(record.state in (GroupState.TRAINING, GroupState.LEAVING) for record in records)
     word, why = _job_state(job, records, training)
-    pace = dict(job["pace"])
+    pace = dict(_pace_of(job))
     del pace["history"]
     time = JobTime(**pace.pop("time"))
     # The time since the last step counts as lost only while the job stands still.
     until = time.until if word in ("training", "finished") else at
     goodput = None
     lost = {}
+    wall_s = 0.0
     if time.began_at:
+        wall_s = max(0.0, until - time.began_at)
         goodput = round(time.goodput(until), 4)
         lost = {cause: round(part, 4) for cause, part in time.lost(until).items()}
     newest_incidents = list(reversed(chronicle.incidents))[:INCIDENTS_MAX]
-    return {
+    found = {
         "job": job_id,
         "at": round(at, 3),
         "state": word,
@@ -72,6 +84,10 @@ def summary(
         "wanted": max(len(wanted), job["expected_groups"]) if word != "finished" else 0,
         "goodput": goodput,
         "lost": lost,
+        "wall_s": round(wall_s, 1),
+        "lost_s": round(wall_s * (1 - time.goodput(until)), 1),
+        "is_busy": standstill.is_busy(word, job),
+        "resumed": msgspec.to_builtins(chronicle.resumed),
         **pace,
         "known": len(records),
         "excluded_nodes": job["excluded_nodes"],
@@ -87,6 +103,26 @@ def summary(
         ],
         "incidents_since": chronicle.began_at,
     }
+    last_step = max((row.get("last_step", 0) for row in job["members"]), default=0)
+    return found | condition(found, job, last_step)
+
+
+def _pace_of(job: Job) -> Job:
+    """Return the pace that members report or, for a script without a Manager, that agents see."""
+    seen_by_agents: Job | None = job.get("agents", {}).get("pace")
+    is_of_members = job["pace"]["step_s_ago"] is not None
+    return job["pace"] if is_of_members or seen_by_agents is None else seen_by_agents
+
+
+def history(job: Job) -> object:
+    """Return the points of the graph of the job's speed and loss."""
+    return _pace_of(job)["history"]
+
+
+def _told_by_agents(job: Job, name: str) -> Job:
+    """Return the group's row in the book of the agents (node_book.py), which may be empty."""
+    told: Job = job.get("agents", {}).get("groups", {}).get(name, {})
+    return told
 
 
 def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
@@ -105,12 +141,26 @@ def _known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, Gro
         # If the events say that the group is dead, they know better how it has failed.
         if name not in chronicle.groups or chronicle.groups[name].state not in DEAD:
             states[name] = GroupState.SILENT
+    for name, told in job.get("agents", {}).get("groups", {}).items():
+        if name in chronicle.groups and name not in missed:
+            states[name] = _state_by_agents(told, chronicle.groups[name].state)
     for row in job["strangers"]:
-        states[row["group"]] = GroupState.WAITING
+        is_rival = job["choice"] and row.get("is_training")
+        states[row["group"]] = GroupState.RIVAL if is_rival else GroupState.WAITING
     for name, row in present.items():
-        if name not in missed:
+        if name not in missed and not job["ended"]:
             states[name] = _state_of(row)
     return {name: state for name, state in states.items() if state is not None}
+
+
+def _state_by_agents(told: Job, by_events: GroupState) -> GroupState | None:
+    """Return a group's state as its agents see it, or None if the events know as much."""
+    if told["exit_code"] is None:
+        is_plain = told["step"] is not None and by_events is GroupState.STARTING
+        return GroupState.RUNNING if is_plain else None
+    if by_events in (GroupState.FINISHED, GroupState.LEFT, GroupState.FAILED):
+        return None
+    return GroupState.LEFT if told["exit_code"] in (CODE_OK, CODE_DRAINED) else GroupState.FAILED
 
 
 def _of_a_missed_group(missed: Job, record: GroupRecord, at: float) -> dict[str, object]:
@@ -121,7 +171,7 @@ def _of_a_missed_group(missed: Job, record: GroupRecord, at: float) -> dict[str,
         "why": f"{why} ({record.failure})" if record.failure else why,
     }
     if record.state is not GroupState.RESTARTING:
-        row["next"] = missed["next"]
+        row |= as_entries((missed["next"],))
     return row
 
 
@@ -152,29 +202,17 @@ def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[str
         usual = pace["usual_steps_per_s"]
         usual_steps_s = STALLED_FACTOR / usual if usual else 0.0
         if silence_s is not None and silence_s > max(STALLED_S, usual_steps_s):
-            return "stalled", f"no step for {silence_s:.0f} s{_who_holds_up(job)}"
+            return "stalled", f"no step for {silence_s:.0f} s{standstill.who_holds_up(job)}"
         missing = job["expected_groups"] - len(records)
         if missing > 0:
             return "training", f"groups that have not come: {missing} of {job['expected_groups']}"
         return "training", ""
     if any(record.state is GroupState.RUNNING for record in records):
-        return "running", ""
+        return standstill.of_plain_job(job)
     on_their_way = (GroupState.STARTING, GroupState.RECOVERING, GroupState.WAITING)
     if any(record.state in on_their_way for record in records):
         return "starting", "no group has begun its first step yet"
     return "not training", "no group is left that trains" if records else "no group has come yet"
-
-
-def _who_holds_up(job: Job) -> str:
-    """Return a clause that names the group for which the others wait, or "" if there is none."""
-    members = [
-        row for row in job["members"] if row["connected"] and row["state"] in ("member", "leaving")
-    ]
-    busy = [row for row in members if row["activity"] != "waiting"]
-    if not busy or len(busy) == len(members):
-        return ""
-    doing = f" (in {busy[0]['section']})" if busy[0]["section"] else ""
-    return f": the others wait for group {busy[0]['replica_id']}{doing}"
 
 
 def _has_agent(record: GroupRecord, job: Job) -> bool:
@@ -189,6 +227,8 @@ def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict
     doing = ""
     if member is not None:
         doing = member["section"] or member["activity"]
+    told = _told_by_agents(job, record.name)
+    step = told.get("step") or record.step
     return {
         "name": record.name,
         "state": record.state.value,
@@ -196,7 +236,7 @@ def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict
         "since": round(record.since, 3),
         "host": host,
         # All that train are at one step; their heartbeats are up to half a second old.
-        "step": job["pace"]["step"] if record.state is GroupState.TRAINING else record.step,
+        "step": job["pace"]["step"] if record.state is GroupState.TRAINING else step,
         "doing": doing,
         "restarts": record.restarts,
         "restarts_max": record.restarts_max or nodes.get("restarts_max", 0),
@@ -205,9 +245,10 @@ def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict
         "log": record.log,
         "has_last_words": bool(record.last_words),
         "has_agent": _has_agent(record, job),
+        "can_restart": bool(told.get("can_restart")),
+        "is_given_up": record.state is GroupState.FAILED and told.get("exit_code") is not None,
         "why": _why(record, job),
-        "next": _next(record, member, job_id, job),
-        "next_around_lighthouse": _next_around_lighthouse(record, job_id),
+        **as_entries(_how_to_start(record, job_id, job) or (_next(record, member, job),)),
         "turns": [
             [round(at, 1), state.value] for at, state in list(record.timeline)[-TIMELINE_MAX:]
         ],
@@ -232,36 +273,44 @@ def _why(record: GroupRecord, job: Job) -> str:
             return record.failure or record.why
         case GroupState.WAITING:
             return job["choice"] or job["waits"] or "it is ready"
+        case GroupState.RIVAL:
+            return f"it trains apart from the others: {job['choice']}"
         case GroupState.STARTING:
             failed = f"it failed ({record.failure}), and " if record.failure else ""
             return f"{failed}its processes load; its first step has not begun"
         case GroupState.RECOVERING:
             return "it copies the model's state from the groups that train"
         case GroupState.LEAVING | GroupState.LEFT:
-            return "it was asked to leave"
+            return _told_by_agents(job, record.name).get("why") or "it was asked to leave"
     return ""
 
 
-def _next_around_lighthouse(record: GroupRecord, job_id: str) -> tuple[str, str] | None:
-    """Return the advice for a group that was given up, in two halves. Other groups have none.
-
-    The advice has a command, and the options that reach the lighthouse belong between the halves.
-    Only the page or the terminal that shows the advice knows them.
-    """
-    if record.state is not GroupState.FAILED or not record.then:
+def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
+    """Return how a person starts a group that is given up, or whose agent is gone."""
+    told = _told_by_agents(job, record.name)
+    if record.state is not GroupState.FAILED:
         return None
-    before = (
-        f"`everstep run` does not start it again ({record.then}). Fix the cause. Then, a minute "
-        "after the failure or later, run there: `everstep run "
-    )
+    if not record.then:
+        if not told or _has_agent(record, job):
+            return None
+        gone = "no `everstep run` looks after it: if nothing else starts it again, run this"
+        return advice(gone, " on its node or on another: `", told["command"], "`")
     options = option_words(rdzv_id=job_id, replica_group_id=record.name)
-    return before, f" {options} SCRIPT`"
+    command = told.get("command") or ("everstep run ", f" {options} SCRIPT")
+    then: Advice = ("Then",)
+    if told.get("can_restart"):
+        then = advice("Then run `", restart_command(job_id, record.name), "`. Or")
+    return advice(
+        f"`everstep run` does not start it again ({record.then}). Fix the cause. ",
+        then,
+        ", a minute after the failure or later, run there or on another node: `",
+        command,
+        "`",
+    )
 
 
-def _next(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> str:
+def _next(record: GroupRecord, member: Job | None, job: Job) -> str:
     """Return what happens next to the group by itself, or what the operator should do."""
-    if around := _next_around_lighthouse(record, job_id):
-        return option_words(lighthouse="HOST:PORT").join(around)
     match record.state:
         case GroupState.FAILED if _has_agent(record, job):
             return "`everstep run` cleans up, and says then whether it starts it again"

@@ -61,8 +61,8 @@ class Ownership:
         # The subfolders that were there at the start, or have been mentioned since.
         self._known_subfolders: set[str] = set()
 
-    def take_over(self, last_saved_at: float | None = None) -> None:
-        """Claim the folder. `last_saved_at` is the time of its newest checkpoint, if known."""
+    def take_over(self, *, is_resumed: bool = False) -> None:
+        """Claim the folder. A job that `is_resumed` from it expects that it was used before."""
         names = self._storage.list()
         claims = _claims_among(names)
         self._known_subfolders.update(subfolders_among(names))
@@ -71,16 +71,12 @@ class Ownership:
         own = _Claim(claims[-1].number + 1 if claims else 1, self.history, int(time.time()))
         self._storage.write(own.name, lambda _: None)
         self._has_owned = True
-        if claims:
-            saved = (
-                "" if last_saved_at is None else f"; the checkpoint is of {_date(last_saved_at)}"
-            )
+        if claims and not is_resumed:
             log.warning(
-                "another job, or an earlier start of this one, has written to %s (since %s%s). "
+                "another job, or an earlier start of this one, has written to %s (since %s). "
                 "This one takes the folder over; if that one still runs, it moves to a subfolder",
                 self._storage.url,
-                _date(claims[-1].made_at),
-                saved,
+                date(claims[-1].made_at),
             )
         for old in claims[:-CLAIMS_KEPT]:
             self._storage.delete(old.name)
@@ -113,7 +109,7 @@ class Ownership:
                 "another job has taken %s over%s. This job saves into %s from now on: to go on "
                 "with it later, give its Checkpointer that folder",
                 self._storage.url,
-                f" (at {_date(owner.made_at)})" if owner is not None else "",
+                f" (at {date(owner.made_at)})" if owner is not None else "",
                 url,
             )
 
@@ -128,5 +124,5 @@ class Ownership:
                 )
 
 
-def _date(seconds: float) -> str:
+def date(seconds: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(max(seconds, 0), 1e11)))

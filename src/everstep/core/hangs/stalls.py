@@ -1,0 +1,259 @@
+"""Finds that a script without a Manager has stopped stepping, and says where its ranks are.
+
+All that is known of such a script is when its optimizers step. A long first validation or a final
+upload makes no steps either, so a stall is only reported. The stacks tell more: ranks that are
+*busy* are seen at other lines from look to look, or read and write. Ranks that hang are not.
+
+    no step for the limit                        a stall, which is reported
+    and no rank has been busy for six floors     it is overdue: `--restart-on-hang` acts
+    no step for OVERDUE_BUSY_S                   it is overdue, however busy the ranks are
+
+The limit is learned as those of limits.py are: a safety factor times the longest recent pause.
+"""
+
+import collections
+import dataclasses
+import itertools
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from everstep.core.hangs.limits import ENOUGH, WARM_UP, faded
+from everstep.core.hangs.stacks import OURS, main_thread, own_line, waits_for_others
+from everstep.core.status.node_news import Stall
+
+# The floor is this many times as high until the limit is learned, and for ending a rank.
+CAUTION = 6.0
+OVERDUE_BUSY_S = 1800.0
+# More time than this between two looks means that the machine stood still. It counts against nobody.
+LOOK_MAX_S = 5.0
+# A rank that reads or writes so much between two looks is busy. Idle libraries do less.
+BUSY_BYTES = 1 << 16
+NAMED_MAX = 3
+STACKS_CHARS_MAX = 8000
+# The frames from this file outwards have only started the script.
+_LAUNCHER = f"{OURS}/launcher/script.py"
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class StallPolicy:
+    """The limits of a stall, in seconds."""
+
+    floor_s: float = 10.0
+    safety_factor: float = 5.0
+    # A stall is overdue after exactly this time. With None that is left to the rules above.
+    timeout_s: float | None = None
+
+
+class Stepped(NamedTuple):
+    """How many steps a rank has made, and when an optimizer last stepped there."""
+
+    steps: int
+    at: float
+
+
+class Sight(NamedTuple):
+    """A rank's stacks, or "" if it shows none, and how many bytes it has read and written."""
+
+    stacks: str
+    io_bytes: int = 0
+
+
+class StallJudge:
+    """Judges the ranks of one group on one node, which are known by their names.
+
+    At each look call `note`. If that asks for it, pass what the ranks show to `judge`.
+    """
+
+    def __init__(self, policy: StallPolicy) -> None:
+        self._policy = policy
+        self._looked_at: float | None = None
+        self._stepped: dict[str, Stepped] = {}
+        # Each rank has been seen without a step for so long.
+        self._quiet_s: dict[str, float] = {}
+        # The longest pause had this length, and has faded since this instant.
+        self._peak_s = 0.0
+        self._peak_at = 0.0
+        self._warm_up_s = 0.0
+        self._limit_s = CAUTION * policy.floor_s
+        self._sights: Mapping[str, Sight] = {}
+        # No rank has been busy for so long.
+        self._still_s = 0.0
+        # The latest stall has this rank to blame most, and perhaps no other rank of the job.
+        self.suspect = ""
+
+    @property
+    def steps(self) -> int:
+        return max((stepped.steps for stepped in self._stepped.values()), default=0)
+
+    @property
+    def limit_s(self) -> float:
+        timeout_s = self._policy.timeout_s
+        return self._limit_s if timeout_s is None else min(self._limit_s, timeout_s)
+
+    def note(self, ranks: Mapping[str, Stepped], now: float) -> bool:
+        """Take the steps of the ranks that have made any. Return whether to call `judge`."""
+        passed_s = 0.0 if self._looked_at is None else min(now - self._looked_at, LOOK_MAX_S)
+        self._looked_at = now
+        quiet_s = dict.fromkeys(ranks, 0.0)
+        for name, stepped in ranks.items():
+            before = self._stepped.get(name)
+            if before == stepped:
+                quiet_s[name] = self._quiet_s[name] + passed_s
+            elif before is not None:
+                self._learn(before, stepped)
+        has_stepped = self._stepped != ranks
+        self._stepped = dict(ranks)
+        self._quiet_s = quiet_s
+        # The limit does not fade during a stall, and one rank's steps do not prolong another's.
+        if has_stepped:
+            self._limit_s = self._learned_limit_s(now)
+        # It takes some looks to tell whether ranks are busy, so these begin before the limit.
+        if max(quiet_s.values(), default=0.0) < self.limit_s / 2:
+            self._sights = {}
+            self._still_s = 0.0
+            return False
+        self._still_s = 0.0 if has_stepped else self._still_s + passed_s
+        return True
+
+    def _learn(self, before: Stepped, after: Stepped) -> None:
+        """Learn from the time between two looks' last steps, which no pause in it exceeds."""
+        pause_s = after.at - before.at
+        if before.steps < WARM_UP:
+            self._warm_up_s = max(self._warm_up_s, pause_s)
+        elif pause_s >= faded(self._peak_s, after.at - self._peak_at):
+            self._peak_s = pause_s
+            self._peak_at = after.at
+
+    @property
+    def _is_learned(self) -> bool:
+        return self.steps >= WARM_UP + ENOUGH
+
+    def _learned_limit_s(self, now: float) -> float:
+        policy = self._policy
+        longest_s = faded(self._peak_s, now - self._peak_at)
+        if self._is_learned:
+            return max(policy.floor_s, policy.safety_factor * longest_s)
+        return max(CAUTION * policy.floor_s, policy.safety_factor * max(longest_s, self._warm_up_s))
+
+    def judge(self, sights: Mapping[str, Sight]) -> Stall | None:
+        """Take what the ranks show now. Return the stall, if one has passed its limit."""
+        if any(_has_moved(self._sights.get(name), sight) for name, sight in sights.items()):
+            self._still_s = 0.0
+        self._sights = sights
+        late = [name for name in sights if self._quiet_s.get(name, 0.0) >= self.limit_s]
+        if not late:
+            return None
+        for_s = max(self._quiet_s[name] for name in late)
+        is_busy = self._still_s < self.limit_s / 3
+        # Ranks that wait for each other make their last steps a moment apart.
+        quiet = {name: sights[name] for name in sights if self._quiet_s[name] >= self.limit_s / 2}
+        places = _places(quiet)
+        self.suspect = places[0].ranks[0]
+        return Stall(
+            for_s=for_s,
+            where=_described(places, is_busy=is_busy),
+            line="" if places[0].waits else places[0].line or "unknown",
+            ranks=len(places[0].ranks),
+            is_busy=is_busy,
+            is_overdue=self._is_overdue(for_s),
+            stacks=_main_stacks(sights, first=self.suspect),
+        )
+
+    def is_overdue_anywhere(self, stall: Stall) -> bool:
+        """Return whether this stall is overdue, whatever the ranks of other nodes do."""
+        return stall.for_s >= (self._policy.timeout_s or max(OVERDUE_BUSY_S, self.limit_s))
+
+    def _is_overdue(self, for_s: float) -> bool:
+        policy = self._policy
+        if policy.timeout_s is not None:
+            return for_s >= policy.timeout_s
+        has_stood = self._is_learned and self._still_s >= CAUTION * policy.floor_s
+        return has_stood or for_s >= OVERDUE_BUSY_S
+
+
+def _has_moved(before: Sight | None, after: Sight) -> bool:
+    if before is None:
+        return False
+    if after.io_bytes - before.io_bytes >= BUSY_BYTES:
+        return True
+    frames_before = main_thread(before.stacks)
+    frames_after = main_thread(after.stacks)
+    return bool(frames_before and frames_after) and frames_before != frames_after
+
+
+# ---- for people
+
+
+class _Place(NamedTuple):
+    """Ranks that are at the same line of the script."""
+
+    # The line is written as "train.py:17". It is "" for ranks that show no stacks.
+    line: str
+    # The ranks are in a collective, or in a backward pass.
+    waits: bool
+    ranks: list[str]
+
+
+def _places(sights: Mapping[str, Sight]) -> list[_Place]:
+    """Sort the ranks by where they are. Those that most likely hold the others up come first.
+
+    On a GPU a rank waits at whichever line needs a result, so the stacks cannot show that it waits.
+    Then the place with the fewest ranks is the odd one.
+    """
+    ranks_at: dict[tuple[str, bool], list[str]] = collections.defaultdict(list)
+    for name, sight in sights.items():
+        frames = [(file, line) for file, line, _ in main_thread(sight.stacks)]
+        # A script that is installed as a package has no line outside of the libraries.
+        line = own_line(frames) or (":".join(frames[0]) if frames else "")
+        ranks_at[line, bool(waits_for_others(sight.stacks))].append(name)
+    places = [_Place(line, waits, ranks) for (line, waits), ranks in ranks_at.items()]
+    return sorted(places, key=lambda place: (place.waits, len(place.ranks)))
+
+
+def _described(places: Sequence[_Place], *, is_busy: bool) -> str:
+    clauses = []
+    for place in places[:NAMED_MAX]:
+        if not place.line:
+            one, several = "shows no stacks", "show no stacks"
+        elif place.waits:
+            one, several = "waits", "wait"
+        elif is_busy:
+            one, several = "is busy", "are busy"
+        elif place is places[0]:
+            one, several = "hangs", "hang"
+        else:
+            one, several = "stands", "stand"
+        verb = several if len(place.ranks) > 1 else one
+        at = f" at {place.line}" if place.line else ""
+        clauses.append(f"{_listed(place.ranks)} {verb}{at}")
+    return "; ".join(clauses)
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+    return ", ".join(names[:NAMED_MAX]) + more
+
+
+def _main_stacks(sights: Mapping[str, Sight], first: str) -> str:
+    """Return the stack of each rank's main thread. Equal ones are shown once."""
+    ranks_with: dict[str, list[str]] = collections.defaultdict(list)
+    for name in sorted(sights, key=lambda name: name != first):
+        frames = itertools.takewhile(
+            lambda it: it[0] != _LAUNCHER, main_thread(sights[name].stacks)
+        )
+        text = "".join(f'  File "{file}", line {line} in {call}\n' for file, line, call in frames)
+        ranks_with[text or "  none: its process is stopped, or waits in the kernel\n"].append(name)
+    share = STACKS_CHARS_MAX // len(ranks_with)
+    return "".join(
+        f"stack of {', '.join(names)} (most recent call first):\n{_cut(text, share)}"
+        for text, names in ranks_with.items()
+    )
+
+
+def _cut(text: str, chars_max: int) -> str:
+    """Shorten a stack in its middle. The script's own lines are at both ends."""
+    if len(text) <= chars_max:
+        return text
+    head = text[: chars_max // 2].rpartition("\n")[0]
+    tail = text[-chars_max // 2 :].partition("\n")[2]
+    return f"{head}\n  ...\n{tail}"

@@ -1,0 +1,240 @@
+"""Decides when a person is to be notified of a job: only if they can do something, and not often.
+
+The lighthouse keeps the account, so that a receiver gets each alarm once, however many agents name
+it. The agents ask for the alarms that are due, and send them (launcher/notifier.py). An agent that
+gets no answer raises the alarm LIGHTHOUSE_GONE by itself.
+
+Everything is judged from the job's summary, and times are the Unix times in it.
+"""
+
+import collections
+import enum
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from everstep.core.status.explanation import exact_span
+from everstep.core.types import Newest
+
+HOUR_S = 3600.0
+# A job that stands still, or a failed group that nobody restarts, is told of after this time.
+STANDS_S = 60.0
+# A job that starts, validates, compiles or uploads may do without steps for this long.
+BUSY_S = 1800.0
+# The last hour of a younger job is judged once this much of it has passed.
+JUDGED_S = 600.0
+SAMPLE_S = 30.0
+GOODPUT_MIN = 0.8
+# The last hour is also told of if it has made no more than this share of the usual steps.
+SPEED_SHARE_MIN = 0.55
+RECEIVERS_MAX = 100
+ASKERS_MAX = 10_000
+# Each asker pauses for ASK_S, or for longer if the askers together would exceed this rate.
+ASK_S = 2.0
+ASKS_PER_S = 5.0
+
+Summary = Mapping[str, Any]
+
+
+class AlarmCause(str, enum.Enum):
+    """What a notification is about."""
+
+    GIVEN_UP = "group-given-up"
+    STANDS_STILL = "stands-still"
+    LOW_GOODPUT = "low-goodput"
+    RESUMED = "resumed"
+    ENDED = "ended"
+    LIGHTHOUSE_GONE = "lighthouse-gone"
+
+
+class Alarm(msgspec.Struct, frozen=True):
+    """One notification. Its title has our own words and numbers only, and no name or error text."""
+
+    cause: AlarmCause
+    title: str
+
+
+class Ask(msgspec.Struct, frozen=True, kw_only=True):
+    """A request for the alarms that are due."""
+
+    # This names the URL or the command, without telling it.
+    receiver: str
+    asker: str = ""
+    goodput_min: float = GOODPUT_MIN
+    # The asker would die with the lighthouse.
+    is_beside_lighthouse: bool = False
+    # The asker ends now, and will not ask again.
+    is_last: bool = False
+
+
+class Answer(msgspec.Struct, frozen=True, kw_only=True):
+    """The alarms that the asker is to send, and the summary that explains them."""
+
+    alarms: tuple[Alarm, ...] = ()
+    summary: dict[str, Any]
+    again_s: float = ASK_S
+    # If the lighthouse goes, the asker with turn 0 tells at once, and each next one an hour later.
+    turn: int = 0
+
+
+class _Sample(NamedTuple):
+    at: float
+    # The job has trained for so long, or None if nobody keeps account of that.
+    training_s: float | None
+    # It has made so many steps, also those that a restart has lost.
+    steps: int
+
+
+class _Receiver:
+    """What one receiver has been told, and who asks for it."""
+
+    def __init__(self) -> None:
+        self.told_at: dict[AlarmCause, float] = {}
+        # These single happenings have been told. Each is known by its cause and its time.
+        self.told: dict[tuple[AlarmCause, str, float], None] = Newest(ASKERS_MAX)
+        self.asked_at: dict[str, float] = Newest(ASKERS_MAX)
+
+
+class Alarms:
+    """The alarms of one job."""
+
+    def __init__(self) -> None:
+        self._receivers: dict[str, _Receiver] = Newest(RECEIVERS_MAX)
+        self._started_at: float | None = None
+        # The job has not been stepping since this time.
+        self._stands_since: float | None = None
+        self._samples: collections.deque[_Sample] = collections.deque()
+        self._step: int | None = None
+        self._steps = 0
+
+    def answer(self, ask: Ask, summary: Summary) -> Answer:
+        """Return the alarms that are due for this receiver. They count as told from now on."""
+        at = summary["at"]
+        self._observe(summary)
+        receiver = self._receivers.get(ask.receiver)
+        if receiver is None:
+            receiver = self._receivers[ask.receiver] = _Receiver()
+        alarms = []
+        for alarm, happenings in self._raised(ask, summary):
+            untold = [(alarm.cause, *it) for it in happenings]
+            untold = [it for it in untold if it not in receiver.told]
+            if happenings and not untold:
+                continue
+            # A job's end is its last chance to be told of.
+            is_too_soon = at < receiver.told_at.get(alarm.cause, -HOUR_S) + HOUR_S
+            if is_too_soon and alarm.cause is not AlarmCause.ENDED:
+                continue
+            receiver.told_at[alarm.cause] = at
+            for happening in untold:
+                receiver.told[happening] = None
+            alarms.append(alarm)
+        again_s = max(ASK_S, len(receiver.asked_at) / ASKS_PER_S)
+        turn = _turn(receiver, ask, at, again_s)
+        return Answer(alarms=tuple(alarms), summary=dict(summary), again_s=again_s, turn=turn)
+
+    def _observe(self, summary: Summary) -> None:
+        at = summary["at"]
+        if summary["started_at"] != self._started_at:
+            # The same job was started again, and the time in between is nobody's loss.
+            self._started_at = summary["started_at"]
+            self._stands_since = None
+            self._samples.clear()
+        if summary["state"] in ("training", "running", "finished"):
+            self._stands_since = None
+        elif self._stands_since is None:
+            silence_s = summary["step_s_ago"] if summary["state"] == "stalled" else 0.0
+            self._stands_since = at - (silence_s or 0.0)
+        if summary["step_s_ago"] is None:
+            return
+        if self._step is not None:
+            self._steps += max(0, summary["step"] - self._step)
+        self._step = summary["step"]
+        samples = self._samples
+        if not samples or at >= samples[-1].at + SAMPLE_S:
+            training_s = summary["wall_s"] - summary["lost_s"] if summary["wall_s"] else None
+            # A job that has not committed a step of this run yet is still starting up.
+            if samples or summary["steps_per_s"]:
+                samples.append(_Sample(at, training_s, self._steps))
+        while len(samples) > 1 and samples[1].at <= at - HOUR_S:
+            samples.popleft()
+
+    def _raised(self, ask: Ask, summary: Summary) -> list[tuple[Alarm, list[tuple[str, float]]]]:
+        """Return each alarm whose cause holds, with the single happenings that it is about.
+
+        An alarm without any is about a condition, and comes again each hour while that lasts.
+        """
+        ending = summary["ending"]
+        if ending is not None or (ask.is_last and summary["state"] == "finished"):
+            how = {"stopped": "was stopped", "failed": "has failed"}
+            title = f"the job {how.get(ending['outcome'] if ending else '', 'has finished')}"
+            return [(Alarm(AlarmCause.ENDED, title), [("", summary["started_at"] or 0.0)])]
+        raised = []
+        if given_up := _given_up(summary):
+            title = "a group is given up" if len(given_up) == 1 else "groups are given up"
+            raised.append((Alarm(AlarmCause.GIVEN_UP, title), given_up))
+        if resumed := summary["resumed"]:
+            alarm = Alarm(AlarmCause.RESUMED, _how_resumed(resumed["step"]))
+            raised.append((alarm, [("", resumed["at"])]))
+        if self._stands_since is not None:
+            stood_s = summary["at"] - self._stands_since
+            if stood_s >= (BUSY_S if summary["is_busy"] else STANDS_S):
+                title = f"the job has stood still for {exact_span(stood_s)}"
+                raised.append((Alarm(AlarmCause.STANDS_STILL, title), []))
+        elif title := self._how_bad_the_hour(ask, summary):
+            raised.append((Alarm(AlarmCause.LOW_GOODPUT, title), []))
+        return raised
+
+    def _how_bad_the_hour(self, ask: Ask, summary: Summary) -> str:
+        """Say what was wrong with the last hour, or return "" if nothing was."""
+        if not self._samples or not ask.goodput_min or summary["state"] == "finished":
+            return ""
+        first = self._samples[0]
+        last = self._samples[-1]
+        wall_s = last.at - first.at
+        if wall_s < JUDGED_S:
+            return ""
+        when = f"in the last {exact_span(min(wall_s, HOUR_S))}"
+        if first.training_s is not None and last.training_s is not None:
+            goodput = max(0.0, last.training_s - first.training_s) / wall_s
+            if goodput < ask.goodput_min:
+                return f"the goodput was {100 * goodput:.0f} % {when}"
+        if usual := summary["usual_steps_per_s"]:
+            share = (last.steps - first.steps) / wall_s / usual
+            if share <= min(SPEED_SHARE_MIN, ask.goodput_min):
+                return f"the job made {100 * share:.0f} % of its usual speed {when}"
+        return ""
+
+
+def _given_up(summary: Summary) -> list[tuple[str, float]]:
+    """Return the failures of the groups that will not come back by themselves."""
+    # If no group is left, the job stands still or ends, and that is told.
+    if summary["state"] not in ("training", "running"):
+        return []
+    return [
+        (row["name"], row["failed_at"])
+        for row in summary["groups"]
+        if row["state"] == "failed"
+        and (row["is_given_up"] or summary["at"] >= row["since"] + STANDS_S)
+    ]
+
+
+def _how_resumed(step: int | None) -> str:
+    if step is None:
+        return "the workers died, and the script was started again"
+    if step == 0:
+        return "everything died, and the job began again at step 0, without a checkpoint"
+    return f"everything died, and the job went on from the checkpoint of step {step:,}"
+
+
+def _turn(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
+    """Return the asker's place among those that are likely to outlive the lighthouse."""
+    asked_at = receiver.asked_at
+    for asker in [it for it, last_at in asked_at.items() if at > last_at + 5 * again_s]:
+        del asked_at[asker]
+    if not ask.is_beside_lighthouse:
+        asked_at[ask.asker] = at
+    turn = list(asked_at).index(ask.asker) if ask.asker in asked_at else len(asked_at)
+    if ask.is_last:
+        asked_at.pop(ask.asker, None)
+    return turn

@@ -1,0 +1,85 @@
+"""Says how bad things are with a job, when it will be done, or how it has ended.
+
+summary.py adds these figures to the summary. Its `state` stays what programs know: a job that limps
+is still "training" there, and only its `headline` calls it degraded.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
+
+# A job that steps at less than this share of its usual speed is degraded.
+DEGRADED_SHARE = 0.67
+# In a job that is degraded anyway, the headline names a speed below this share.
+NAMED_SHARE = 0.9
+# Scripts that end by epochs or by time name a last step like this, which they never reach.
+LAST_STEP_MAX = 10**9
+STEPPING = ("training", "running")
+
+# This is a summary so far, one of the `jobs` in /api/v1/status, or a part of one.
+Job = Mapping[str, Any]
+
+
+def condition(shown: Job, job: Job, last_step: int) -> dict[str, object]:
+    """Return the further entries of the summary `shown`, as plain JSON values."""
+    agents = job.get("agents", {})
+    ending = _ending(shown, job, agents)
+    is_stepping = shown["state"] in STEPPING and ending is None
+    share = None
+    if is_stepping and shown["steps_per_s"] is not None and shown["usual_steps_per_s"]:
+        share = round(shown["steps_per_s"] / shown["usual_steps_per_s"], 3)
+    # Before the first step, groups are missing only because they are still starting.
+    shortfalls = _shortfalls(shown, share) if is_stepping and shown["step"] else []
+    headline = shown["state"].upper()
+    if ending is not None:
+        headline = ending["outcome"].upper()
+    elif shortfalls:
+        headline = f"DEGRADED: {', '.join(shortfalls)}"
+    has_last_step = 0 < last_step < LAST_STEP_MAX and shown["step"] <= last_step
+    done_in_s = None
+    if has_last_step and is_stepping and shown["steps_per_s"]:
+        done_in_s = round((last_step - shown["step"]) / shown["steps_per_s"])
+    return {
+        "script": agents.get("script", ""),
+        "started_at": agents.get("started_at") or job["pace"]["time"]["began_at"] or None,
+        "headline": headline,
+        "is_degraded": bool(shortfalls),
+        "speed_share": share,
+        "last_step": last_step if has_last_step else None,
+        "done_in_s": done_in_s,
+        "ending": ending,
+    }
+
+
+def _shortfalls(shown: Job, share: float | None) -> list[str]:
+    """Return what a job lacks while it steps, or nothing if it is not degraded."""
+    lacks_groups = shown["state"] == "training" and shown["training"] < shown["wanted"]
+    found = [f"{shown['training']} of {shown['wanted']} groups"] if lacks_groups else []
+    if share is not None and share < (NAMED_SHARE if lacks_groups else DEGRADED_SHARE):
+        found.append(f"{100 * share:.0f} % of the usual speed")
+    return found
+
+
+def _ending(shown: Job, job: Job, agents: Job) -> dict[str, str] | None:
+    """Return how the job has ended, or None while a group or an agent of it may go on."""
+    if agents.get("connected") or shown["training"]:
+        return None
+    if agents.get("is_stopped"):
+        return {"outcome": "stopped", "why": "an operator has stopped it"}
+    name = agents.get("ended_last")
+    if name is None:
+        # No agent has told of the end, so the members' own word counts.
+        return {"outcome": "finished", "why": ""} if shown["state"] == "finished" else None
+    last = agents["groups"][name]
+    if last["exit_code"] == CODE_DRAINED:
+        return {"outcome": "stopped", "why": last["why"]}
+    if last["exit_code"] == CODE_OK:
+        states = {row["state"] for row in shown["groups"]}
+        were_all_drained = "left" in states and "finished" not in states
+        if were_all_drained:
+            return {"outcome": "stopped", "why": "its last group has left"}
+        return {"outcome": "finished", "why": ""}
+    who = f"group {name}: " if name else ""
+    before = "the other groups had left in order; " if job["ended"] else ""
+    return {"outcome": "failed", "why": f"{before}{who}{last['why']}"}

@@ -1,0 +1,150 @@
+"""Puts a job's summary into sentences, for `everstep status` and `why`, and for notifications.
+
+The summary may come from a lighthouse of release 0.2.0, which lacks the entries of condition.py.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
+SLOW_SHOWN_MAX = 2
+TROUBLES_SHOWN_MAX = 5
+INCIDENTS_SHOWN_MAX = 3
+# A cause of lost time is shown if it took at least this part of the job's time.
+LOST_SHOWN_MIN = 0.001
+
+# This is the `summary` of one of the `jobs` in /api/v1/status, or one of its `groups`.
+Summary = Mapping[str, Any]
+
+
+def headline(summary: Summary) -> str:
+    """Return the first lines: the job's state, its pace, its goodput, and its slow groups."""
+    ending = summary.get("ending")
+    reason = ending["why"] if ending else summary["why"]
+    slow = [
+        f"group {one['group']} is slow: {one['why']}" for one in summary["slow"][:SLOW_SHOWN_MAX]
+    ]
+    lines = ("  ".join(_progress(summary)), reason, "  ".join(_figures(summary)), *slow)
+    return "\n".join(one_line(line) for line in lines if line)
+
+
+def _progress(summary: Summary) -> list[str]:
+    words = [summary.get("headline") or summary["state"].upper()]
+    names_groups = summary.get("is_degraded") and summary["training"] < summary["wanted"]
+    if summary["wanted"] and not names_groups and not summary.get("ending"):
+        words.append(f"{summary['training']} of {summary['wanted']} groups")
+    if summary["step_s_ago"] is not None:
+        of_all = f" of {summary['last_step']:,}" if summary.get("last_step") else ""
+        words.append(f"step {summary['step']:,}{of_all}")
+    if summary["state"] in ("training", "running") and summary["steps_per_s"] is not None:
+        pace = f"{speed(summary['steps_per_s'])} steps/s"
+        if summary["usual_steps_per_s"]:
+            pace += f" (usual {speed(summary['usual_steps_per_s'])})"
+        words.append(pace)
+    if summary.get("done_in_s") is not None:
+        words.append(f"done in {exact_span(summary['done_in_s'])}")
+    return words
+
+
+def _figures(summary: Summary) -> list[str]:
+    found = []
+    if summary["loss"] is not None:
+        found.append(f"loss {float(summary['loss']):.4g}")
+    if summary["saved_s_ago"] is not None and summary["state"] != "finished":
+        found.append(f"checkpoint {span(summary['saved_s_ago'])} ago")
+    if summary["goodput"] is not None:
+        found.append(_goodput(summary))
+    return found
+
+
+def _goodput(summary: Summary) -> str:
+    """Give the goodput with the times behind it. In a young job a few seconds weigh much."""
+    lost = [
+        f"{why} {100 * part:.1f}%"
+        for why, part in summary["lost"].items()
+        if part >= LOST_SHOWN_MIN
+    ]
+    text = f"goodput {100 * summary['goodput']:.1f}%"
+    if not lost:
+        return text
+    if summary.get("wall_s"):
+        text += f": {exact_span(summary['lost_s'])} of {exact_span(summary['wall_s'])}"
+    else:
+        text += ";"
+    return f"{text} lost to {', '.join(lost)}"
+
+
+def of_group(summary: Summary, group: Summary, from_here: str) -> str:
+    """Return up to three lines: the group's state, the reason for it, and what comes next.
+
+    `from_here` are the options by which the reader reaches the lighthouse.
+    """
+    who = f"group {group['name']}" if group["name"] else "the workers"
+    where = f" on {group['host']}" if group["host"] else ""
+    lines = [f"{who}{where}: {group['state']} for {span(summary['at'] - group['since'])}"]
+    log = f" (log: {group['host']}:{group['log']})" if group["log"] and not group["is_well"] else ""
+    if group["why"] or log:
+        lines.append(f"why:  {group['why']}{log}")
+    if group["next"]:
+        pieces = group.get("next_around_lighthouse") or [group["next"]]
+        lines.append(f"next: {from_here.join(pieces)}")
+    return "\n".join(map(one_line, lines))
+
+
+def troubles(summary: Summary, from_here: str) -> list[str]:
+    """Return a paragraph for each of the first groups that are in trouble."""
+    in_trouble = [group for group in summary["groups"] if not group["is_well"]]
+    return [of_group(summary, group, from_here) for group in in_trouble[:TROUBLES_SHOWN_MAX]]
+
+
+def of_job(summary: Summary, from_here: str) -> str:
+    """Explain the whole job: how it does, who is in trouble, and what has happened lately."""
+    paragraphs = [f"{title(summary)}\n{headline(summary)}"]
+    in_trouble = troubles(summary, from_here)
+    paragraphs += in_trouble
+    happened = [
+        one_line(f"{span(summary['at'] - incident['at'])} ago: {incident['text']}")
+        for incident in summary["incidents"][:INCIDENTS_SHOWN_MAX]
+    ]
+    if happened:
+        paragraphs.append("\n".join(happened))
+    is_well = summary["state"] in ("training", "running") and not summary.get("is_degraded")
+    if is_well and not in_trouble and not summary["why"]:
+        paragraphs.append("All is well, and there is nothing to do.")
+    return "\n\n".join(paragraphs)
+
+
+def title(summary: Summary) -> str:
+    """Name the job as people know it, by its script and its start."""
+    about = [summary.get("script", "")]
+    if summary.get("started_at"):
+        about.append(f"started {exact_span(summary['at'] - summary['started_at'])} ago")
+    known = ", ".join(filter(None, about))
+    return one_line(f"job {summary['job']}: {known}" if known else f"job {summary['job']}")
+
+
+def one_line(text: str) -> str:
+    """Replace what is not printable, so that no name or error text passes for a line of ours."""
+    return "".join(char if char.isprintable() else " " for char in text)
+
+
+def speed(steps_per_s: float) -> str:
+    return f"{steps_per_s:.1f}" if steps_per_s >= 1 else f"{steps_per_s:.3g}"
+
+
+def span(seconds: float) -> str:
+    """Write a duration in the largest unit that fits, such as `3 min`."""
+    size, unit = next((unit for unit in UNITS if seconds >= unit[0]), UNITS[-1])
+    return f"{max(0, int(seconds / size))} {unit}"
+
+
+def exact_span(seconds: float) -> str:
+    """Write a duration in two units, such as `2 h 10 min`, or a short one as `1.5 s`."""
+    if seconds < 10:
+        return f"{max(0.0, round(seconds, 1)):g} s"
+    size = next(size for size, _ in UNITS if seconds >= size)
+    smaller = next((smaller for smaller, _ in UNITS if smaller < size), None)
+    rest = seconds % size
+    if smaller is None or rest < smaller:
+        return span(seconds)
+    return f"{span(seconds)} {span(rest)}"

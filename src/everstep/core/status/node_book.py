@@ -1,0 +1,226 @@
+"""What the agents of one job have told the lighthouse for people (node_news.py).
+
+That is the script and its command, the steps and stalls of scripts without a Manager, and how each
+group has ended. The book also knows which links lead to a group's agents, for an operator's orders.
+"""
+
+import collections
+import dataclasses
+
+import msgspec
+
+from everstep.core.lighthouse.pace import Pace
+from everstep.core.messages import Heartbeat
+from everstep.core.rendezvous.node_messages import NodeSpec
+from everstep.core.restarts.restart_events import CODE_OK
+from everstep.core.status.node_news import Launched, NodeNews, Stall
+from everstep.core.types import Newest
+
+GROUPS_MAX = 10_000
+NODES_KEPT_MAX = 1000
+# An agent tells its steps every second. Older news are of workers that have ended.
+FRESH_S = 10.0
+# Longer texts are cut, whatever a node has sent.
+COMMAND_CHARS_MAX = 10_000
+TEXT_CHARS_MAX = 1000
+STACKS_CHARS_MAX = 10_000
+
+
+@dataclasses.dataclass
+class _Node:
+    """One agent's link for one group."""
+
+    group: str
+    spec: NodeSpec
+    news: NodeNews = dataclasses.field(default_factory=NodeNews)
+    heard_at: float = 0.0
+
+
+@dataclasses.dataclass
+class _Group:
+    launched: Launched
+    # The keys are the open links of the group's agents.
+    links: dict[int, None] = dataclasses.field(default_factory=dict)
+    # The group has ended in this way, on the nodes with these ids.
+    ended: NodeNews | None = None
+    ended_on: dict[str, None] = dataclasses.field(default_factory=lambda: Newest(NODES_KEPT_MAX))
+
+
+class NodeBook:
+    """Follows the agents of one job. News cost O(1), and times are on the monotonic clock."""
+
+    def __init__(self) -> None:
+        self._nodes: dict[int, _Node] = {}
+        self._groups: dict[str, _Group] = Newest(GROUPS_MAX)
+        # This agent has begun the current run of the job.
+        self._first: Launched | None = None
+        # The agent that went last has ended this group. It is None if that agent was lost.
+        self._ended_last: str | None = None
+        # The operator has stopped the current run.
+        self.is_stopped = False
+
+        # The pace is that of one group. It goes on over restarts, where each start counts from 0.
+        self._pace = Pace()
+        self._paced_group: str | None = None
+        self._round = ""
+        self._steps = 0
+        self._earlier_steps = 0
+
+    def came(self, link: int, group: str, spec: NodeSpec) -> None:
+        """Note a node's Hello. Agents of release 0.2.0 and torchrun's tell nothing, and are left out."""
+        if spec.launched is None:
+            return
+        launched = msgspec.structs.replace(
+            spec.launched,
+            script=spec.launched.script[:TEXT_CHARS_MAX],
+            command=tuple(piece[:COMMAND_CHARS_MAX] for piece in spec.launched.command),
+        )
+        if self._first is None or (self._is_over and launched != self._first):
+            self._begin_run(launched)
+        self._nodes[link] = _Node(group, spec)
+        known = self._groups.get(group)
+        self._groups[group] = _Group(launched, known.links if known is not None else {})
+        self._groups[group].links[link] = None
+
+    def _begin_run(self, launched: Launched) -> None:
+        self._first = launched
+        self._groups.clear()
+        self.is_stopped = False
+        self._pace = Pace()
+        self._paced_group = None
+        self._steps = 0
+        self._earlier_steps = 0
+
+    def heard(self, link: int, news: NodeNews, now: float) -> None:
+        node = self._nodes.get(link)
+        group = self._groups.get(node.group) if node is not None else None
+        if node is None or group is None:
+            return
+        if news.exit_code is None:
+            node.news = news
+            node.heard_at = now
+            self._note_steps(node.group, news, now)
+            return
+        # The first node that fails knows why. The others only repeat that it has.
+        if group.ended is None or group.ended.exit_code == CODE_OK:
+            group.ended = NodeNews(exit_code=news.exit_code, why=news.why[:TEXT_CHARS_MAX])
+        group.ended_on[node.spec.node_id] = None
+        self.gone(link)
+        self._ended_last = node.group
+
+    def _note_steps(self, group: str, news: NodeNews, now: float) -> None:
+        if self._paced_group is None or not self.links_of(self._paced_group):
+            self._paced_group = group
+        if group != self._paced_group:
+            return
+        if news.round != self._round:
+            self._round = news.round
+            self._earlier_steps += self._steps
+            self._steps = 0
+        self._steps = max(self._steps, news.steps)
+        self._pace.heard(Heartbeat(step=self._earlier_steps + self._steps), now)
+
+    def gone(self, link: int) -> None:
+        node = self._nodes.pop(link, None)
+        if node is None:
+            return
+        self._ended_last = None
+        if node.group in self._groups:
+            self._groups[node.group].links.pop(link, None)
+
+    @property
+    def _is_over(self) -> bool:
+        return not self._nodes and self._ended_last is not None
+
+    # ---- for orders
+
+    def groups(self) -> list[str]:
+        """Return the groups that have an agent now."""
+        return [name for name, group in self._groups.items() if group.links]
+
+    def links_of(self, name: str) -> list[int]:
+        return list(self._groups[name].links) if name in self._groups else []
+
+    def links_that_had(self, name: str) -> list[int]:
+        """Return one link to each agent that has ended this group, and still runs other groups."""
+        group = self._groups.get(name)
+        if group is None or not group.ended_on:
+            return []
+        links = {node.spec.node_id: link for link, node in self._nodes.items()}
+        return [links[node_id] for node_id in group.ended_on if node_id in links]
+
+    def link_of_hung(self, link: int, now: float) -> tuple[str, int] | None:
+        """Return this link's group and the link of the node to blame, if all its nodes are overdue."""
+        node = self._nodes.get(link)
+        if node is None:
+            return None
+        stalls = {}
+        for other in self.links_of(node.group):
+            news = self._fresh_news(other, now)
+            if news is not None and (news.stall is None or not news.stall.is_overdue):
+                return None
+            if news is not None and news.stall is not None:
+                stalls[other] = news.stall
+        return (node.group, _most_to_blame(stalls)) if stalls else None
+
+    def _fresh_news(self, link: int, now: float) -> NodeNews | None:
+        node = self._nodes[link]
+        return node.news if node.news.steps and now < node.heard_at + FRESH_S else None
+
+    # ---- for people
+
+    def status(self, now: float) -> dict[str, object]:
+        """Return what the agents have told, as plain JSON values."""
+        alive = {node.spec.node_id for node in self._nodes.values()}
+        pace = None
+        if self._paced_group is not None:
+            pace = self._pace.status(now) | {"step": self._steps}
+        return {
+            "script": self._first.script if self._first is not None else "",
+            "started_at": self._first.started_at if self._first is not None else None,
+            "connected": len(self._nodes),
+            "is_stopped": self.is_stopped,
+            "ended_last": self._ended_last if self._is_over else None,
+            "pace": pace,
+            "groups": {name: self._row(group, alive, now) for name, group in self._groups.items()},
+        }
+
+    def _row(self, group: _Group, alive: set[str], now: float) -> dict[str, object]:
+        fresh = {link: self._fresh_news(link, now) for link in group.links}
+        told = {link: news for link, news in fresh.items() if news is not None}
+        stalls = {link: news.stall for link, news in told.items() if news.stall is not None}
+        ended = group.ended if not group.links else None
+        return {
+            "command": group.launched.command,
+            "can_restart": bool(group.links) or not alive.isdisjoint(group.ended_on),
+            "step": max((news.steps for news in told.values()), default=None),
+            "stall": self._combined(stalls, has_several=len(group.links) > 1) if stalls else None,
+            "exit_code": ended.exit_code if ended is not None else None,
+            "why": ended.why if ended is not None else "",
+        }
+
+    def _combined(self, stalls: dict[int, Stall], *, has_several: bool) -> dict[str, object]:
+        """Return the stall of a group, as the node tells it that is most to blame."""
+        link = _most_to_blame(stalls)
+        stall = stalls[link]
+        on_node = f"on {self._nodes[link].spec.excluded_as}, " if has_several else ""
+        others = [other.stacks for other in stalls.values() if other is not stall]
+        return {
+            "for_s": round(max(other.for_s for other in stalls.values()), 1),
+            "where": (on_node + stall.where)[:TEXT_CHARS_MAX],
+            "is_busy": stall.is_busy,
+            "stacks": "".join([stall.stacks, *others])[:STACKS_CHARS_MAX],
+        }
+
+
+def _most_to_blame(stalls: dict[int, Stall]) -> int:
+    """Return the link of a busy node, or else of the one with ranks at the job's rarest line."""
+    ranks_at: collections.Counter[str] = collections.Counter()
+    for stall in stalls.values():
+        ranks_at[stall.line] += stall.ranks
+
+    def innocence(link: int) -> tuple[bool, bool, int]:
+        stall = stalls[link]
+        return not stall.line, not stall.is_busy, ranks_at[stall.line]
+
+    return min(stalls, key=innocence)

@@ -1,0 +1,76 @@
+"""What an agent tells the lighthouse for people, and what an operator has the agent do.
+
+The first three travel as fields of a node's messages. No rule of the protocol depends on them.
+"""
+
+import enum
+from typing import Annotated
+
+import msgspec
+
+from everstep.core.types import Seconds
+
+
+class Launched(msgspec.Struct, frozen=True, kw_only=True):
+    """How a group was started on a node. An agent that says this also takes an `Order`."""
+
+    # This is the script with its arguments, as a shell reads them.
+    script: str
+    # This whole command starts the group again. It is in pieces, as advice.py explains.
+    command: Annotated[tuple[str, ...], msgspec.Meta(min_length=1, max_length=2)]
+    # The agent began at this Unix time.
+    started_at: Seconds = 0.0
+
+
+class Stall(msgspec.Struct, frozen=True, kw_only=True):
+    """Ranks of a node have made no step for longer than their limit."""
+
+    for_s: Seconds
+    # This says where the ranks are: "rank 1 hangs at train.py:17; rank 0 waits at train.py:19".
+    where: str
+    # So many ranks are at the line that is named first. It is "" if they only wait for others.
+    line: str = ""
+    ranks: int = 0
+    # A rank still moves through its code, or reads or writes, as in a validation or an upload.
+    is_busy: bool = False
+    # If this were the only node, `--restart-on-hang` would act now.
+    is_overdue: bool = False
+    stacks: str = ""
+
+
+class NodeNews(msgspec.Struct, frozen=True, kw_only=True):
+    """The steps that an agent sees a script without a Manager make, or how a group has ended."""
+
+    # The workers of this rendezvous round have made so many optimizer steps.
+    round: str = ""
+    steps: int = 0
+    stall: Stall | None = None
+    # The group has ended on this node, with this exit code and for this reason.
+    exit_code: int | None = None
+    why: str = ""
+
+
+class OrderKind(str, enum.Enum):
+    """What an agent is to do with a group."""
+
+    # Kill the workers, and treat that as any other death.
+    KILL = "kill"
+    # End the rank that hangs, and treat that as a failure.
+    END_HUNG = "end-hung"
+    # Start the workers again, also if the group was given up. This uses up no restart.
+    RESTART = "restart"
+    # End the workers, and do not start them again.
+    END = "end"
+    # The workers are about to end by themselves. Do not start them again.
+    LET_END = "let-end"
+
+
+class Order(msgspec.Struct, frozen=True, tag="order"):
+    """The lighthouse passes an operator's request on to an agent."""
+
+    kind: OrderKind
+    # The link of a group that was given up is closed, so the order may come on another group's.
+    group: str
+    why: str = ""
+    # The workers have this long from SIGTERM to SIGKILL. With None they have their usual time.
+    within_s: Seconds | None = None

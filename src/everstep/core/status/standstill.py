@@ -1,0 +1,122 @@
+"""Says where a job or a group stands still, and whether that may be on purpose.
+
+Members name their line of the script in heartbeats. For a script without a Manager, the agents do
+(node_book.py).
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from everstep.core.lighthouse.progress import STEPS_ENOUGH
+from everstep.core.status.advice import Advice, advice, as_entries
+from everstep.core.status.chronicle import GroupRecord, GroupState
+
+# A group that has not moved on for so long in its first steps is said to hang.
+FIRST_STEPS_S = 5.0
+# Ranks that are busy without a step make the job a stalled one only after this time.
+BUSY_S = 300.0
+
+# This is one of the `jobs` in /api/v1/status, or a row of it.
+Job = Mapping[str, Any]
+
+
+def of_group(
+    record: GroupRecord, member: Job | None, told: Job, restart: Advice | None, at: float
+) -> dict[str, object]:
+    """Return what the row of a group that stands still says instead, or nothing for any other.
+
+    `told` is what its agents have told, and `restart` the command that restarts it, if one can.
+    """
+    remedy = advice("`", restart, "` starts it again") if restart else ("start its process again",)
+    stall = told.get("stall")
+    if stall is not None and _is_hang(stall):
+        return {
+            "state": "stalled",
+            "since": round(at - stall["for_s"], 3),
+            "is_well": False,
+            "why": _sentence(stall),
+            **as_entries(advice("if that is no long validation or upload, ", remedy)),
+            "stacks": stall["stacks"],
+        }
+    is_outside = record.state in (GroupState.WAITING, GroupState.STARTING, GroupState.RECOVERING)
+    if member is None or not is_outside or member["activity"] != "computing":
+        return {}
+    steps = "its first steps" if member["steps"] < STEPS_ENOUGH else "a step"
+    if member["activity_s"] < FIRST_STEPS_S:
+        return {"why": f"it is in {steps}", "next": "it joins the others when it is through"}
+    return {
+        "why": f"it hangs in {steps}{_at(member, ', ')}, for {member['activity_s']:.0f} s so far",
+        **as_entries(
+            advice("if it only compiles there, it joins when that is done. Else ", remedy)
+        ),
+    }
+
+
+def who_holds_up(job: Job) -> str:
+    """Return a clause that says where the members of a stalled job are, or "" if that is unknown."""
+    members = _members(job)
+    busy = [row for row in members if row["activity"] != "waiting"]
+    if not busy:
+        return ""
+    name = busy[0]["replica_id"]
+    where = _at(busy[0], " ") + (f" (in {busy[0]['section']})" if busy[0]["section"] else "")
+    if len(busy) < len(members):
+        return f": the others wait for group {name}{where}"
+    return f": group {name} is{where}" if busy[0].get("place") else ""
+
+
+def of_plain_job(job: Job) -> tuple[str, str]:
+    """Return the state of a job whose script has no Manager, and the reason for it."""
+    agents = job.get("agents", {})
+    stalls = [told["stall"] for told in agents.get("groups", {}).values() if told["stall"]]
+    if hangs := [stall for stall in stalls if _is_hang(stall)]:
+        return "stalled", _sentence(hangs[0])
+    if stalls:
+        return "running", _sentence(stalls[0])
+    if agents.get("groups") and not agents["connected"]:
+        return "not training", "no `everstep run` of this job is connected any more"
+    world = job["rendezvous"].get("")
+    if agents.get("groups") and world and world["stage"] == "forming" and not world["closed"]:
+        return "waiting", f"the workers start again when enough nodes are here; {world['here']} are"
+    return "running", ""
+
+
+def is_busy(state: str, job: Job) -> bool:
+    """Return whether a job that makes no steps may well mean to: it starts, validates or saves."""
+    if state == "starting":
+        return True
+    if state == "waiting":
+        has_begun = job["pace"]["step_s_ago"] is not None or bool(job.get("agents", {}).get("pace"))
+        return not has_begun and not job["missed"]
+    if state == "not training":
+        # Nobody has come yet.
+        return not job.get("agents", {}).get("groups") and job["pace"]["step_s_ago"] is None
+    stalls = [told["stall"] for told in job.get("agents", {}).get("groups", {}).values()]
+    if any(stall["is_busy"] for stall in stalls if stall):
+        return True
+    return any(map(_may_take_long, _members(job)))
+
+
+def _may_take_long(member: Job) -> bool:
+    if member["activity"] == "waiting":
+        return False
+    is_warming_up = member.get("steps", STEPS_ENOUGH) < STEPS_ENOUGH
+    return is_warming_up or bool(member["section"]) or member["activity"] != "computing"
+
+
+def _members(job: Job) -> list[Job]:
+    return [
+        row for row in job["members"] if row["connected"] and row["state"] in ("member", "leaving")
+    ]
+
+
+def _at(member: Job, joint: str) -> str:
+    return f"{joint}at {member['place']}" if member.get("place") else ""
+
+
+def _is_hang(stall: Job) -> bool:
+    return not stall["is_busy"] or bool(stall["for_s"] >= BUSY_S)
+
+
+def _sentence(stall: Job) -> str:
+    return f"no step for {stall['for_s']:.0f} s: {stall['where']}"

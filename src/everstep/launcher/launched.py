@@ -1,0 +1,93 @@
+"""Tells the lighthouse how a group was started, so that people get the whole command to copy."""
+
+import os
+import re
+import time
+
+from everstep.core.commands import option_words, shell_command
+from everstep.core.status.advice import Advice, advice
+from everstep.core.status.node_news import Launched
+from everstep.launcher.option_table import OPTIONS
+from everstep.launcher.settings import JobSettings
+
+# These options say where a node meets the others, and which groups it runs.
+_OF_THE_PLACE = (
+    "lighthouse",
+    "token_file",
+    "tls_ca",
+    "rdzv_id",
+    "rdzv_backend",
+    "rdzv_endpoint",
+    "standalone",
+    "node_rank",
+    "master_addr",
+    "master_port",
+    "replica_groups",
+    "replica_group_id",
+    "nproc_per_node",
+    "config",
+)
+# The value of a script's option with such a name is not shown.
+_SECRET = re.compile(
+    r"-*((.*[-_.])?((hf|hub|auth|access|api)[-_]token|secret|password|(api|secret)[-_]?key)|token)",
+    re.IGNORECASE,
+)
+_STARTED_AT = time.time()
+
+
+def launched(settings: JobSettings, group: str) -> Launched:
+    """Describe how this node runs the group, which is "" for a plain world."""
+    if len(settings.replica_groups) > 1:
+        words = _for_one_group(settings, group)
+    else:
+        words = (shell_command("everstep", "run", *_given_options(settings, without=())),)
+    command = advice(shell_command("cd", os.getcwd()), " && ", words, " ", script_line(settings))
+    return Launched(script=script_line(settings), command=command, started_at=_STARTED_AT)
+
+
+def script_line(settings: JobSettings) -> str:
+    """Return the script and its arguments, without those that look like secrets."""
+    words = [settings.said.script]
+    for argument in settings.said.script_args:
+        name, equals, _ = argument.partition("=")
+        if words[-1].startswith("-") and _SECRET.fullmatch(words[-1]):
+            words.append("SECRET")
+        elif equals and _SECRET.fullmatch(name):
+            words.append(f"{name}=SECRET")
+        else:
+            words.append(argument)
+    return shell_command(*words)
+
+
+def _for_one_group(settings: JobSettings, group: str) -> Advice:
+    """Return the beginning of a command that starts this group alone, without the node's others."""
+    place = option_words(
+        rdzv_id=settings.job_id,
+        replica_group_id=group,
+        nproc_per_node=settings.node.local_world_size,
+        max_restarts="auto" if settings.has_automatic_restarts else None,
+    )
+    without = (*_OF_THE_PLACE, "max_restarts") if settings.has_automatic_restarts else _OF_THE_PLACE
+    others = shell_command(*_given_options(settings, without))
+    devices = ""
+    if settings.devices:
+        own = settings.devices[settings.replica_groups.index(group)]
+        devices = f"CUDA_VISIBLE_DEVICES={shell_command(','.join(own))} "
+    return f"{devices}everstep run ", f" {place} {others}".rstrip()
+
+
+def _given_options(settings: JobSettings, without: tuple[str, ...]) -> list[str]:
+    """Return the options as they were given, also those that came from variables and files."""
+    words = []
+    for option in OPTIONS:
+        if option.is_secret or option.name in without or not settings.said.is_given(option.name):
+            continue
+        written = settings.said.said(option.name).value
+        if option.is_switch:
+            words += [option.flag] if getattr(settings.said, option.name) else []
+        # A list or a table can only come from a file, which the command names too.
+        elif isinstance(written, str) and written.startswith("-"):
+            words.append(f"{option.flag}={written}")
+        elif isinstance(written, str):
+            words += [option.flag, written]
+    return words

@@ -1,0 +1,186 @@
+"""`everstep run --notify`: asks the lighthouse which alarms are due, and has them sent.
+
+The lighthouse gives each alarm to one agent only (core/status/alarms.py). It also gives each agent
+a turn, so that one of them tells when the lighthouse itself is gone.
+"""
+
+import contextlib
+import dataclasses
+import logging
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
+from everstep.core.status import explanation
+from everstep.core.status.alarms import ASK_S, HOUR_S, Alarm, AlarmCause, Answer, Ask
+from everstep.errors import ConfigError, EverstepError, LighthouseUnreachable
+from everstep.launcher.launched import script_line
+from everstep.launcher.settings import JobSettings
+from everstep.link.dial import LinkTarget
+from everstep.link.notify import Notification, Sender, explained, page_line
+from everstep.link.operate import due_alarms
+
+# A lighthouse may be away for so long, to restart or to be replaced, before anybody is told.
+GONE_S = 30.0
+REQUEST_S = 5.0
+# When no group trains any more, an agent that ends waits so long for the others to end too.
+OTHERS_S = 10.0
+LOOK_S = 0.2
+
+log = logging.getLogger("everstep.notify")
+
+
+class Notifier:
+    """Notifies for one agent, on a thread of its own. Without `--notify` it does nothing."""
+
+    def __init__(
+        self, settings: JobSettings, target: LinkTarget, *, is_beside_lighthouse: bool
+    ) -> None:
+        self._settings = settings
+        self._target = dataclasses.replace(target, connect_timeout_s=REQUEST_S)
+        self._is_beside_lighthouse = is_beside_lighthouse
+        self._asker = secrets.token_hex(8)
+        self._sender = Sender(settings.notify) if settings.notify is not None else None
+        self._is_ending = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="everstep-alarms", daemon=True)
+        # This is the lighthouse's last answer.
+        self._answer: Answer | None = None
+        # The lighthouse has not answered since this instant, for this reason.
+        self._gone_since: float | None = None
+        self._why_gone = ""
+        self._told_gone_at: float | None = None
+        # The group that ended last on this node did so with this exit code, for this reason.
+        self._code: int | None = None
+        self._why_ended = ""
+        # The lighthouse was told of that, so it can have another agent tell of the job's end.
+        self._is_end_known = False
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator["Notifier"]:
+        """Notify while the block runs, and then of the job's end. The lighthouse must outlive this."""
+        if self._sender is None:
+            yield self
+            return
+        self._sender.start()
+        self._thread.start()
+        try:
+            yield self
+        except EverstepError as error:
+            self.group_ended(error.exit_code, str(error), is_known=False)
+            raise
+        finally:
+            self._is_ending.set()
+            self._thread.join()
+            self._ask_at_end()
+            self._sender.close()
+
+    def group_ended(self, code: int, why: str, *, is_known: bool) -> None:
+        """Note how a group has ended here, and whether the lighthouse could be told."""
+        self._code = code
+        self._why_ended = why
+        self._is_end_known = is_known
+
+    def _run(self) -> None:
+        while not self._is_ending.wait(self._answer.again_s if self._answer else ASK_S):
+            self._ask(is_last=False)
+            self._tell_if_gone()
+
+    def _ask(self, *, is_last: bool) -> bool:
+        """Send the alarms that are due, and return whether the lighthouse has answered."""
+        assert self._settings.notify is not None
+        ask = Ask(
+            receiver=self._settings.notify.digest,
+            asker=self._asker,
+            goodput_min=self._settings.said.notify_goodput,
+            is_beside_lighthouse=self._is_beside_lighthouse,
+            is_last=is_last,
+        )
+        try:
+            self._answer = due_alarms(self._target, ask)
+        except EverstepError as error:
+            self._note_failure(error)
+            return False
+        self._gone_since = None
+        for alarm in self._answer.alarms:
+            self._send(alarm, explained(self._answer.summary, self._target))
+        return True
+
+    def _note_failure(self, error: EverstepError) -> None:
+        if self._gone_since is None:
+            self._gone_since = time.monotonic()
+        if isinstance(error, ConfigError) and str(error) != self._why_gone:
+            log.warning("--notify gets no alarms from the lighthouse: %s", error)
+        self._why_gone = str(error)
+        if not isinstance(error, LighthouseUnreachable):
+            # It is there, but of release 0.2.0, or it does not know the job yet.
+            self._gone_since = None
+            self._answer = None
+
+    def _send(self, alarm: Alarm, body: str) -> None:
+        assert self._sender is not None
+        self._sender.send(Notification(alarm, body))
+
+    # ---- without a lighthouse
+
+    @property
+    def _turn(self) -> int:
+        return self._answer.turn if self._answer is not None else 0
+
+    def _tell_if_gone(self) -> None:
+        now = time.monotonic()
+        if self._gone_since is None or self._answer is None:
+            return
+        gone_s = now - self._gone_since
+        # Each agent tells once of one absence, so the others' turns make the hourly reminders.
+        told_at = self._told_gone_at
+        has_told = told_at is not None and (told_at > self._gone_since or now < told_at + HOUR_S)
+        if has_told or gone_s < GONE_S + self._turn * HOUR_S:
+            return
+        self._told_gone_at = now
+        title = f"the lighthouse has been gone for {explanation.exact_span(gone_s)}"
+        advice = (
+            "Groups that train go on, but no failure is handled, and no group joins, until the "
+            "lighthouse is back. Start it, or the node that ran it, again."
+        )
+        self._send(
+            Alarm(AlarmCause.LIGHTHOUSE_GONE, title), self._own_words(self._why_gone, advice)
+        )
+
+    def _own_words(self, *lines: str) -> str:
+        """Return a text of this agent's own, with what the lighthouse has said last."""
+        settings = self._settings
+        first = f"job {settings.job_id}: {script_line(settings)}, seen from {socket.gethostname()}"
+        paragraphs = ["\n".join(explanation.one_line(line) for line in (first, *lines) if line)]
+        if self._answer is not None and self._gone_since is not None:
+            last = explanation.headline(self._answer.summary)
+            paragraphs.append(f"The lighthouse said last:\n{last}")
+        return "\n\n".join([*paragraphs, page_line(self._target)])
+
+    # ---- the end
+
+    def _ask_at_end(self) -> None:
+        deadline = time.monotonic() + OTHERS_S
+        is_answered = self._ask(is_last=False)
+        while is_answered and self._answer is not None and _is_ending(self._answer.summary):
+            if time.monotonic() >= deadline:
+                break
+            time.sleep(LOOK_S)
+            is_answered = self._ask(is_last=False)
+        if is_answered:
+            self._ask(is_last=True)
+            return
+        # A lighthouse that has heard of this end, and has ended since, has had it told.
+        if self._code is None or self._turn or (self._is_end_known and self._answer is not None):
+            return
+        how = {CODE_OK: "has finished", CODE_DRAINED: "was stopped"}.get(self._code, "has failed")
+        alarm = Alarm(AlarmCause.ENDED, f"the job {how} on a node that has no lighthouse to ask")
+        self._send(alarm, self._own_words(self._why_ended, self._why_gone))
+
+
+def _is_ending(summary: dict[str, Any]) -> bool:
+    """Return whether no group trains any more, while some agents have not ended yet."""
+    return summary["ending"] is None and summary["state"] in ("finished", "not training")

@@ -1,0 +1,244 @@
+"""Watches the steps of a group's workers whose script has no Manager, and reports a stall.
+
+The watch tells the lighthouse of the steps, so that the status and the page show them. It ends
+nothing, unless `--restart-on-hang` is given. core/hangs/stalls.py has the rules.
+"""
+
+import dataclasses
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from everstep.core.hangs.hang import Clock, Hung, Mechanism
+from everstep.core.hangs.stalls import StallJudge, StallPolicy
+from everstep.core.rendezvous.node_messages import RankNews, RankReport, RoundInfo
+from everstep.core.status.node_news import NodeNews, Stall
+from everstep.core.status.standstill import BUSY_S
+from everstep.launcher.settings import JobSettings
+from everstep.link.node import NodeClient
+from everstep.monitor.reader import Monitor
+from everstep.monitor.step_probe import StepProbe, sights_of
+
+LOOK_S = 1.0
+# The shortest limit spans so many looks at least.
+LOOKS_MIN = 10
+# So many steps without a Manager show that a script trains without one.
+STEPS_OF_TRAINING = 10
+
+# This module lets torch call the hook in a program that `--no-python` runs. That program's Python
+# may lack Everstep, and an exception would make `import torch` fail.
+_PLUGIN = "everstep_step_plugin"
+_PLUGIN_SOURCE = """\
+def load():
+    try:
+        from everstep.monitor.step_hook import count_steps
+    except Exception:
+        return
+    count_steps()
+"""
+
+log = logging.getLogger("everstep.monitor")
+
+
+@dataclasses.dataclass(frozen=True)
+class _Rank:
+    # The rank monitor knows the worker by this number.
+    number: int
+    probe: StepProbe
+    # A Manager writes into this file.
+    steps_file: Path
+
+
+class StepWatch:
+    """Watches the workers of one start of a group on this node, on a thread of its own.
+
+    Call `add` before each worker starts, then `start`, and `remove` when a worker has ended. The
+    thread ends with the last worker. Any thread may call `remove`, `excuse` and `end_hung`.
+    """
+
+    def __init__(
+        self, settings: JobSettings, monitor: Monitor, client: NodeClient, round_: RoundInfo
+    ) -> None:
+        said = settings.said
+        self._is_wanted = not said.no_step_watch
+        self._may_act = said.restart_on_hang
+        # Without a lighthouse, a Manager trains alone, and nobody else counts its steps.
+        self._has_lighthouse = bool(
+            settings.replica_groups or settings.environment.get("EVERSTEP_LIGHTHOUSE")
+        )
+        self._monitor = monitor
+        self._client = client
+        self._round = round_
+        policy = StallPolicy(
+            floor_s=said.ft_learned_timeout_floor,
+            safety_factor=said.ft_safety_factor,
+            timeout_s=said.hang_timeout,
+        )
+        self._judge = StallJudge(policy)
+        self._look_s = min(
+            LOOK_S, max(min(policy.floor_s, self._judge.limit_s), LOOK_S) / LOOKS_MIN
+        )
+        self._ranks: dict[str, _Rank] = {}
+        self._ended: set[str] = set()
+        self._has_started = False
+        self._is_over = threading.Event()
+        # The workers are being ended, so their steps are not missed.
+        self._is_excused = False
+        self._stall: Stall | None = None
+        self._has_logged_stacks = False
+        # The script has made a step without a Manager.
+        self.has_stepped = False
+        # This is called once, when the script is seen to train without a Manager.
+        self.on_training: Callable[[], None] | None = None
+
+    def add(self, name: str, number: int, steps_file: Path) -> None:
+        """Watch the worker that is about to start with this page of the monitor."""
+        found = self._monitor.page_of(number)
+        if not self._is_wanted or found is None:
+            return
+        probe = StepProbe(*found)
+        try:
+            probe.open()
+        except OSError as error:
+            log.warning("the steps of %s are not watched: %s", name, error)
+            return
+        self._ranks[name] = _Rank(number, probe, steps_file)
+
+    def start(self) -> None:
+        self._has_started = True
+        if len(self._ended) == len(self._ranks):
+            self._is_over.set()
+        if self._ranks:
+            threading.Thread(target=self._run, name="everstep-steps", daemon=True).start()
+
+    def remove(self, name: str) -> None:
+        """Stop watching a worker. This never waits, since the news of its end must not be late."""
+        rank = self._ranks.get(name)
+        if rank is None:
+            return
+        self._ended.add(name)
+        # A short script may end between two looks.
+        self._tell_steps(rank, rank.probe.stepped().steps)
+        if self._has_started and len(self._ended) == len(self._ranks):
+            self._is_over.set()
+
+    def excuse(self) -> None:
+        self._is_excused = True
+
+    def end_hung(self) -> None:
+        """End the rank that is most to blame for the stall, if there is a stall."""
+        stall = self._stall
+        rank = self._ranks.get(self._judge.suspect)
+        if stall is None or rank is None or self._is_excused:
+            return
+        self.excuse()
+        since = time.monotonic() - stall.for_s
+        clock = Clock(Mechanism.HEARTBEAT, since, self._judge.limit_s)
+        self._monitor.end_rank(Hung(rank.number, f"no step for {stall.for_s:.0f} s", clock))
+
+    # ---- the watch's thread
+
+    def _run(self) -> None:
+        try:
+            while not self._is_over.wait(self._look_s):
+                self._look()
+        finally:
+            for rank in self._ranks.values():
+                rank.probe.close()
+
+    def _look(self) -> None:
+        running = {name: rank for name, rank in self._ranks.items() if name not in self._ended}
+        # The lighthouse watches a script that has a Manager, and knows what it waits for.
+        if self._is_excused or any(map(self._is_member, running.values())):
+            return
+        stepped = {name: rank.probe.stepped() for name, rank in running.items()}
+        stepped = {name: made for name, made in stepped.items() if made.steps}
+        if not stepped:
+            return
+        stall = None
+        if self._judge.note(stepped, time.monotonic()):
+            stall = self._judge.judge(sights_of({name: running[name].probe for name in stepped}))
+        if stall is not None and not self._may_act:
+            stall = msgspec.structs.replace(stall, is_overdue=False)
+        self._log(stall)
+        self._stall = stall
+        self._tell_steps(running[next(iter(stepped))], self._judge.steps)
+        # Ranks that stand still here may only wait for busy ones on another node. So with several
+        # nodes the lighthouse decides, which hears from all of them.
+        if stall is None or not stall.is_overdue:
+            return
+        if self._round.size == 1 or self._judge.is_overdue_anywhere(stall):
+            self.end_hung()
+
+    def _tell_steps(self, rank: _Rank, steps: int) -> None:
+        if not steps or self._is_member(rank):
+            return
+        self.has_stepped = True
+        stall = None if self._ended.issuperset(self._ranks) else self._stall
+        self._client.tell(NodeNews(round=str(self._round.round), steps=steps, stall=stall))
+        on_training = self.on_training
+        if steps >= STEPS_OF_TRAINING and on_training is not None:
+            self.on_training = None
+            on_training()
+
+    def _log(self, stall: Stall | None) -> None:
+        """Say when a stall begins, when its ranks stand still, and when it ends."""
+        suspect = self._judge.suspect
+        if stall is None:
+            if self._stall is not None:
+                detail = f"the steps go on, after a pause of {self._stall.for_s:.0f} s"
+                log.info("%s", detail)
+                self._client.report(RankReport(news=RankNews.CLEARED, rank=suspect, detail=detail))
+            self._has_logged_stacks = False
+            return
+        detail = f"no step for {stall.for_s:.0f} s after step {self._judge.steps}: {stall.where}"
+        if not self._has_logged_stacks and (not stall.is_busy or stall.for_s >= BUSY_S):
+            self._has_logged_stacks = True
+            then = "Nothing is ended (--restart-on-hang would restart the workers)"
+            if self._may_act:
+                then = "If this lasts, the workers are restarted (--restart-on-hang)"
+            log.warning("%s. %s\n%s", detail, then, stall.stacks.rstrip())
+        elif self._stall is None:
+            log.info("%s", detail)
+        if self._stall is None:
+            suspected = RankReport(
+                news=RankNews.SUSPECTED,
+                rank=suspect,
+                detail=detail,
+                age_s=stall.for_s,
+                stacks=stall.stacks,
+            )
+            self._client.report(suspected)
+
+    def _is_member(self, rank: _Rank) -> bool:
+        """Return whether the worker has made a Manager that talks to the lighthouse."""
+        try:
+            return self._has_lighthouse and rank.steps_file.stat().st_size > 0
+        except FileNotFoundError:
+            return False
+
+
+def with_plugin(environment: dict[str, str], scratch: Path) -> dict[str, str]:
+    """Return an environment in which `import torch` counts the steps, in any program's Python.
+
+    torch loads the entry points of the group `torch.backends`, and PYTHONPATH gets a folder with
+    one. Everstep's own package declares none, since every process that imports torch would load it.
+    """
+    folder = scratch / "plugin"
+    about = folder / f"{_PLUGIN}-0.dist-info"
+    try:
+        if not (about / "entry_points.txt").exists():
+            about.mkdir(parents=True, exist_ok=True)
+            (folder / f"{_PLUGIN}.py").write_text(_PLUGIN_SOURCE)
+            (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {_PLUGIN}\nVersion: 0\n")
+            (about / "entry_points.txt").write_text(f"[torch.backends]\nsteps = {_PLUGIN}:load\n")
+    except OSError as error:
+        log.warning("a program's steps are not watched: %s", error)
+        return environment
+    paths = filter(None, (environment.get("PYTHONPATH"), str(folder)))
+    return environment | {"PYTHONPATH": os.pathsep.join(paths)}

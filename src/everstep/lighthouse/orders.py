@@ -1,0 +1,173 @@
+"""Passes an operator's requests on to the agents, which alone can end and start processes.
+
+An order goes only to agents that have said how they were started (core/status/node_news.py).
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from everstep.core.lighthouse.leaving import PATIENT_SHARE
+from everstep.core.status.advice import as_entries
+from everstep.core.status.node_book import NodeBook
+from everstep.core.status.node_news import NodeNews, Order, OrderKind
+
+# This is one of the `jobs` in /api/v1/status.
+Status = Mapping[str, Any]
+Send = Callable[[Order, list[int]], None]
+
+STOPPED = "an operator has stopped the job"
+OUTLIVED = "the job has ended while this group hung in its first steps"
+
+
+class Orders:
+    """The orders for one job. Use it on the server's loop only."""
+
+    def __init__(self, send: Send) -> None:
+        self.book = NodeBook()
+        self._send = send
+        self._sweep: asyncio.TimerHandle | None = None
+
+    def close(self) -> None:
+        if self._sweep is not None:
+            self._sweep.cancel()
+
+    def heard(self, link: int, news: NodeNews) -> None:
+        """Note an agent's news. If all nodes of its group hang, have the one to blame act."""
+        now = time.monotonic()
+        self.book.heard(link, news, now)
+        if news.stall is None or not news.stall.is_overdue:
+            return
+        hung = self.book.link_of_hung(link, now)
+        if hung is not None and hung[1] == link:
+            self._send(Order(OrderKind.END_HUNG, hung[0]), [link])
+
+    # ---- one group
+
+    def kill(self, name: str, status: Status, *, is_forced: bool) -> str:
+        """Have one node of the group kill its workers. Raises LookupError."""
+        links = self._links_of(name)
+        if not is_forced:
+            _check_that_others_hold_the_state(name, status)
+        self._send(Order(OrderKind.KILL, name, "killed by `everstep kill`"), links[:1])
+        return f"{_named(name)}: SIGKILL is on its way, and counts as a failure like any other"
+
+    def restart(self, name: str, status: Status, *, is_forced: bool) -> str:
+        """Have the group's workers started again, whether they run or not. Raises LookupError."""
+        if self.book.is_stopped:
+            raise LookupError(f"{STOPPED}: run its command again to go on")
+        why = "an operator restarts it"
+        if not self.book.links_of(name) and (links := self.book.links_that_had(name)):
+            self._send(Order(OrderKind.RESTART, name, why), links)
+            return f"{_named(name)}: starting again, with all restarts given back"
+        links = self._links_of(name)
+        if not is_forced:
+            _check_that_others_hold_the_state(name, status)
+        # A group that waits to be let in has nothing to save, and may not hear SIGTERM.
+        within_s = 0.0 if _is_outside(name, status) else None
+        # The group's other nodes follow, since this one leaves their rendezvous round.
+        self._send(Order(OrderKind.RESTART, name, why, within_s), links[:1])
+        return f"{_named(name)}: ending, and starting again; this uses up no restart"
+
+    def drain_outsider(self, name: str, status: Status, grace_s: float) -> str | None:
+        """End a group that is no member, and holds no state. Return None if it is no such group."""
+        links = self.book.links_of(name)
+        if not name or not links or name in _strangers(status):
+            return None
+        order = Order(OrderKind.END, name, "an operator has drained it", _short_s(status, grace_s))
+        self._send(order, links)
+        return f"group {name} does not train now: it is ended, and not started again"
+
+    def _links_of(self, name: str) -> list[int]:
+        links = self.book.links_of(name)
+        if links:
+            return links
+        rows: Any = self.book.status(time.monotonic())["groups"]
+        if name in rows:
+            command = as_entries(rows[name]["command"])["next"]
+            raise LookupError(
+                f"the `everstep run` of {_named(name)} has ended. On its node or another, run: "
+                f"{command}"
+            )
+        known = ", ".join(filter(None, self.book.groups())) or "none"
+        if not name:
+            raise LookupError(f"say which group; those that `everstep run` looks after: {known}")
+        raise LookupError(f"no `everstep run` looks after a group {name!r}; such groups: {known}")
+
+    # ---- the job
+
+    def stop(self, members: Iterable[str], status: Status, grace_s: float) -> None:
+        """Let the groups with state end by themselves, and end all others. None starts again."""
+        self.book.is_stopped = bool(self.book.groups())
+        holders = {*members, *_strangers(status)}
+        # Once the members have left, they may still be writing the last checkpoint.
+        are_saving = status["ended"]
+        for name in self.book.groups():
+            is_plain = status["agents"]["groups"][name]["step"] is not None or not name
+            if is_plain:
+                order = Order(OrderKind.END, name, STOPPED)
+            elif name in holders or (are_saving and not _is_outside(name, status)):
+                order = Order(OrderKind.LET_END, name, STOPPED)
+            else:
+                order = Order(OrderKind.END, name, STOPPED, _short_s(status, grace_s))
+            self._send(order, self.book.links_of(name))
+
+    def job_ended(self, look: Callable[[], Status | None], grace_s: float) -> None:
+        """End, after the rest of the grace, the groups that still compute without any state.
+
+        Such a group cannot hear that the job is over, and its agent would wait for it for ever.
+        """
+        self.close()
+        after_s = (1 - PATIENT_SHARE) * grace_s / 2
+        self._sweep = asyncio.get_running_loop().call_later(after_s, self._end_outsiders, look)
+
+    def _end_outsiders(self, look: Callable[[], Status | None]) -> None:
+        status = look()
+        if status is None or not status["ended"]:
+            return
+        for row in status["members"]:
+            name = row["replica_id"]
+            if row["connected"] and not row["holds_state"] and row["activity"] != "waiting":
+                self._send(Order(OrderKind.END, name, OUTLIVED, 0.0), self.book.links_of(name))
+
+
+def _named(name: str) -> str:
+    return f"group {name}" if name else "the workers"
+
+
+def _short_s(status: Status, grace_s: float) -> float | None:
+    """Return how long a group outside of the quorum has to end, or None for its usual time.
+
+    Without a quorum, as after a restart of the lighthouse, that group may have state to save.
+    """
+    return PATIENT_SHARE * grace_s if status["quorum_members"] else None
+
+
+def _strangers(status: Status) -> set[str]:
+    return {row["group"] for row in status["strangers"]}
+
+
+def _is_outside(name: str, status: Status) -> bool:
+    """Return whether the group is connected, and is known to hold no state."""
+    rows = [row for row in status["members"] if row["replica_id"] == name and row["connected"]]
+    return bool(rows) and not any(row["holds_state"] for row in rows)
+
+
+def _check_that_others_hold_the_state(name: str, status: Status) -> None:
+    """Raise LookupError if the end of this group would lose steps that nobody else has."""
+    holders = {
+        row["replica_id"]
+        for row in status["members"]
+        if row["connected"] and row["holds_state"] and row["state"] == "member"
+    }
+    is_holder = any(
+        row["replica_id"] == name and row["connected"] and row["holds_state"]
+        for row in status["members"]
+    )
+    may_hold_more = name in _strangers(status) | {row["group"] for row in status["missed"]}
+    if may_hold_more or (is_holder and not holders - {name}):
+        raise LookupError(
+            f"no other group that trains has the state of group {name}, so the steps since the "
+            "newest checkpoint may be lost. If you mean that, add --force"
+        )

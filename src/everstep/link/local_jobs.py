@@ -1,0 +1,76 @@
+"""The summaries of this user's jobs on this machine: of those that run, and those that have ended.
+
+local_lighthouses.py knows where the running ones are, and keeps the web pages of the others.
+"""
+
+import datetime
+import re
+from collections.abc import Sequence
+from typing import Any
+from urllib.parse import urlsplit
+
+import msgspec
+
+from everstep.core.commands import option_words
+from everstep.core.status.explanation import one_line
+from everstep.errors import ConfigError, EverstepError
+from everstep.link import local_lighthouses
+from everstep.link.auth import Credentials
+from everstep.link.dial import LinkTarget
+from everstep.link.local_lighthouses import LocalLighthouse
+from everstep.link.operate import job_status
+
+ANSWER_S = 3.0
+# A kept page has the data that it shows in this element (lighthouse/site.py).
+_DATA = re.compile(r'<script type="application/json" id="report">([^<]*)</script>')
+
+Summary = dict[str, Any]
+
+
+def all_jobs() -> list[Summary]:
+    """Return the summaries of the jobs that run, and of the latest ones that have ended."""
+    running = map(_summary_of, local_lighthouses.running())
+    ended = map(_summary_in, local_lighthouses.kept_reports())
+    return [summary for summary in (*running, *ended) if summary is not None]
+
+
+def last_ended(job_id: str | None) -> Summary:
+    """Return the last summary of this job, or of the job that ended last. Raises ConfigError."""
+    summary = _summary_in(local_lighthouses.kept_report(job_id))
+    if summary is None:
+        raise ConfigError("what was kept of the job that ended last is damaged")
+    return summary
+
+
+def how_to_name(here: LocalLighthouse, among: Sequence[LocalLighthouse]) -> str:
+    """Return the options that choose this job, and its script and start as a shell's comment."""
+    is_name_shared = sum(other.job_id == here.job_id for other in among) > 1
+    # The name `default` is also what is meant where no job is named.
+    needs_address = is_name_shared or here.job_id == "default"
+    address = urlsplit(here.url).netloc if needs_address else None
+    options = option_words(lighthouse=address, job=here.job_id)
+    summary = _summary_of(here) or {}
+    if not summary.get("script"):
+        return options
+    started = datetime.datetime.fromtimestamp(summary["started_at"]).strftime("%b %d %H:%M:%S")
+    return one_line(f"{options}  # {summary['script']}, started {started}")
+
+
+def _summary_of(here: LocalLighthouse) -> Summary | None:
+    """Return the job's summary, or None if its lighthouse has just ended or has another token."""
+    credentials = Credentials(job_id=here.job_id, token=local_lighthouses.own_token().encode())
+    target = LinkTarget(url=here.url, credentials=credentials, connect_timeout_s=ANSWER_S)
+    try:
+        summary: Summary = job_status(target)["summary"]
+    except EverstepError:
+        return None
+    return summary
+
+
+def _summary_in(report: str) -> Summary | None:
+    data = _DATA.search(report)
+    try:
+        summary: Summary | None = msgspec.json.decode(data[1])["summary"] if data else None
+    except msgspec.DecodeError:
+        return None
+    return summary

@@ -1,0 +1,247 @@
+"""Sends notifications: as a POST to a chat's webhook, or to the standard input of a command.
+
+Names and error texts come from scripts and their data, and must stay text. A command gets them on
+its standard input only. In a POST they stand in a block of code, behind a first line of ours, and
+with the characters defused that a chat would take for a mention, a link or the end of that block.
+"""
+
+import base64
+import contextlib
+import http.client
+import json
+import logging
+import os
+import queue
+import re
+import signal
+import socket
+import subprocess
+import threading
+import urllib.error
+import urllib.request
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+from urllib.parse import quote, unquote, urlsplit
+
+from everstep.core.commands import option_words
+from everstep.core.status import explanation
+from everstep.core.status.alarms import Alarm
+from everstep.link.dial import LinkTarget, why
+from everstep.settings.config import is_loopback
+from everstep.settings.receiver import Receiver
+
+# A receiver has so long for one notification.
+SEND_S = 20.0
+# A notification that has failed is sent again after these pauses.
+RETRY_PAUSES_S = (2.0, 30.0, 300.0)
+WAITING_MAX = 20
+# Slack cuts longer messages, and Discord refuses them beyond 2000 characters.
+BODY_CHARS_MAX = 3500
+DISCORD_CHARS_MAX = 1700
+TEAMS_HOSTS = (".logic.azure.com", ".powerplatform.com", ".webhook.office.com")
+DISCORD_HOSTS = ("discord.com", "discordapp.com")
+_NO_WIDTH = "\u200b"
+
+log = logging.getLogger("everstep.notify")
+
+
+class Notification(NamedTuple):
+    alarm: Alarm
+    # This explains the job as `everstep why` does, and ends with the address of its page.
+    body: str
+
+    @property
+    def first_line(self) -> str:
+        return f"Everstep: {self.alarm.title}"
+
+
+class NotDelivered(Exception):
+    """The receiver has not taken a notification. The message never has its URL or its command."""
+
+    def __init__(self, why_not: str, *, may_pass: bool) -> None:
+        super().__init__(why_not)
+        # Another try may succeed, and would not deliver the notification twice.
+        self.may_pass = may_pass
+
+
+class Sender:
+    """Delivers notifications in order, on a thread of its own, so that nobody waits for them."""
+
+    def __init__(self, receiver: Receiver) -> None:
+        self._receiver = receiver
+        # A None in the queue ends the thread.
+        self._queue: queue.Queue[Notification | None] = queue.Queue()
+        self._is_closing = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="everstep-notify", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def send(self, notification: Notification) -> None:
+        """Queue a notification. This never blocks."""
+        if self._queue.qsize() < WAITING_MAX:
+            self._queue.put(notification)
+        else:
+            log.warning("not notified that %s: too many wait to be sent", notification.alarm.title)
+
+    def close(self) -> None:
+        """Wait a little longer than one delivery may take, for the notifications that are left."""
+        self._is_closing.set()
+        self._queue.put(None)
+        self._thread.join(SEND_S + 1.0)
+        if self._thread.is_alive():
+            log.warning("the receiver of --notify has not taken the last notification in time")
+
+    def _run(self) -> None:
+        while (notification := self._queue.get()) is not None:
+            self._deliver(notification)
+
+    def _deliver(self, notification: Notification) -> None:
+        title = notification.alarm.title
+        for pause_s in (*RETRY_PAUSES_S, None):
+            is_last_try = pause_s is None or self._is_closing.is_set()
+            try:
+                deliver(self._receiver, notification)
+            except NotDelivered as error:
+                if error.may_pass and (not is_last_try or pause_s == RETRY_PAUSES_S[0]):
+                    self._is_closing.wait(pause_s)
+                    continue
+                log.warning("not notified that %s: the receiver of --notify %s", title, error)
+            else:
+                log.info("notified that %s", title)
+            return
+
+
+def deliver(receiver: Receiver, notification: Notification) -> None:
+    """Try once to deliver a notification. Raises NotDelivered."""
+    if receiver.url:
+        _post(receiver.url, payload(receiver.url, notification))
+    else:
+        _run_command(receiver.command, f"{notification.first_line}\n\n{notification.body}\n")
+
+
+# ---- a URL
+
+
+def payload(url: str, notification: Notification) -> dict[str, Any]:
+    """Return the JSON that the service behind this URL takes."""
+    host = urlsplit(url).hostname or ""
+    if host.endswith(TEAMS_HOSTS):
+        return _adaptive_card(notification)
+    if host in DISCORD_HOSTS:
+        block = _as_code(_shortened(notification.body, DISCORD_CHARS_MAX))
+        return {"content": f"{notification.first_line}\n{block}", "allowed_mentions": {"parse": []}}
+    # Slack takes <...> for a mention or a link, even in a block of code.
+    body = _shortened(notification.body, BODY_CHARS_MAX)
+    escaped = body.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
+    return {
+        "text": f"{notification.first_line}\n{_as_code(escaped)}",
+        "cause": notification.alarm.cause.value,
+    }
+
+
+def _shortened(body: str, chars_max: int) -> str:
+    """Cut a long text before its last line, which has the page's address."""
+    if len(body) <= chars_max:
+        return body
+    rest, _, last_line = body.rpartition("\n")
+    last_line = last_line[: chars_max // 2]
+    return f"{rest[: chars_max - len(last_line)]} …\n{last_line}"
+
+
+def _as_code(text: str) -> str:
+    """Return a block of code in Markdown that the text cannot end, and that mentions nobody."""
+    text = re.sub(r"`(?=`)", f"`{_NO_WIDTH}", text)
+    text = re.sub(r"(?<!\w)@", f"@{_NO_WIDTH}", text)
+    return f"```\n{text}\n```"
+
+
+def _adaptive_card(notification: Notification) -> dict[str, Any]:
+    """Return a message for Teams. A TextRun, unlike a TextBlock, is not read as Markdown."""
+    body = _shortened(notification.body, BODY_CHARS_MAX).replace("<", f"<{_NO_WIDTH}")
+    # A card takes {{...}} for a formula that formats a date.
+    body = body.replace("{", f"{{{_NO_WIDTH}")
+    blocks = [
+        {"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": line}]}
+        for line in (notification.first_line, *body.splitlines())
+        if line
+    ]
+    card = {"type": "AdaptiveCard", "version": "1.2", "body": blocks}
+    attachment = {"contentType": "application/vnd.microsoft.card.adaptive", "content": card}
+    return {"type": "message", "attachments": [attachment]}
+
+
+class _NoRedirects(urllib.request.HTTPRedirectHandler):
+    """A redirect would turn the POST into a GET, and send it to a host that nobody has named."""
+
+    def redirect_request(self, *_: Any, **__: Any) -> None:
+        return None
+
+
+def _post(url: str, content: dict[str, Any]) -> None:
+    parts = urlsplit(url)
+    headers = {"Content-Type": "application/json", "User-Agent": "everstep"}
+    credentials, _, address = parts.netloc.rpartition("@")
+    if credentials:
+        headers["Authorization"] = (
+            f"Basic {base64.b64encode(unquote(credentials).encode()).decode()}"
+        )
+    request = urllib.request.Request(
+        parts._replace(netloc=address).geturl(), json.dumps(content).encode(), headers
+    )
+    # Nodes often reach the internet through the proxy that `https_proxy` names.
+    proxies = urllib.request.ProxyHandler({} if is_loopback(parts.hostname or "") else None)
+    try:
+        urllib.request.build_opener(proxies, _NoRedirects).open(request, timeout=SEND_S).close()
+    except urllib.error.HTTPError as error:
+        error.close()
+        is_passing = error.code >= 500 or error.code == http.client.TOO_MANY_REQUESTS
+        raise NotDelivered(f"answers HTTP {error.code}", may_pass=is_passing) from None
+    except urllib.error.URLError as error:
+        reason = why(error.reason) if isinstance(error.reason, OSError) else "no connection"
+        raise NotDelivered(f"cannot be reached ({reason})", may_pass=True) from None
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        # The request has gone out, and may have been taken.
+        raise NotDelivered(f"gives no answer ({type(error).__name__})", may_pass=False) from None
+
+
+# ---- a command
+
+
+def _run_command(command: str, text: str) -> None:
+    try:
+        # In a session of its own, it is spared the Ctrl-C that it is to tell of.
+        process = subprocess.Popen(
+            command, shell=True, stdin=subprocess.PIPE, start_new_session=True
+        )
+    except (OSError, ValueError) as error:
+        raise NotDelivered(f"cannot be started ({type(error).__name__})", may_pass=True) from None
+    try:
+        process.communicate(text.encode(errors="replace"), timeout=SEND_S)
+    except subprocess.TimeoutExpired:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+        raise NotDelivered(f"has not ended within {SEND_S:g} s", may_pass=False) from None
+    if process.returncode:
+        raise NotDelivered(f"ends with exit code {process.returncode}", may_pass=False)
+
+
+# ---- the text
+
+
+def explained(summary: Mapping[str, Any], target: LinkTarget) -> str:
+    """Return what `everstep why` says of the job, and the address of its page."""
+    text = explanation.of_job(summary, option_words(**target.options))
+    return f"{text}\n\n{page_line(target)}"
+
+
+def page_line(target: LinkTarget) -> str:
+    """Return a line with the address of the job's page. The key stays out, as it is a secret."""
+    url = target.urls[0]
+    line = f"page: {url}/jobs/{quote(target.credentials.job_id, safe='')}"
+    if is_loopback(urlsplit(url).hostname or ""):
+        line += f" on {socket.gethostname()}"
+    if target.credentials.token is not None:
+        line += " (`everstep page` prints it with its key)"
+    return line

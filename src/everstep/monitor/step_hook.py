@@ -1,0 +1,128 @@
+"""Counts the optimizer steps of any script, and shows its stacks when the agent asks for them.
+
+The steps go into words of their own in the agent's page (page.py). They are no heartbeats, so they
+switch on none of the monitor's limits. step_probe.py is the agent's side.
+
+The stacks come from a thread that holds the GIL while it writes them. A signal would do it without
+the GIL, which may crash a process whose threads are running, and nothing here may end a script.
+"""
+
+import contextlib
+import faulthandler
+import importlib.machinery
+import os
+import sys
+import threading
+from time import monotonic_ns as clock
+
+from everstep.monitor import page
+from everstep.monitor.page import W_STEP_AT, W_STEPS, Words
+from everstep.settings.worker_environment import monitor_paths
+
+_OPTIMIZERS = "torch.optim.optimizer"
+_REGISTER = "register_optimizer_step_post_hook"
+# A script that makes a new optimizer for each step must not fill the memory.
+OPTIMIZERS_MAX = 10_000
+
+
+def count_steps() -> None:
+    """Count this process's steps from when it imports torch, if its agent wants that.
+
+    This imports no torch. It does nothing in a child of a process that counts already.
+    """
+    paths = monitor_paths()
+    if paths is None:
+        return
+    page_path, _ = paths
+    try:
+        words = page.open_page(page_path)
+    except (OSError, ValueError):
+        # The agent then shows no steps. Heartbeats warn of this, if the script sends any.
+        return
+    counter_pid = words[page.W_STEP_PID]
+    is_taken = counter_pid != 0 and os.path.exists(f"/proc/{counter_pid}")
+    if not words[page.W_STEP_PIPE] or is_taken:
+        return
+    words[page.W_STEP_PID] = os.getpid()
+    counter = _Counter(words, page_path)
+    os.register_at_fork(after_in_child=counter.leave_page)
+    if not counter.register():
+        sys.meta_path.insert(0, _AwaitOptimizers(counter))
+
+
+class _Counter:
+    """The hook that torch calls after each step of any optimizer."""
+
+    def __init__(self, words: Words, page_path: str) -> None:
+        self._words = words
+        self._page_path = page_path
+        self._steps = 0
+        # These optimizers, by their ids, have stepped in the current step. When one of them steps
+        # again, the next step has begun. So a GAN's two optimizers make one step together.
+        self._stepped: set[int] = set()
+        self._needs_thread = True
+
+    def register(self) -> bool:
+        """Become torch's hook, or return False if torch is not imported so far yet."""
+        register = getattr(sys.modules.get(_OPTIMIZERS), _REGISTER, None)
+        if register is None:
+            return False
+        register(self.after_step)
+        return True
+
+    def after_step(self, optimizer: object, _args: object, _kwargs: object) -> None:
+        stepped = self._stepped
+        if id(optimizer) in stepped or not 0 < len(stepped) < OPTIMIZERS_MAX:
+            stepped.clear()
+            self._steps += 1
+        stepped.add(id(optimizer))
+        if self._needs_thread:
+            self._start_thread()
+        self._words[W_STEP_AT] = clock()
+        self._words[W_STEPS] = self._steps
+
+    def leave_page(self) -> None:
+        """Count into a page that nobody reads, since this is a forked child of the worker."""
+        self._words = page.blank()
+        self._needs_thread = False
+
+    def _start_thread(self) -> None:
+        self._needs_thread = False
+        page.show_stacks_on_request()
+        agent_fds = os.path.dirname(self._page_path)
+        # Without the thread, the agent reports a stall without the stacks.
+        with contextlib.suppress(OSError, RuntimeError):
+            pipe_path = f"{agent_fds}/{self._words[page.W_STEP_PIPE]}"
+            requests = os.open(pipe_path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            os.set_blocking(requests, True)
+            stacks = os.open(self._page_path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
+            thread = threading.Thread(
+                target=self._show_stacks,
+                args=(requests, stacks),
+                name="everstep-stacks",
+                daemon=True,
+            )
+            thread.start()
+            self._words[page.W_STEP_THREAD] = thread.native_id or 0
+
+    def _show_stacks(self, requests: int, stacks: int) -> None:
+        """Sleep until the agent writes into the pipe, and then write the stacks behind the page."""
+        with contextlib.suppress(OSError):
+            while os.read(requests, 4096):
+                faulthandler.dump_traceback(stacks, all_threads=True)
+                self._words[page.W_STEP_SHOWN] += 1
+
+
+class _AwaitOptimizers:
+    """An import hook that registers the counter as soon as torch has defined its optimizers.
+
+    It never finds a module itself. `import torch` goes on to import more of its modules after them.
+    """
+
+    def __init__(self, counter: _Counter) -> None:
+        self._counter = counter
+
+    def find_spec(self, name: str, *_: object) -> importlib.machinery.ModuleSpec | None:
+        if name.startswith("torch.") and self._counter.register():
+            sys.meta_path.remove(self)
+        return None

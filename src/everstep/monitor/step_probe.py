@@ -1,0 +1,91 @@
+"""Reads a worker's steps in the agent, and asks for its stacks. step_hook.py is the other side."""
+
+import contextlib
+import os
+import time
+from collections.abc import Mapping
+
+from everstep.core.hangs.stalls import Sight, Stepped
+from everstep.monitor import page
+from everstep.monitor.page import STACKS_OFFSET, Words
+from everstep.monitor.processes import TEXT_BYTES_MAX, StackSource, dump_all, process
+
+# The worker's thread has this long to get the GIL. Then a signal takes the stacks without it.
+ANSWER_S = 1.0
+SIGNAL_S = 0.2
+LOOK_S = 0.005
+_STOPPED = ("T", "t")
+
+
+class StepProbe:
+    """The agent's view of one worker's steps. Open it before the worker starts, and close it."""
+
+    def __init__(self, page_fd: int, words: Words) -> None:
+        self._words = words
+        self._page_fd = page_fd
+        self._pipe = (-1, -1)
+        # The worker had shown its stacks this often when it was last asked.
+        self._shown_before = 0
+
+    def open(self) -> None:
+        """Tell the worker that its steps are wanted. Raises OSError."""
+        self._pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        # The monitor closes its descriptor of the page when the worker ends.
+        self._page_fd = os.dup(self._page_fd)
+        self._words[page.W_STEP_PIPE] = self._pipe[0]
+
+    def close(self) -> None:
+        for fd in (*self._pipe, self._page_fd):
+            os.close(fd)
+
+    def stepped(self) -> Stepped:
+        return Stepped(self._words[page.W_STEPS], self._words[page.W_STEP_AT] / 1e9)
+
+    def ask(self) -> None:
+        """Ask for the stacks, and drop the earlier ones, which would add up during a long hang."""
+        self._shown_before = self._words[page.W_STEP_SHOWN]
+        with contextlib.suppress(OSError):
+            os.ftruncate(self._page_fd, STACKS_OFFSET)
+            os.write(self._pipe[1], b"?")
+
+    @property
+    def has_answered(self) -> bool:
+        return self._words[page.W_STEP_SHOWN] != self._shown_before
+
+    def sight(self) -> Sight:
+        """Return what the worker shows, once it has had its time to answer."""
+        if self.has_answered:
+            stacks = os.pread(self._page_fd, TEXT_BYTES_MAX, STACKS_OFFSET).decode(errors="replace")
+        else:
+            stacks = self._stacks_by_signal()
+        return Sight(stacks, _io_bytes(self._words[page.W_STEP_PID]))
+
+    def _stacks_by_signal(self) -> str:
+        """Take the stacks of a worker in which a C call holds the GIL, so that no Python runs."""
+        thread = self._words[page.W_STEP_THREAD]
+        # Somebody may have stopped the process on purpose, and the signal would continue it.
+        if not thread or process(thread).state in _STOPPED:
+            return ""
+        # The kernel gives the signal to the thread that it names, so that call is not interrupted.
+        (stacks,) = dump_all([StackSource(thread, self._page_fd)], time.monotonic() + SIGNAL_S)
+        return stacks
+
+
+def sights_of(probes: Mapping[str, StepProbe]) -> dict[str, Sight]:
+    """Ask all these workers at once, and return what each shows. This takes about a second at most."""
+    for probe in probes.values():
+        probe.ask()
+    deadline = time.monotonic() + ANSWER_S
+    while time.monotonic() < deadline and not all(it.has_answered for it in probes.values()):
+        time.sleep(LOOK_S)
+    return {name: probe.sight() for name, probe in probes.items()}
+
+
+def _io_bytes(pid: int) -> int:
+    """Return how much the process has read and written, or 0 if the kernel does not say."""
+    try:
+        with open(f"/proc/{pid}/io", encoding="ascii") as file:
+            counts = dict(line.split(": ") for line in file)
+        return int(counts["rchar"]) + int(counts["wchar"])
+    except (OSError, KeyError, ValueError):
+        return 0
