@@ -4,8 +4,13 @@ groups:
     rules:
       - alert: EverstepJobStandsStill
         expr: everstep_seconds_since_step > 300 and everstep_groups_wanted > 0
-        annotations: {summary: "Job {{ $labels.job }} has made no step for 5 minutes: everstep status --job {{ $labels.job }}"}
+        annotations: {summary: "Job {{ $labels.job_id }} has made no step for 5 minutes: everstep status --job {{ $labels.job_id }}"}
       - alert: EverstepGroupIsAway
         expr: everstep_group_up == 0
         for: 15m
-        annotations: {summary: "Group {{ $labels.group }} of job {{ $labels.job }} does not train: everstep why {{ $labels.group }}"}
+        annotations: {summary: "Group {{ $labels.group }} of job {{ $labels.job_id }} does not train: everstep why {{ $labels.group }} --job {{ $labels.job_id }}"}
+      # Without a lighthouse the other two are silent. Of several lighthouses only the leader answers.
+      - alert: EverstepLighthouseIsDown
+        expr: max(up{job="everstep"}) == 0
+        for: 5m
+        annotations: {summary: "No lighthouse answers Prometheus, so a failure would stall its jobs."}

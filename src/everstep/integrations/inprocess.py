@@ -37,6 +37,7 @@ _NEEDLESS = frozenset(
         "last_call_wait",
         "termination_grace_time",
         "monitor_process_logfile",
+        "monitor_process_pidfile",
     }
 )
 
@@ -206,9 +207,15 @@ class _Hook:
 class _RetryController(_Hook):
     """Ends the restarts after too many attempts, or when too few ranks are left."""
 
-    def __init__(self, max_iterations: int | None = None, min_world_size: int = 1) -> None:
+    def __init__(
+        self,
+        max_iterations: int | None = None,
+        min_world_size: int = 1,
+        min_active_world_size: int = 1,
+    ) -> None:
         self._max_iterations = max_iterations
-        self._min_world_size = min_world_size
+        # A State counts only the active ranks, so both limits apply to them.
+        self._min_world_size = max(min_world_size, min_active_world_size)
 
     def __call__(self, state: State) -> State:
         if self._max_iterations is not None and state.iteration >= self._max_iterations:

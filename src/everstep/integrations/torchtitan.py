@@ -25,7 +25,25 @@ from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
 from everstep.train.sharded_loader import ShardedLoader
 
-_torchtitan: Any = importlib.import_module("torchtitan.trainer")
+SUPPORTED_VERSION = "0.3.0"
+
+
+def _import_trainer() -> Any:
+    """Return torchtitan's module of the trainer. Raises ConfigError if it is of another design.
+
+    A checkout of torchtitan keeps its version number for months, so the trainer itself is asked.
+    """
+    module = importlib.import_module("torchtitan.trainer")
+    if not hasattr(module.Trainer, "forward_backward_step"):
+        version = getattr(importlib.import_module("torchtitan"), "__version__", "here")
+        raise ConfigError(
+            f"Everstep works with the trainer of torchtitan {SUPPORTED_VERSION}, and torchtitan "
+            f"{version} has another: pip install torchtitan=={SUPPORTED_VERSION}"
+        )
+    return module
+
+
+_torchtitan: Any = _import_trainer()
 
 
 def __getattr__(name: str) -> Callable[[], Any]:

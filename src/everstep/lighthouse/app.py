@@ -37,8 +37,8 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterator, Mapping
-from typing import Any, NoReturn
+from collections.abc import Callable, Coroutine, Iterator
+from typing import NoReturn
 
 import msgspec
 from aiohttp import web
@@ -52,6 +52,7 @@ from everstep.lighthouse.job import make_machine
 from everstep.lighthouse.jobs import Jobs, NotDurable
 from everstep.lighthouse.journal import StateDir
 from everstep.lighthouse.listener import listen, look_after, refuse_foreign_pages, trust
+from everstep.lighthouse.metrics import exposition
 from everstep.lighthouse.same_user import is_of_this_user
 from everstep.lighthouse.site import Site
 from everstep.link import auth, pem_files
@@ -251,7 +252,7 @@ class _Pages:
 
     async def _metrics(self, request: web.Request) -> web.Response:
         self._check(request, "read")
-        text = _exposition(self._jobs.status())
+        text = exposition(self._jobs.status())
         return web.Response(
             body=text.encode(), headers={"Content-Type": "text/plain; version=0.0.4"}
         )
@@ -416,77 +417,3 @@ def _tls(settings: LighthouseSettings) -> ssl.SSLContext | None:
             f"of PEM files: {error}"
         ) from error
     return context
-
-
-# ---- /metrics. Each figure is labelled with its job, and a group's own figure also with the group.
-
-METRICS = {
-    "groups_training": ("gauge", "Replica groups that train."),
-    "groups_wanted": (
-        "gauge",
-        "Replica groups that should: all that are known and have not left on purpose.",
-    ),
-    "step": ("gauge", "Committed optimizer steps."),
-    "steps_per_second": ("gauge", "Committed steps a second, over the last 15 s."),
-    "seconds_since_step": ("gauge", "Time since the last committed step was heard of."),
-    "loss": ("gauge", "The last that a script has told."),
-    "goodput": (
-        "gauge",
-        "Part of the time since the job's first start that went into steps which count.",
-    ),
-    "seconds_since_checkpoint": ("gauge", "Age of the newest checkpoint."),
-    "failures_total": ("counter", "Members that failed, since this lighthouse knows the job."),
-    "seconds_total": ("counter", "Where the job's time went since its first start, by account."),
-    "group_up": ("gauge", "1 while the group trains, else 0."),
-    "group_restarts": (
-        "gauge",
-        "Restarts that count against --max-restarts, as of the last failure.",
-    ),
-}
-
-
-def _exposition(jobs: Mapping[str, Mapping[str, Any]]) -> str:
-    """Return the figures in Prometheus' text format. `jobs` is as in /api/v1/status."""
-    samples: dict[str, list[str]] = {name: [] for name in METRICS}
-    for job_id, job in jobs.items():
-        for name, labels, value in _samples(job_id, job):
-            if value is not None:
-                told = ",".join(f'{key}="{_escaped(text)}"' for key, text in labels.items())
-                samples[name].append(f"everstep_{name}{{{told}}} {value}")
-    lines = []
-    for name, (kind, text) in METRICS.items():
-        lines += [
-            f"# HELP everstep_{name} {text}",
-            f"# TYPE everstep_{name} {kind}",
-            *samples[name],
-        ]
-    return "\n".join(lines) + "\n"
-
-
-def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, str], Any]]:
-    """Yield the name, labels and value of each figure of one job."""
-    summary = job["summary"]
-    of_job = {"job": job_id}
-    yield "groups_training", of_job, summary["training"]
-    yield "groups_wanted", of_job, summary["wanted"]
-    yield "step", of_job, summary["step"]
-    yield "steps_per_second", of_job, summary["steps_per_s"]
-    yield "seconds_since_step", of_job, summary["step_s_ago"]
-    yield "loss", of_job, summary["loss"]
-    yield "goodput", of_job, summary["goodput"]
-    yield "seconds_since_checkpoint", of_job, summary["saved_s_ago"]
-    yield "failures_total", of_job, job["failures"]
-    for account in ("training", "missing", "disturbed"):
-        yield (
-            "seconds_total",
-            {"job": job_id, "account": account},
-            job["pace"]["time"][f"{account}_s"],
-        )
-    for group in summary["groups"]:
-        of_group = {"job": job_id, "group": group["name"]}
-        yield "group_up", of_group, int(group["state"] in ("training", "running", "leaving"))
-        yield "group_restarts", of_group, group["restarts"]
-
-
-def _escaped(text: str) -> str:
-    return text.replace("\\", "\\\\").replace("\n", "\\n").replace('"', '\\"')

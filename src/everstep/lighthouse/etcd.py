@@ -21,7 +21,7 @@ import ssl
 import threading
 import time
 import zlib
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
 
 from everstep.core.messages import JournalRecord
@@ -49,8 +49,28 @@ REQUEST_S = 1.0
 RECORDS_A_PAGE = 16
 TRIES_MAX = 5
 PORT = 2379
+# etcd marks these refusals by no code of their own. They come if it has `auth enable`.
+WANTS_A_USER = ("user name is empty", "CommonName of client sending a request against gateway")
+NO_USERS = (
+    "Everstep cannot log in as a user of etcd; use an etcd without `auth enable`, and let it ask "
+    "for client certificates (&cert=FILE&key=FILE)"
+)
+# A certificate may list its uses, and a client's is one. These are both identifiers, in DER.
+EXTENDED_KEY_USAGE = bytes.fromhex("0603551d25")
+CLIENT_AUTH = bytes.fromhex("06082b06010505070302")
 
 log = logging.getLogger("everstep.lighthouse")
+
+
+class WrongSetup(OSError):
+    """etcd is set up so that it refuses every request of a lighthouse. The text has the remedy."""
+
+
+class _Reply(NamedTuple):
+    status: int
+    text: str
+    # The server has shown this certificate, in DER. It is empty without TLS.
+    certificate: bytes
 
 
 class Etcd:
@@ -63,6 +83,9 @@ class Etcd:
         place, _, query = rest.partition("?")
         self.where, _, path = place.partition("/")
         options = dict(parse_qsl(query, keep_blank_values=True))
+        if "@" in self.where or {"user", "username", "password"} & set(options):
+            # The URL is not repeated, since it may hold a password.
+            raise ConfigError(f"--state: give etcd://HOST:PORT/PREFIX without a user: {NO_USERS}")
         members = [_host_and_port(member) for member in self.where.split(",")]
         self._members = [member for member in members if member is not None]
         if scheme.lower() != "etcd" or None in members or set(options) - {"ca", "cert", "key"}:
@@ -74,6 +97,7 @@ class Etcd:
         self.prefix = path.strip("/") or "everstep"
         files = {name: spelling.path(file) for name, file in options.items()}
         self._tls = _tls(files) if files else None
+        self._has_certificate = "cert" in files
 
     def call(self, method: str, body: dict[str, Any]) -> dict[str, Any]:
         """Call a method of the gateway, and return its answer.
@@ -90,9 +114,45 @@ class Etcd:
                 if self._members[0] == member:
                     # Move this member to the end, so that the next call does not wait for it.
                     self._members = [*self._members[1:], member]
-        raise errors[-1]
+        # One member's setup is no reason to give up while another may only be down.
+        passing = [error for error in errors if not isinstance(error, WrongSetup)]
+        raise (passing or errors)[-1]
 
     def _ask(self, member: tuple[str, int], method: str, body: dict[str, Any]) -> dict[str, Any]:
+        where = f"{member[0]}:{member[1]}"
+        reply = self._request(member, "POST", f"/v3/{method}", json.dumps(body))
+        if reply.status != http.client.OK and any(text in reply.text for text in WANTS_A_USER):
+            raise WrongSetup(f"etcd at {where} asks for a user: {NO_USERS}")
+        try:
+            answer: dict[str, Any] = json.loads(reply.text)
+        except ValueError as error:
+            raise OSError(f"what answers at {where} is no etcd: {error!r}") from error
+        if reply.status == http.client.OK:
+            return answer
+        if self._gateway_is_locked_out(member, reply):
+            raise WrongSetup(
+                f"etcd at {where} asks for client certificates, and its JSON gateway shows the "
+                "server's, which is not for clients: issue etcd's --cert-file with the extended "
+                "key usages serverAuth and clientAuth"
+            )
+        raise OSError(f"{where} says: {answer.get('message') or reply.status}")
+
+    def _gateway_is_locked_out(self, member: tuple[str, int], reply: _Reply) -> bool:
+        """Return whether a failed request is explained by the server's certificate.
+
+        The gateway passes each request on to its own server, as a client. An etcd that is merely in
+        trouble answers with the same status, but does not call itself healthy.
+        """
+        is_only_for_servers = (
+            EXTENDED_KEY_USAGE in reply.certificate and CLIENT_AUTH not in reply.certificate
+        )
+        if reply.status != http.client.SERVICE_UNAVAILABLE or not is_only_for_servers:
+            return False
+        if not self._has_certificate or "etcdserver:" in reply.text:
+            return False
+        return self._request(member, "GET", "/health", None).status == http.client.OK
+
+    def _request(self, member: tuple[str, int], verb: str, path: str, body: str | None) -> _Reply:
         host, port = member
         connection = http.client.HTTPConnection(host, port, timeout=REQUEST_S)
         if self._tls is not None:
@@ -101,14 +161,15 @@ class Etcd:
             )
         try:
             with contextlib.closing(connection):
-                connection.request("POST", f"/v3/{method}", json.dumps(body))
+                connection.request(verb, path, body)
+                certificate = b""
+                if isinstance(connection.sock, ssl.SSLSocket):
+                    certificate = connection.sock.getpeercert(binary_form=True) or b""
                 response = connection.getresponse()
-                answer: dict[str, Any] = json.loads(response.read())
-        except (http.client.HTTPException, ValueError) as error:
+                text = response.read().decode(errors="replace")
+        except http.client.HTTPException as error:
             raise OSError(f"what answers at {host}:{port} is no etcd: {error!r}") from error
-        if response.status != http.client.OK:
-            raise OSError(f"{host}:{port} says: {answer.get('message') or response.reason}")
-        return answer
+        return _Reply(response.status, text, certificate)
 
 
 class EtcdState:
@@ -216,6 +277,8 @@ class EtcdState:
                     return
                 else:
                     continue  # another one was faster
+            except WrongSetup as error:
+                raise ConfigError(f"--state: {error}") from error
             except OSError as error:
                 news = f"no answer from etcd at {self._etcd.where}: {error}; it is tried on"
             if news != said:
@@ -243,9 +306,18 @@ class EtcdState:
         key = self._jobs
         # This is the first key that sorts behind all keys with the jobs' prefix.
         end = self._jobs[:-1] + chr(ord("/") + 1)
+        limit = RECORDS_A_PAGE
         while True:
-            asked = {"key": _bytes(key), "range_end": _bytes(end), "limit": str(RECORDS_A_PAGE)}
-            answer = self._etcd.call("kv/range", asked)
+            asked = {"key": _bytes(key), "range_end": _bytes(end), "limit": str(limit)}
+            try:
+                answer = self._etcd.call("kv/range", asked)
+            except TimeoutError:
+                if limit == 1:
+                    raise
+                # A page of large records may never arrive in time.
+                limit = 1
+                self._renew()
+                continue
             for found in answer.get("kvs", []):
                 key = base64.b64decode(found["key"]).decode()
                 job_id = key.removeprefix(self._jobs)

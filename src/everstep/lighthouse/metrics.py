@@ -1,0 +1,89 @@
+"""The jobs' figures for Prometheus, as `/metrics` serves them.
+
+Each figure has its job's name in the label `job_id`. The label `job` has it too, but Prometheus
+uses that one for the target that it scrapes, and renames ours to `exported_job`.
+
+A lighthouse remembers jobs and groups that have ended. Alerts would take them for missing, so they
+have no figures that describe the present.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from everstep.core.status.chronicle import GroupState
+
+UP = (GroupState.TRAINING, GroupState.RUNNING, GroupState.LEAVING)
+ENDED = (GroupState.FINISHED, GroupState.LEFT)
+
+METRICS = {
+    "groups_training": ("gauge", "Replica groups that train."),
+    "groups_wanted": (
+        "gauge",
+        "Replica groups that should: all that are known and have not left on purpose.",
+    ),
+    "step": ("gauge", "Committed optimizer steps."),
+    "steps_per_second": ("gauge", "Committed steps a second, over the last 15 s."),
+    "seconds_since_step": ("gauge", "Time since the last committed step was heard of."),
+    "loss": ("gauge", "The last that a script has told."),
+    "goodput": (
+        "gauge",
+        "Part of the time since the job's first start that went into steps which count.",
+    ),
+    "seconds_since_checkpoint": ("gauge", "Age of the newest checkpoint."),
+    "failures_total": ("counter", "Members that failed, since this lighthouse knows the job."),
+    # This falls when a job resumes from a checkpoint, so it is no counter, despite its name.
+    "seconds_total": ("gauge", "Where the job's time went since its first start, by account."),
+    "group_up": ("gauge", "1 while the group trains, else 0."),
+    "group_restarts": (
+        "gauge",
+        "Restarts that count against --max-restarts, as of the last failure.",
+    ),
+}
+
+
+def exposition(jobs: Mapping[str, Mapping[str, Any]]) -> str:
+    """Return the figures in Prometheus' text format. `jobs` is as in /api/v1/status."""
+    samples: dict[str, list[str]] = {name: [] for name in METRICS}
+    for job_id, job in jobs.items():
+        for name, labels, value in _samples(job_id, job):
+            if value is not None:
+                told = ",".join(f'{key}="{_escaped(text)}"' for key, text in labels.items())
+                samples[name].append(f"everstep_{name}{{{told}}} {value}")
+    lines = []
+    for name, (kind, text) in METRICS.items():
+        lines += [
+            f"# HELP everstep_{name} {text}",
+            f"# TYPE everstep_{name} {kind}",
+            *samples[name],
+        ]
+    return "\n".join(lines) + "\n"
+
+
+def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, str], Any]]:
+    """Yield the name, labels and value of each figure of one job."""
+    summary = job["summary"]
+    of_job = {"job": job_id, "job_id": job_id}
+    yield "groups_training", of_job, summary["training"]
+    yield "groups_wanted", of_job, summary["wanted"]
+    yield "step", of_job, summary["step"]
+    yield "loss", of_job, summary["loss"]
+    yield "goodput", of_job, summary["goodput"]
+    yield "failures_total", of_job, job["failures"]
+    for account in ("training", "missing", "disturbed"):
+        yield "seconds_total", of_job | {"account": account}, job["pace"]["time"][f"{account}_s"]
+
+    present = [group for group in summary["groups"] if GroupState(group["state"]) not in ENDED]
+    have_all_ended = bool(summary["groups"]) and not present
+    if job["ended"] or have_all_ended:
+        return
+    yield "steps_per_second", of_job, summary["steps_per_s"]
+    yield "seconds_since_step", of_job, summary["step_s_ago"]
+    yield "seconds_since_checkpoint", of_job, summary["saved_s_ago"]
+    for group in present:
+        of_group = of_job | {"group": group["name"]}
+        yield "group_up", of_group, int(GroupState(group["state"]) in UP)
+        yield "group_restarts", of_group, group["restarts"]
+
+
+def _escaped(text: str) -> str:
+    return text.replace("\\", "\\\\").replace("\n", "\\n").replace('"', '\\"')

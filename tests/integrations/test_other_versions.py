@@ -1,0 +1,33 @@
+"""What newer releases of other projects have changed is accepted, or refused with the remedy."""
+
+from pathlib import Path
+
+import pytest
+
+from everstep.errors import NotRestarted
+from everstep.integrations import inprocess
+from tests.support.processes import Spawner
+
+
+@pytest.mark.extra
+def test_a_torchtitan_with_another_trainer_is_refused_with_the_version_to_install(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    """In 0.4.0 the passes of a step have moved out of the trainer."""
+    package = tmp_path / "torchtitan"
+    package.mkdir()
+    (package / "__init__.py").write_text("__version__ = '0.4.0'")
+    (package / "trainer.py").write_text("class Trainer:\n    def train_step(self): ...")
+    source = (
+        f"import sys; sys.path.insert(0, '{tmp_path}'); import everstep.integrations.torchtitan"
+    )
+    process = spawn(["-c", source])
+    assert process.wait() == 1
+    assert "0.4.0 has another: pip install torchtitan==0.3.0" in process.stderr_path.read_text()
+
+
+def test_nvidias_newer_arguments_are_taken() -> None:
+    controller = inprocess.initialize.RetryController(min_active_world_size=3)
+    inprocess.Wrapper(initialize=controller, monitor_process_pidfile="pids")
+    with pytest.raises(NotRestarted, match="2 ranks of at least 3"):
+        controller(inprocess.State(0, 2, 0, 0, inprocess.Mode.ACTIVE, None))
