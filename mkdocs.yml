@@ -34,6 +34,8 @@ nav:
       - docs/restart-in-process.md
   - Run a job:
       - docs/run.md
+      - docs/slurm.md
+      - docs/kubernetes.md
       - docs/gpu.md
       - docs/lighthouse.md
       - docs/observability.md

@@ -23,6 +23,8 @@ NODES = ("n1", "n2", "n3", "n4", "n5")
 HOSTS = (LOGIN, *NODES)
 PROGRAMS = ("slurmctld", "slurmd", "munged", "sbatch", "nsenter", "unshare", "ip")
 START_S = 30.0
+# Most looks start one of Slurm's commands.
+LOOK_S = 0.25
 FREEZER = Path("/sys/fs/cgroup/freezer")  # of cgroups v1, which need no systemd
 CONF = """
 ClusterName=test
@@ -213,7 +215,7 @@ class Slurm:
                 return states == ["idle"] * len(NODES)
             return False
 
-        wait_until(is_idle, START_S)
+        wait_until(is_idle, START_S, every_s=LOOK_S)
 
 
 class Job:
@@ -243,16 +245,16 @@ class Job:
             found.extend(re.compile(pattern, re.MULTILINE).finditer(self.log, self._seen))
             return bool(found)
 
-        self._wait(look, deadline_s, repr(pattern))
+        self.wait(look, deadline_s, repr(pattern))
         self._seen = found[0].end()
         return found[0]
 
     def expect_state(self, state: str, deadline_s: float = 60.0) -> None:
-        self._wait(lambda: self.ask("JobState") == state, deadline_s, state)
+        self.wait(lambda: self.ask("JobState") == state, deadline_s, state)
 
-    def _wait(self, predicate: Callable[[], bool], deadline_s: float, what: str) -> None:
+    def wait(self, predicate: Callable[[], bool], deadline_s: float, what: str) -> None:
         try:
-            wait_until(predicate, deadline_s, what=what)
+            wait_until(predicate, deadline_s, what=what, every_s=LOOK_S)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.log[-6000:]}") from None
 

@@ -205,9 +205,22 @@ def test_a_job_that_is_done_ends_also_in_an_interactive_allocation(slurm: Slurm)
     train = ("train.sbatch", f"{ROOT}/examples/train.py", "--epochs")
     job = submit(slurm, "--nodes=2", *SMALL, *train, "1")
     job.expect_state("COMPLETED")
-    # goes on from there
-    command = ("salloc", "--no-kill", "--nodes=2", "--gpus-per-node=1", "bash", *train, "2")
+    command = (*_salloc_of_the_readme(), "bash", *train, "2")
     said = slurm.run(
         "env", "EVERSTEP_NO_STANDBY=1", "OMP_NUM_THREADS=1", *command, timeout_s=START_S
     )
     assert re.search(EPOCH, said)
+
+
+def test_the_readmes_interactive_allocation_gives_the_workers_all_cpus(slurm: Slurm) -> None:
+    (slurm.home / "cpus.py").write_text(
+        "import os; print('CPUs:', os.environ['SLURM_CPUS_ON_NODE'])"
+    )
+    said = slurm.run(*_salloc_of_the_readme(), "bash", "train.sbatch", "cpus.py", timeout_s=START_S)
+    assert re.findall(r"CPUs: (\d+)", said) == ["2", "2"]
+
+
+def _salloc_of_the_readme() -> list[str]:
+    """Return its words, for nodes with two CPUs and one GPU."""
+    (line,) = re.findall(r"`(salloc .*?)`", README.read_text())
+    return line.replace("-node=8", "-node=1").replace("-task=64", "-task=2").split()

@@ -9,7 +9,11 @@ POLL_INTERVAL_S = 0.005
 
 
 def wait_until(
-    predicate: Callable[[], object], deadline_s: float = 10.0, *, what: str = ""
+    predicate: Callable[[], object],
+    deadline_s: float = 10.0,
+    *,
+    what: str = "",
+    every_s: float = POLL_INTERVAL_S,
 ) -> None:
     """Return as soon as `predicate()` is true; fail the test after `deadline_s` seconds, saying what was awaited."""
     deadline = time.monotonic() + deadline_s
@@ -17,7 +21,7 @@ def wait_until(
     while not predicate():
         if time.monotonic() >= deadline:
             raise AssertionError(_complaint(predicate, deadline_s, what))
-        never.wait(POLL_INTERVAL_S)
+        never.wait(every_s)
 
 
 async def wait_until_async(
