@@ -18,10 +18,12 @@ COMPAT_PYTHONS ?= 3.10 3.11 3.12 3.13
 COMPAT_TORCH ?=
 COMPAT_TESTS ?=
 GPU_PYTHON ?= python3
+# `make dist DIST_PYTHON=python3.14` tries the distributions with another Python.
+DIST_PYTHON ?= $(PY)
 # `make gpu-emulated EMULATED_TORCHES=2.15.0` tries another release.
 EMULATED_TORCHES ?= 2.14.1 2.16.0
 
-.PHONY: help venv demo quick quick-tests test tests-alone test-extra lint sim soak bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
+.PHONY: help venv demo quick quick-tests test tests-alone test-extra test-clusters extra-programs lint sim soak bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -71,14 +73,29 @@ test: $(STAMP) ## lint, and every test but the soak
 tests-alone: $(STAMP)
 	$(PY) -m pytest -n 2 --dist worksteal
 
-# Debian's packages; elsewhere the tests say what is missing.
-test-extra: $(TRAINERS)/.installed $(TRAINERS)/torch-tests ## the tests that need more than Python: a browser, a terminal, trainers, etcd, Slurm (and root for its cluster), emulated GPUs
-	@for program in chromium:chromium slurmctld:slurm-wlm munged:munge etcd:etcd-server kubectl:kubernetes-client tmux:tmux; do \
-	  command -v $${program%:*} >/dev/null || apt-get install -y $${program#*:} || \
-	    { echo "error: $${program%:*} is missing: install it, and run make again" >&2; exit 1; }; \
-	done
+test-extra: $(TRAINERS)/.installed $(TRAINERS)/torch-tests extra-programs ## the tests that need more than Python: a browser, a terminal, trainers, etcd, Prometheus, clusters, emulated GPUs
 	$(TRAINERS)/bin/python -m pytest -m extra -o faulthandler_timeout=600
 	$(MAKE) --no-print-directory gpu-emulated
+
+test-clusters: $(STAMP) extra-programs ## of those, only Slurm, Kubernetes and the Containerfile; needs root
+	$(PY) -m pytest -m extra -o faulthandler_timeout=600 tests/clusters
+
+# Debian's packages; elsewhere the tests say what is missing.
+extra-programs: build/kubernetes/.installed
+	@for program in chromium:chromium slurmctld:slurm-wlm munged:munge etcd:etcd-server tmux:tmux \
+	    bwrap:bubblewrap prometheus:prometheus ip:iproute2 openssl:openssl; do \
+	  command -v $${program%:*} >/dev/null || apt-get install -y --no-install-recommends $${program#*:} || \
+	    { echo "error: $${program%:*} is missing: install it, and run make again" >&2; exit 1; }; \
+	done
+
+# Debian has neither a control plane of Kubernetes nor Helm, and conda-forge has both.
+build/kubernetes/.installed:
+	@command -v micromamba >/dev/null || \
+	  { echo "error: micromamba is missing: install it, and run make again" >&2; exit 1; }
+	rm -rf $(@D)
+	micromamba create --yes --quiet --prefix $(CURDIR)/$(@D) --override-channels --channel conda-forge \
+	  kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4.2
+	touch $@
 
 # An environment of its own: a trainer or a loader must never become a dependency. It sees what .venv has, since torch is large.
 $(TRAINERS)/.installed: $(STAMP) bench/constraints.txt
@@ -91,7 +108,7 @@ $(TRAINERS)/.installed: $(STAMP) bench/constraints.txt
 	chmod +x $(TRAINERS)/bin/everstep  # it starts scripts with the trainers
 	$(TRAINERS)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt \
 	  transformers accelerate peft lightning torchdata datasets webdataset tyro einops tensorboard triton wandb \
-	  kubernetes-validate expecttest s3fs 'moto[s3]' flask flask-cors
+	  expecttest s3fs 'moto[s3]' flask flask-cors
 	$(TRAINERS)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -c bench/constraints.txt \
 	  --no-deps torchtitan spmd_types torch_checkpointing torchft  # by what they declare they do not go with the others
 	touch $@
@@ -196,19 +213,30 @@ docs: $(STAMP) ## regenerate the API page and the tables of docs/ from the code
 # The pages link to each other as they do in the repository, so the site is made of links to its files.
 site: .venv-site/.installed ## the documentation as a web site with search, in build/site
 	rm -rf build/pages && mkdir -p build/pages
-	ln -s $(addprefix $(CURDIR)/,README.md CHANGELOG.md CONTRIBUTING.md LICENSE docs examples) build/pages
+	ln -s $(addprefix $(CURDIR)/,README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md Containerfile LICENSE docs examples) build/pages
 	NO_MKDOCS_2_WARNING=1 .venv-site/bin/mkdocs build --strict --quiet
 	@echo "build/site is ready: python3 -m http.server -d build/site"
 
-dist: $(STAMP) ## wheel and source distribution in dist/, each tried in an empty environment
-	rm -rf dist
+# The three share an environment, since torch is large. pip judges markers by this machine, so for arm64 it
+# would ask for the CUDA libraries of x86-64: torch is looked up without its dependencies.
+TRY_PIP := build/try/bin/python -m pip --quiet --disable-pip-version-check
+FOR_ARM64 := install --dry-run --target build/try/arm64 --only-binary :all: \
+  --platform manylinux_2_28_aarch64 --platform manylinux2014_aarch64
+dist: $(STAMP) ## wheel and source distribution in dist/; they and the git URL are tried in an empty environment
+	rm -rf dist build/try
 	$(PY) -m hatchling build
-	@for file in dist/*; do \
-	  echo "== $$file"; \
-	  rm -rf build/try && $(PY) -m venv build/try; \
-	  build/try/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt $$file; \
+	$(DIST_PYTHON) -m venv build/try
+	@for source in dist/*.whl dist/*.tar.gz git+file://$(CURDIR); do \
+	  echo "== $$source"; \
+	  $(TRY_PIP) install -c constraints.txt $$source; \
 	  (cd build/try && bin/everstep demo); \
+	  $(TRY_PIP) uninstall --yes everstep; \
 	done
+	@echo "== wheels of the dependencies for arm64"
+	$(TRY_PIP) $(FOR_ARM64) --no-deps torch
+	$(PY) -m zipfile --extract dist/*.whl build/try/wheel
+	sed -n '/^Requires-Dist: torch\|extra ==/d; s/^Requires-Dist: //p' build/try/wheel/*/METADATA >build/try/others.txt
+	$(TRY_PIP) $(FOR_ARM64) -r build/try/others.txt
 	rm -rf build/try
 
 clean: ## remove caches and build output, keep .venv

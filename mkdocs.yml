@@ -46,6 +46,8 @@ nav:
   - Look up:
       - docs/command-line.md
       - docs/api.md
+      - docs/versions.md
+      - SECURITY.md
       - docs/benchmarks.md
       - docs/from-torchft.md
       - docs/from-torchrun-and-nvidia.md

@@ -1,4 +1,4 @@
-# Four replica groups of two pods each, with eight GPUs in a pod. Needs JobSet (jobset.sigs.k8s.io).
+# Four replica groups of two pods each, with eight GPUs in a pod. Needs JobSet 0.9 or newer (jobset.sigs.k8s.io).
 # The 16 ranks of a group hold one copy of the model: train.py shards it, or averages among them (docs/sharded.md).
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
@@ -14,6 +14,7 @@ spec:
           completions: 2 # --nnodes
           parallelism: 2
           backoffLimit: 1000 # a pod that fails is replaced; the other groups never notice
+          # With this policy the pod of a node that has lost its power waits for an operator: docs/kubernetes.md.
           podFailurePolicy:
             rules:
               - action: Ignore
@@ -24,20 +25,33 @@ spec:
             spec:
               restartPolicy: Never
               terminationGracePeriodSeconds: 120 # for the current step: --term-timeout, and some
+              automountServiceAccountToken: false
+              securityContext:
+                runAsNonRoot: true
+                runAsUser: 65532
+                runAsGroup: 65532
+                fsGroup: 65532
+                fsGroupChangePolicy: OnRootMismatch
+                seccompProfile: {type: RuntimeDefault}
               containers:
                 - name: agent
                   image: registry.example.com/everstep:latest
+                  workingDir: /job # so the script's checkpoints and logs are on the volume
                   command: [everstep, run]
                   args:
                     - --nnodes=2
                     - --nproc-per-node=gpu
-                    - --max-restarts=100
+                    - --max-restarts=auto # within the pod: a new pod would come after pauses that keep growing
                     - --term-timeout=110
                     - --local-addr=$(POD_IP)
-                    - train.py
+                    - /app/train.py
                   env:
+                    - name: JOBSET_UID
+                      valueFrom:
+                        fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-uid']"}
+                    # A JobSet that is applied again is a new job, which the lighthouse must not take for the ended one.
+                    - {name: EVERSTEP_JOB_ID, value: "train-$(JOBSET_UID)"}
                     - {name: EVERSTEP_LIGHTHOUSE, value: "everstep-lighthouse:29520"}
-                    - {name: EVERSTEP_JOB_ID, value: train}
                     - {name: NUM_REPLICA_GROUPS, value: "4"}
                     - name: EVERSTEP_TOKEN
                       valueFrom:
@@ -48,10 +62,26 @@ spec:
                     - name: POD_IP
                       valueFrom:
                         fieldRef: {fieldPath: status.podIP}
+                    - name: EVERSTEP_NODE_NAME
+                      valueFrom:
+                        fieldRef: {fieldPath: spec.nodeName}
+                    # The user number has no name and no home. Libraries ask for both.
+                    - {name: USER, value: everstep}
+                    - {name: HOME, value: /tmp}
                   resources:
                     limits: {nvidia.com/gpu: 8}
+                  securityContext:
+                    readOnlyRootFilesystem: true
+                    allowPrivilegeEscalation: false
+                    capabilities: {drop: [ALL]}
                   volumeMounts:
+                    - {name: job, mountPath: /job}
+                    - {name: tmp, mountPath: /tmp}
                     - {name: shm, mountPath: /dev/shm}
               volumes:
+                - name: job
+                  persistentVolumeClaim: {claimName: train} # volume.yaml
+                - name: tmp
+                  emptyDir: {}
                 - name: shm
                   emptyDir: {medium: Memory}

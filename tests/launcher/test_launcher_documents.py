@@ -121,7 +121,7 @@ def test_the_lighthouses_probes_ask_its_port_for_its_health(
     assert _flags(words) <= _lighthouse_flags()
     assert words[words.index("--port") + 1] == str(port["containerPort"])
     assert words[words.index("--state-dir") + 1] == container["volumeMounts"][0]["mountPath"]
-    (volume,) = spec["template"]["spec"]["volumes"]
+    volume = spec["template"]["spec"]["volumes"][0]
     assert (
         volume["persistentVolumeClaim"]["claimName"]
         == manifests["PersistentVolumeClaim"]["metadata"]["name"]
@@ -147,6 +147,7 @@ def test_each_job_of_the_set_is_a_replica_group(manifests: dict[str, dict[str, A
         "REPLICA_GROUP_ID": "2",
         "EVERSTEP_TOKEN": "a token of a job",
         "JOB_COMPLETION_INDEX": "1",
+        "EVERSTEP_JOB_ID": "train-5f0c",
     }
     words = [word.replace("$(POD_IP)", "10.1.2.3") for word in container["args"]]
     assert container["command"] == ["everstep", "run"]

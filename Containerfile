@@ -1,0 +1,20 @@
+# An image with torch, Everstep and the example's script. See docs/kubernetes.md.
+# It runs with any user number, and with a read-only root if /tmp can be written.
+ARG PYTHON=3.13
+
+FROM python:${PYTHON}-slim AS build
+# torch comes first and alone, so that a change of the source does not download it again.
+ARG TORCH=torch
+RUN python -m venv /opt/venv && /opt/venv/bin/pip install --no-cache-dir $TORCH numpy
+COPY . /source
+RUN /opt/venv/bin/pip install --no-cache-dir /source
+
+FROM python:${PYTHON}-slim
+COPY --from=build /opt/venv /opt/venv
+COPY examples/train.py /app/train.py
+# The user number has no name and no home. Libraries ask for both.
+ENV PATH=/opt/venv/bin:$PATH USER=everstep HOME=/tmp
+USER 65532:65532
+# Mount a volume here, or choose another working folder, to keep the checkpoints.
+WORKDIR /tmp
+CMD ["everstep", "--help"]

@@ -1,0 +1,64 @@
+{{/* What the pods of the lighthouse and of the groups have in common. */}}
+
+{{- define "everstep.labels" -}}
+app.kubernetes.io/name: everstep
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{- define "everstep.image" -}}
+{{ required "set `image` to one with torch, Everstep and your script" .Values.image | quote }}
+{{- end }}
+
+{{- define "everstep.variables" -}}
+- {name: EVERSTEP_LIGHTHOUSE, value: "{{ .Release.Name }}-lighthouse:29520"}
+- {name: EVERSTEP_JOB_ID, value: {{ .Release.Name | quote }}}
+- name: EVERSTEP_TOKEN
+  valueFrom:
+    secretKeyRef:
+      name: {{ .Values.tokenSecret | default (printf "%s-token" .Release.Name) | quote }}
+      key: token
+{{- end }}
+
+{{- define "everstep.pod" -}}
+imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: {{ int .Values.user }}
+  runAsGroup: {{ int .Values.user }}
+  fsGroup: {{ int .Values.user }}
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- end }}
+
+{{- define "everstep.container" -}}
+securityContext:
+  readOnlyRootFilesystem: true
+  allowPrivilegeEscalation: false
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{- define "everstep.lostNodeTolerations" -}}
+{{- range list "not-ready" "unreachable" }}
+- key: node.kubernetes.io/{{ . }}
+  operator: Exists
+  effect: NoExecute
+  tolerationSeconds: {{ int $.Values.lostNodeSeconds }}
+{{- end }}
+{{- end }}
+
+{{/* Prefers a node without another pod of this release, so that few of them fail together. */}}
+{{- define "everstep.apart" -}}
+affinity:
+  podAntiAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        podAffinityTerm:
+          topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchLabels: {{- include "everstep.labels" . | nindent 14 }}
+{{- end }}
+
+{{/* Helm reads a number from a file as a float, and would print a million as 1e+06. */}}
+{{- define "everstep.word" -}}
+{{ if kindIs "string" . }}{{ quote . }}{{ else }}{{ toJson . | quote }}{{ end }}
+{{- end }}

@@ -1,0 +1,89 @@
+{{- $resources := deepCopy .Values.resources }}
+{{- if .Values.gpusPerNode }}
+{{- $resources = merge $resources (dict "limits" (dict "nvidia.com/gpu" (int .Values.gpusPerNode))) }}
+{{- end }}
+{{- range $group := until (int .Values.groups) }}
+{{- with $ }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ .Release.Name }}-{{ $group }}
+  labels: {{- include "everstep.labels" . | nindent 4 }}
+spec:
+  completionMode: Indexed
+  completions: {{ int .Values.nodesPerGroup }}
+  parallelism: {{ int .Values.nodesPerGroup }}
+  backoffLimit: 1000
+  # There is no podFailurePolicy. With one, the pod of a node without power is never replaced.
+  template:
+    metadata:
+      labels:
+        {{- include "everstep.labels" . | nindent 8 }}
+        app.kubernetes.io/component: group
+    spec:
+      {{- if .Values.cordonNodes }}
+      # The pod of an excluded node must end, so that another node gets its successor.
+      restartPolicy: Never
+      serviceAccountName: {{ .Release.Name }}-cordon
+      {{- else }}
+      # A new pod would come after a pause that doubles with each failure in the Job's life.
+      restartPolicy: OnFailure
+      automountServiceAccountToken: false
+      {{- end }}
+      terminationGracePeriodSeconds: {{ int .Values.terminationSeconds }}
+      {{- include "everstep.pod" . | nindent 6 }}
+      {{- include "everstep.apart" . | nindent 6 }}
+      nodeSelector: {{ toJson .Values.nodeSelector }}
+      tolerations:
+        {{- include "everstep.lostNodeTolerations" . | trim | nindent 8 }}
+        {{- range .Values.tolerations }}
+        - {{ toJson . }}
+        {{- end }}
+      containers:
+        - name: agent
+          image: {{ include "everstep.image" . }}
+          workingDir: /job
+          command: [everstep, run]
+          args:
+            - --nnodes={{ int .Values.nodesPerGroup }}
+            - --nproc-per-node={{ max 1 .Values.gpusPerNode }}
+            - --max-restarts=auto
+            - --term-timeout={{ sub .Values.terminationSeconds 10 }}
+            - --cordon-nodes={{ int .Values.cordonNodes }}
+            - --local-addr=$(POD_IP)
+            {{- range concat .Values.options .Values.command }}
+            - {{ include "everstep.word" . }}
+            {{- end }}
+          env:
+            {{- include "everstep.variables" . | nindent 12 }}
+            - {name: NUM_REPLICA_GROUPS, value: "{{ int .Values.groups }}"}
+            - {name: REPLICA_GROUP_ID, value: "{{ $group }}"}
+            - name: POD_IP
+              valueFrom:
+                fieldRef: {fieldPath: status.podIP}
+            - name: EVERSTEP_NODE_NAME
+              valueFrom:
+                fieldRef: {fieldPath: spec.nodeName}
+            # The user number has no name and no home. Libraries ask for both.
+            - {name: USER, value: everstep}
+            - {name: HOME, value: /tmp}
+            {{- range .Values.env }}
+            - {{ toJson . }}
+            {{- end }}
+          resources: {{ toJson $resources }}
+          {{- include "everstep.container" . | nindent 10 }}
+          volumeMounts:
+            - {name: job, mountPath: /job}
+            - {name: tmp, mountPath: /tmp}
+            - {name: shm, mountPath: /dev/shm}
+      volumes:
+        - name: job
+          persistentVolumeClaim:
+            claimName: {{ .Values.volume.existingClaim | default .Release.Name | quote }}
+        - name: tmp
+          emptyDir: {}
+        - name: shm
+          emptyDir: {medium: Memory}
+{{- end }}
+{{- end }}

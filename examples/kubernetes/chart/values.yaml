@@ -1,0 +1,51 @@
+# The image has torch, Everstep and your script. The Containerfile of Everstep builds one.
+image: ""
+imagePullSecrets: []
+
+# The script and its arguments. It starts in /job, which is the volume.
+command: [/app/train.py]
+# More options of `everstep run`, such as --health-check=...
+options: []
+# More variables, written as in a container's `env`.
+env: []
+
+# Each replica group holds one copy of the model. A job needs two to survive a failure.
+groups: 2
+# A group has so many pods.
+nodesPerGroup: 1
+# A pod has so many GPUs, and a worker for each. With 0 it has one worker on the CPU.
+gpusPerNode: 8
+# A pod's other requests and limits, such as {requests: {cpu: 64, memory: 512Gi}}.
+resources: {}
+nodeSelector: {}
+tolerations: []
+
+# The job's working folder, with its checkpoints. All pods write to it, so it needs ReadWriteMany.
+# `helm uninstall` leaves it, and the next release of the same name resumes from it.
+volume:
+  size: 100Gi
+  storageClassName: ""
+  # The name of a claim of yours, in place of a new one.
+  existingClaim: ""
+
+# A Secret of yours whose key `token` is the job token. Without one the chart makes a token. Tools
+# that only render the chart, such as Argo CD, need yours: they would make a new token each time.
+tokenSecret: ""
+
+# The pods of a node are replaced so long after Kubernetes has found the node to be lost.
+lostNodeSeconds: 30
+# A pod that must leave has so long to finish its step and to save.
+terminationSeconds: 120
+# So many nodes that the job excludes are tainted. Above 0, the pods get the right to change nodes.
+cordonNodes: 0
+# Only the job's own pods may connect to its workers, since Gloo and NCCL check no token.
+networkPolicy: true
+# All containers run as this user and group.
+user: 65532
+
+lighthouse:
+  resources:
+    requests: {cpu: 500m, memory: 256Mi}
+    limits: {memory: 2Gi}
+  nodeSelector: {}
+  tolerations: []
