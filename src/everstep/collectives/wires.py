@@ -11,6 +11,7 @@ everything. The pattern is the dissemination barrier of Hensgen, Finkel and Manb
 """
 
 import contextlib
+import math
 import secrets
 import select
 import socket
@@ -300,6 +301,6 @@ def _tune(sock: socket.socket, timeout_s: float) -> None:
     """Make the socket block with the kernel's timeout. Python's would poll before each call."""
     sock.setblocking(True)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    seconds = struct.pack("ll", int(timeout_s), 0)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, seconds)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, seconds)
+    timeval = struct.pack("ll", *divmod(math.ceil(timeout_s * 1e6), 1_000_000))
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeval)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeval)

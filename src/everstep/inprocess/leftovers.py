@@ -15,7 +15,10 @@ def clear_frames(error: BaseException | None) -> None:
 
     They hold the model, and objects that refer to the process groups.
     """
-    while error is not None:
+    # An error may be its own cause, as after `raise error from error`.
+    cleared: set[int] = set()
+    while error is not None and id(error) not in cleared:
+        cleared.add(id(error))
         traceback.clear_frames(error.__traceback__)
         error = error.__cause__ or error.__context__
 

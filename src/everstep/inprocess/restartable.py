@@ -196,7 +196,7 @@ class _Run:
 
         # These say what this rank's function raised in the last attempt, and when that ended.
         self._error: BaseException | None = None
-        self._ended_at = 0.0
+        self._ended_at = time.monotonic()
         # No warning names these threads: they were there before the call, or have been named once.
         self._known_threads = set(threading.enumerate())
         self._interrupter = Interrupter(
