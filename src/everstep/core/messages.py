@@ -248,6 +248,8 @@ class Goodbye(msgspec.Struct, frozen=True, tag="goodbye"):
     had_state: bool = False
     # An exception ends the process. The others go on at once, while it cleans up.
     is_failure: bool = False
+    # The script has come to the end of its `with` block, and nobody has asked it to leave.
+    has_finished: bool = False
 
 
 # ---- lighthouse to member
@@ -312,6 +314,8 @@ class Grant(msgspec.Struct, frozen=True, tag="grant"):
     # The highest attempt among the survivors that are at `step`.
     attempt: int
     action: Action
+    # These survivors vote on no further step, because the older members have finished the job.
+    relieved: tuple[MemberId, ...] = ()
 
 
 class Donor(msgspec.Struct, frozen=True, tag="donor"):
@@ -439,6 +443,8 @@ class JournalRecord(msgspec.Struct, frozen=True):
     closed: tuple[Branch, ...] = ()
     # The step of the checkpoint that `history` began with.
     start_step: int = 0
+    # These groups have failed, so they count as returned when they join.
+    failed: tuple[str, ...] = ()
 
 
 class Tell(msgspec.Struct, frozen=True):

@@ -110,6 +110,8 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     store: str = ""
     # The URL of the server from which joiners fetch its state.
     recovery: str = ""
+    # Its group has joined this history after a failure (core/lighthouse/ending.py).
+    has_returned: bool = False
 
 
 class Quorum(msgspec.Struct, frozen=True, array_like=True, dict=True):
@@ -298,11 +300,15 @@ def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
 
 
 def in_rank_order(members: Iterable[Member]) -> tuple[Member, ...]:
-    """Sort members as a quorum has them: by the natural order of replica_id, then incarnation."""
+    """Sort members as a quorum has them: by the natural order of replica_id, then incarnation.
+
+    Those that have returned come after all others, with the oldest one first.
+    """
 
     def position(member: Member) -> tuple[object, ...]:
         name = member.id.replica_id
-        return natural_key(name), name, member.id.incarnation
+        returned_as = member.id.incarnation if member.has_returned else 0
+        return returned_as, natural_key(name), name, member.id.incarnation
 
     return tuple(sorted(members, key=position))
 

@@ -176,7 +176,7 @@ class RankPresence(Presence):
 
     def _leave(self, reason: str) -> None:
         """Wait until every rank has left. Then the leader says Goodbye for the group."""
-        self.feed(Leave(reason))
+        self.feed(Leave(reason, self.has_finished))
         if not self._wait_until(lambda: self._has_everyone_left, LEAVE_S):
             raise GroupFailed(
                 "the other ranks of this replica group were not done "

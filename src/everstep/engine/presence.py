@@ -179,6 +179,8 @@ class Presence:
         self._error: Exception | None = None
         # The process was asked to leave, and has no lighthouse to tell.
         self.leaves_alone = False
+        # The script has come to the end of its training. Its Goodbye says so.
+        self.has_finished = False
 
     @property
     def replica(self) -> Replica | Follower:
@@ -281,7 +283,7 @@ class Presence:
 
     def _leave(self, reason: str) -> None:
         if self._client is not None:
-            self.feed(Leave(reason))
+            self.feed(Leave(reason, self.has_finished))
 
     def _close_servers(self) -> None:
         self.steps_file.close()

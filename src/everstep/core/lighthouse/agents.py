@@ -96,6 +96,8 @@ class WorkerBook:
         # These groups finished the job, while the agents on these links were connected.
         self._finishers: frozenset[str] = frozenset()
         self._finished_under: frozenset[int] = frozenset()
+        # The agents on these links came after that, while one of those was still connected.
+        self._came_at_the_end: dict[int, None] = Newest(KEPT_MAX)
         # The others went on without these groups.
         self.left_out: dict[str, None] = Newest(KEPT_MAX)
         # The job finished without these groups. The value is the nonce of the process that was told
@@ -107,6 +109,9 @@ class WorkerBook:
 
     def runs(self, link: int, workers: tuple[str, ...]) -> None:
         """Note that the agent on this link runs exactly these workers."""
+        if self._finishers and not self._is_finished_run_over:
+            # A node that comes while the others are still ending belongs to their run.
+            self._came_at_the_end[link] = None
         self.agent_gone(link)
         self.workers_of[link] = workers
         self.agent_of.update(dict.fromkeys(workers, link))
@@ -125,6 +130,11 @@ class WorkerBook:
         self._missing_until = now + LATE_S
         self.left_out.clear()
         self._finished_under = frozenset(self.workers_of) if self._finishers else frozenset()
+        self._came_at_the_end.clear()
+
+    @property
+    def _is_finished_run_over(self) -> bool:
+        return self.workers_of.keys().isdisjoint(self._finished_under)
 
     def is_too_late(self, group: str, nonce: str, workers: Sequence[str], now: float) -> bool:
         """Return whether the same run starts this group again after the others finished the job.
@@ -139,10 +149,11 @@ class WorkerBook:
                 # answer.
                 self._missing[group] = nonce
             return self._missing.get(group) == nonce and now < self._missing_until
-        is_of_that_run = any(
-            self.agent_of.get(worker) in self._finished_under for worker in workers
-        )
-        return is_of_that_run and group not in self._finishers
+        agents = [self.agent_of.get(worker) for worker in workers]
+        is_of_that_run = any(agent in self._finished_under for agent in agents)
+        is_missing = group in self._missing and now < self._missing_until
+        is_its_new_node = is_missing and any(agent in self._came_at_the_end for agent in agents)
+        return is_its_new_node or (is_of_that_run and group not in self._finishers)
 
     def ended(self, worker: str, detail: str) -> bool:
         """Note that the worker has ended. Returns False if that was known."""
@@ -219,6 +230,8 @@ class Agents:
     def receive(self, link: int, message: FromAgent, now: float) -> list[Effect]:
         if isinstance(message, WorkersFailed):
             self._untold.append(message)
+            # The group may have failed before it said Hello.
+            self._state.ending.note_failure(message.group)
             return []
         named = message.workers if isinstance(message, WorkersRunning) else (message.worker,)
         if len(named) > WORKERS_MAX or max(map(len, named), default=0) > NAME_CHARS_MAX:

@@ -218,6 +218,7 @@ class Founding:
             peer.holds_state = peer.member == founder or not init_sync
         state.history = f"{state.config.history}-{first.id}"
         state.enter(first)
+        state.ending.history_begins(members)
         state.is_founding = True
         state.ended = False
         state.gives_up = False

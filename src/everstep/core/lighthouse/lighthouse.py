@@ -1,4 +1,4 @@
-"""The lighthouse's state machine for one job (rules G1 to G12 of docs/protocol.md).
+"""The lighthouse's state machine for one job (rules G1 to G14 of docs/protocol.md).
 
 It takes no part in training steps. It learns of failures, opens numbered rounds, decides them from
 the members' answers, and proposes larger or smaller quorums. It returns Persist for what must
@@ -416,6 +416,9 @@ class LighthouseMachine:
             return self._agents.end(peer, message.reason, now)
         state = self._state
         peer.leaving = True
+        is_asked = peer.member in state.leaving
+        has_finished = message.has_finished and state.is_current(peer.member) and not is_asked
+        state.ending.note_goodbye(peer.member, has_finished=has_finished)
         was_joiner = peer.member in self._joiners
         self._joiners.pop(peer.member, None)
         self._detector.forget(peer.member)
@@ -492,10 +495,13 @@ class LighthouseMachine:
         out: list[Effect] = []
         members = state.current.member_ids if state.current is not None else ()
         finishers = {m.replica_id: None for m in members if self._has_finished(m)}
-        self._workers.job_ended(finishers, now)
+        # Those that finished while others were still busy have been left out by a Grant since.
+        earlier = state.ending.finished
+        self._workers.job_ended([*finishers, *earlier] if finishers else (), now)
         # A joiner from a group that has finished trains a second time. It is not sent away, and
         # waits for the others to begin again too.
-        waiting = [member for member in self._joiners if member.replica_id not in finishers]
+        again = {*finishers, *earlier}
+        waiting = [member for member in self._joiners if member.replica_id not in again]
         waiting += [
             member
             for member in members

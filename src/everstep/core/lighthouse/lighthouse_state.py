@@ -11,6 +11,7 @@ import msgspec
 
 from everstep.core.branches import Branch, Gap, with_gap
 from everstep.core.lighthouse.broken_paths import BrokenPaths
+from everstep.core.lighthouse.ending import Ending
 from everstep.core.lighthouse.failure_detector import FailureDetector
 from everstep.core.messages import (
     Cause,
@@ -322,6 +323,7 @@ class JobState:
         self._incarnation = self.incarnation_limit
         self.round: OpenRound | None = None
         self.paths = BrokenPaths(config.path_pause_s)
+        self.ending = Ending(record.failed)
         self.suspects: dict[MemberId, Cause] = {}
         # For each replica_id, this is the highest incarnation that was evicted.
         self.evicted: dict[str, int] = {}
@@ -528,6 +530,7 @@ class JobState:
             gaps=self.gaps,
             closed=self.closed,
             start_step=self.start_step,
+            failed=tuple(self.ending.failed),
         )
         return Persist(record)
 

@@ -365,13 +365,22 @@ class Reconfigurer:
         state.wanted = None
         suspects = dict(state.suspects)
         state.suspects.clear()
+        relieved = tuple(m for m in state.ending.relieved_in(old) if m in kept)
         for member in left_out:
+            if member not in state.departed:
+                state.ending.note_left_out(member, suspects.get(member))
             state.departed.pop(member, None)
             state.leaving.pop(member, None)
         out.append(state.persist())
         for change, links in self._roster.split_by_known(new, old, survivors):
             grant = Grant(
-                round_.id, new.id, change, resolution.step, resolution.attempt, resolution.action
+                round=round_.id,
+                quorum_id=new.id,
+                members=change,
+                step=resolution.step,
+                attempt=resolution.attempt,
+                action=resolution.action,
+                relieved=relieved,
             )
             out.append(Send(grant, links))
         out += self._leave_out(left_out, old, round_, suspects)
@@ -617,5 +626,5 @@ class Reconfigurer:
                 continue
             # A joiner whose script still computes was left out, and has not noticed that yet.
             if not is_of_the_script(peer.heartbeat) and not peer.is_away:
-                added[member] = peer.address
+                added[member] = self._state.ending.as_joiner(peer.address)
         return added

@@ -149,6 +149,8 @@ class Leader(Replica):
 
     def cast_ballot(self, ballot: Ballot) -> tuple[VoteCast | None, list[Effect]]:
         """Record this rank's ballot, and cast the group's vote if all ballots are in."""
+        if self._ends_with_job:
+            return None, self._end_with_job()
         if not self._may_vote():
             return None, []
         ballots = self._reports[Ballot]
@@ -251,7 +253,9 @@ class Leader(Replica):
             case Compared():
                 return super().receive(_worst(reports), now)
             case Leave():
-                return [*super().receive(reports[OWN], now), Tell(AllLeft())]
+                has_finished = all(report.has_finished for report in reports.values())
+                leave = Leave(reports[OWN].reason, has_finished)
+                return [*super().receive(leave, now), Tell(AllLeft())]
         return []
 
     def _finish(self, effects: list[Effect], now: float) -> list[Effect]:

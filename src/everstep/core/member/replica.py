@@ -146,9 +146,11 @@ class Replica(ReplicaState):
                 if self.quorum is None:
                     return self._leave("drained before it had joined")
                 return self._send(Drain())
-            case Leave(reason):
+            case Leave(reason, has_finished):
+                is_departure = self.wants_to_leave or self.has_left or not self.holds_state
+                goodbye = self._leave(reason, has_finished=has_finished and not is_departure)
                 # A last heartbeat lets people see the step that this member has reached.
-                return self._send(self.heartbeat(now)) + self._leave(reason)
+                return self._send(self.heartbeat(now)) + goodbye
             case TrainAlone(history):
                 self.member = MemberId(self.config.replica_id, 1)
                 self.lineage = genesis(history, self.config.start_step)
@@ -203,9 +205,9 @@ class Replica(ReplicaState):
             out += self._send(Drain())
         return out
 
-    def _leave(self, reason: str) -> list[Effect]:
+    def _leave(self, reason: str, *, has_finished: bool = False) -> list[Effect]:
         self.has_left = True
-        return self._send(Goodbye(reason, had_state=self.holds_state))
+        return self._send(Goodbye(reason, had_state=self.holds_state, has_finished=has_finished))
 
     def _from_lighthouse(self, message: ToMember, now: float) -> list[Effect]:
         match message:
@@ -298,6 +300,7 @@ class Replica(ReplicaState):
         if not new.is_member(self.member):
             raise LocalProtocolError(f"grant {grant.quorum_id} without its receiver {self.member}")
         how = self._apply_action(grant)
+        self.is_relieved = self.is_relieved or self.member in grant.relieved
         self._proposals.clear()
         self.is_frozen = False
         self._enter(new)
@@ -426,6 +429,7 @@ class Replica(ReplicaState):
         self._change_phase(Transition.EVICTED)
         self._begin_attempt(0)
         self.is_frozen = False
+        self.is_relieved = False
         self.evictions += 1
 
     # ---- running along (P1 to P6)
@@ -634,7 +638,26 @@ class Replica(ReplicaState):
 
     def cast_ballot(self, ballot: Ballot) -> tuple[VoteCast | None, list[Effect]]:
         """Record this rank's ballot. Return the group's vote if it is complete, and effects."""
+        if self._ends_with_job:
+            return None, self._end_with_job()
         return self.cast_vote(ballot), []
+
+    @property
+    def _ends_with_job(self) -> bool:
+        """Whether the script has come to a step that the older members have not made (T6).
+
+        A script that counts by the job's step never does, and ends as it would have anyway.
+        """
+        return self.is_relieved and self.vote is None
+
+    def _end_with_job(self) -> list[Effect]:
+        self.has_left = True
+        self.others_stay = True
+        detail = (
+            f"the other groups have finished this job at step {self.step}. This group has returned "
+            "after a failure, and its loop would go on past that end, so it ends here"
+        )
+        return [NothingLeftToDo("nothing left to do", {"detail": detail}, detail=detail)]
 
     def _compared(self, event: Compared, now: float) -> list[Effect]:
         """Count the vote that has ended, if the comparison has cleared this group's weights.

@@ -290,9 +290,10 @@ class AskToLeave(msgspec.Struct, frozen=True, array_like=True, tag="drains"):
 
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag="leaves"):
-    """The process ends on purpose, now."""
+    """The process ends on purpose, now. `has_finished` says that its training is at its end."""
 
     reason: str = ""
+    has_finished: bool = False
 
 
 class TrainAlone(msgspec.Struct, frozen=True):

@@ -178,17 +178,21 @@ class ReplicaState:
 
         self._init_running_along()
 
-        # -- Its end.
+        self._init_end()
+        self._init_heartbeats()
+
+    def _init_end(self) -> None:
+        """Set up what says whether and how its part in the job ends."""
         self.wants_to_leave = False
         # At this time it leaves, even if no step boundary has come.
         self._leave_at: float | None = None
         self.has_left = False
-        # It has left a job that goes on without it.
+        # The older members have finished the job, so it leaves in place of its next vote.
+        self.is_relieved = False
+        # It has left a job that goes on without it, or that others have finished.
         self.others_stay = False
         # This refusal has ended its part in the job. The training thread raises it as an error.
         self.refusal: Refused | None = None
-
-        self._init_heartbeats()
 
     def _init_running_along(self) -> None:
         """Set up what concerns partial members (partial.py)."""
@@ -405,7 +409,7 @@ class ReplicaState:
 
     def _move_to_vote(self, quorum: Quorum) -> Move:
         is_short = self._is_short(quorum)
-        if is_short and self.vote is None and not self._proposals:
+        if is_short and self.vote is None and not self._proposals and not self.is_relieved:
             return Wait(
                 f"{len(self.whole_members)} replica groups are fewer than "
                 f"min_replicas={self.min_replicas}"

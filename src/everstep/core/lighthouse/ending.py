@@ -1,0 +1,83 @@
+"""Which groups have returned after a failure, and when they have nothing left to do (rule G14).
+
+Most scripts count their steps by themselves, as in `for step in range(1000)`. That count begins
+anew with the process, so a group that has returned would train on alone, past the job's end.
+
+The groups that were there before it know where the end is. Once all of those have finished their
+training, the returned group is *relieved*: it votes on no further step. To leave in any other way
+is no finish, and a group that was added on purpose is never relieved.
+
+Returned groups come last in a quorum. So the group that logs and saves is one that reaches the end
+of its script.
+"""
+
+from collections.abc import Iterable
+
+import msgspec
+
+from everstep.core.messages import Cause
+from everstep.core.types import REPLICA_ID_CHARS_MAX, Member, MemberId, Newest, Quorum
+
+KEPT_MAX = 100_000
+# A member that is left out for these causes has not failed.
+NO_FAILURES = (Cause.LEFT, Cause.WARMING_UP)
+
+
+class Ending:
+    """The failures and finishes of one job's groups."""
+
+    def __init__(self, failed: Iterable[str] = ()) -> None:
+        """`failed` comes from the journal."""
+        # When one of these groups joins, it has returned after a failure.
+        self.failed: dict[str, None] = Newest(KEPT_MAX)
+        self.failed.update(dict.fromkeys(failed))
+        # These groups have finished their training in this history, as these members.
+        self.finished: dict[str, MemberId] = Newest(KEPT_MAX)
+        self._relieved: dict[MemberId, None] = Newest(KEPT_MAX)
+
+    def history_begins(self, founders: Iterable[MemberId]) -> None:
+        """The founders all count from the same step, however often they were started."""
+        for founder in founders:
+            self.failed.pop(founder.replica_id, None)
+        self.finished.clear()
+        self._relieved.clear()
+
+    def note_failure(self, group: str) -> None:
+        if 0 < len(group) <= REPLICA_ID_CHARS_MAX:
+            self.failed[group] = None
+
+    def note_left_out(self, member: MemberId, cause: Cause | None) -> None:
+        """Note that a Grant leaves out a member that has not said Goodbye."""
+        if cause is not None and cause not in NO_FAILURES:
+            self.note_failure(member.replica_id)
+
+    def note_goodbye(self, member: MemberId, *, has_finished: bool) -> None:
+        """Note that a member leaves on purpose. If its group comes again, so is that."""
+        self.failed.pop(member.replica_id, None)
+        self.finished.pop(member.replica_id, None)
+        if has_finished:
+            self.finished[member.replica_id] = member
+
+    def as_joiner(self, member: Member) -> Member:
+        """Return the member as a proposal must name it."""
+        return msgspec.structs.replace(member, has_returned=member.id.replica_id in self.failed)
+
+    def relieved_in(self, quorum: Quorum) -> tuple[MemberId, ...]:
+        """Return the returned members whose older members have all finished, or are relieved.
+
+        No step commits without every member, so those have all finished after the same step. A
+        member stays relieved when they are gone, since a Grant that says so may get lost.
+        """
+        if not self.finished and not self._relieved:
+            return ()
+        has_older = False
+        for member in sorted(quorum.members, key=lambda member: member.id.incarnation):
+            if has_older and member.has_returned:
+                self._relieved[member.id] = None
+            elif not self._is_done(member.id):
+                break
+            has_older = True
+        return tuple(member for member in quorum.member_ids if member in self._relieved)
+
+    def _is_done(self, member: MemberId) -> bool:
+        return self.finished.get(member.replica_id) == member or member in self._relieved
