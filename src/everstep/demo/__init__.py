@@ -42,6 +42,9 @@ STEPS_TOGETHER = 40
 # The loss is printed once in so many steps.
 STEPS_A_LINE = 20
 EPOCHS_MAX = 1_000_000
+YOUR_OWN = """
+Now your own script, unchanged (`everstep help run` says more):
+  everstep run --nproc-per-node 2 train.py"""
 STARTED_AT = time.monotonic()
 
 
@@ -227,6 +230,8 @@ def train(manager: es.Manager, story: Story) -> dict[str, object]:
     if story.group == "0" or not are_equal:
         same = "hold the same bits" if are_equal else "DIFFER: this is a bug, please report it"
         story.say(f"After step {story.last_step} all 3 replicas {same}.")
+    if story.group == "0" and are_equal:
+        story.say(YOUR_OWN)
     return {
         "groups": manager.announced_groups,
         "steps": story.last_step,

@@ -33,6 +33,7 @@ import threading
 import types
 
 from everstep.core.commands import shell_command
+from everstep.launcher.lost_peer import line_for_lost_peer
 from everstep.monitor.agent_notes import was_shown_before
 from everstep.monitor.error_file import write_error
 from everstep.monitor.page import show_stacks_on_request
@@ -348,7 +349,7 @@ def _show_with_traceback(error: BaseException, stripped: types.TracebackType | N
     """Make the interpreter print `stripped` as the traceback when this exception reaches it.
 
     That keeps the launcher's frames out of what the user reads. Nothing is printed if another
-    worker has shown the same exception.
+    worker has shown the same exception, and one line if it only tells of another worker's death.
     """
     if isinstance(error, SystemExit):
         return
@@ -360,7 +361,9 @@ def _show_with_traceback(error: BaseException, stripped: types.TracebackType | N
         sys.excepthook = original_hook
         value.__traceback__ = sys.last_traceback = stripped
         try:
-            if not was_shown_before(value):
+            if line := line_for_lost_peer(value):
+                sys.stderr.write(line)
+            elif not was_shown_before(value):
                 original_hook(kind, value, stripped)
         finally:
             _forget_file(vars(sys.modules["__main__"]))

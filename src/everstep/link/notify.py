@@ -84,10 +84,14 @@ class Sender:
         else:
             log.warning("not notified that %s: too many wait to be sent", notification.alarm.title)
 
-    def close(self) -> None:
-        """Wait a little longer than one delivery may take, for the notifications that are left."""
+    def end(self) -> None:
+        """Have the thread end after the notifications that are left. This never blocks."""
         self._is_closing.set()
         self._queue.put(None)
+
+    def close(self) -> None:
+        """Do as `end`, and wait a little longer than one delivery may take."""
+        self.end()
         self._thread.join(SEND_S + 1.0)
         if self._thread.is_alive():
             log.warning("the receiver of --notify has not taken the last notification in time")

@@ -24,6 +24,7 @@ from everstep.core.commands import shell_command
 from everstep.core.types import JOB_ID_CHARS_MAX, REPLICA_ID_CHARS_MAX
 from everstep.errors import ConfigError
 from everstep.settings import addresses, spelling
+from everstep.settings.receiver import Receiver
 
 LIGHTHOUSE_PORT = 29520
 TOKEN_BYTES_MIN = 8
@@ -146,6 +147,7 @@ class LighthouseSettings:
     - `events_kept_max`: so many events of each job are kept for readers that come late.
     - `own_user_reads`: processes of this user on this machine read over HTTP without the token.
     - `crash_loop_limit` has no effect. Programs of release 0.1.0 may give it.
+    - `notify`, `notify_goodput`: the `--notify` of `everstep lighthouse`, and its limit.
     """
 
     bind: str = "127.0.0.1"
@@ -168,6 +170,8 @@ class LighthouseSettings:
     events_kept_max: int = 4096
     own_user_reads: bool = False
     crash_loop_limit: int = CRASH_LOOP_LIMIT
+    notify: Receiver | None = None
+    notify_goodput: float = 0.8
 
     def __post_init__(self) -> None:
         if self.crash_loop_limit != CRASH_LOOP_LIMIT:

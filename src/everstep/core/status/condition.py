@@ -4,10 +4,11 @@ summary.py adds these figures to the summary. Its `state` stays what programs kn
 is still "training" there, and only its `headline` calls it degraded.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
+from everstep.core.status.chronicle import GroupState
 
 # A job that steps at less than this share of its usual speed is degraded.
 DEGRADED_SHARE = 0.67
@@ -21,10 +22,11 @@ STEPPING = ("training", "running")
 Job = Mapping[str, Any]
 
 
-def condition(shown: Job, job: Job, last_step: int) -> dict[str, object]:
-    """Return the further entries of the summary `shown`, as plain JSON values."""
+def condition(shown: Job, job: Job, states: Collection[GroupState]) -> dict[str, object]:
+    """Return the further entries of the summary `shown`. The job's groups are in these `states`."""
+    last_step = max((row.get("last_step", 0) for row in job["members"]), default=0)
     agents = job.get("agents", {})
-    ending = _ending(shown, job, agents)
+    ending = _ending(shown, job, states)
     is_stepping = shown["state"] in STEPPING and ending is None
     share = None
     if is_stepping and shown["steps_per_s"] is not None and shown["usual_steps_per_s"]:
@@ -61,8 +63,9 @@ def _shortfalls(shown: Job, share: float | None) -> list[str]:
     return found
 
 
-def _ending(shown: Job, job: Job, agents: Job) -> dict[str, str] | None:
+def _ending(shown: Job, job: Job, states: Collection[GroupState]) -> dict[str, str] | None:
     """Return how the job has ended, or None while a group or an agent of it may go on."""
+    agents = job.get("agents", {})
     if agents.get("connected") or shown["training"]:
         return None
     if agents.get("is_stopped"):
@@ -75,8 +78,7 @@ def _ending(shown: Job, job: Job, agents: Job) -> dict[str, str] | None:
     if last["exit_code"] == CODE_DRAINED:
         return {"outcome": "stopped", "why": last["why"]}
     if last["exit_code"] == CODE_OK:
-        states = {row["state"] for row in shown["groups"]}
-        were_all_drained = "left" in states and "finished" not in states
+        were_all_drained = GroupState.LEFT in states and GroupState.FINISHED not in states
         if were_all_drained:
             return {"outcome": "stopped", "why": "its last group has left"}
         return {"outcome": "finished", "why": ""}

@@ -103,8 +103,7 @@ def summary(
         ],
         "incidents_since": chronicle.began_at,
     }
-    last_step = max((row.get("last_step", 0) for row in job["members"]), default=0)
-    return found | condition(found, job, last_step)
+    return found | condition(found, job, {record.state for record in records})
 
 
 def _pace_of(job: Job) -> Job:

@@ -11,7 +11,7 @@ let newsAt = 0;
 
 // ---- building what is shown. Every text becomes a text node: names and errors are never read as HTML.
 
-const SVG = new Set(["svg", "rect", "path"]);
+const SVG = new Set(["svg", "rect", "path", "title"]);
 
 function h(tag, attributes, ...children) {
   const element = SVG.has(tag) ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
@@ -57,22 +57,35 @@ function clock(at, now) {
   return now - at > 43200 ? `${date.toLocaleDateString()} ${time}` : time;
 }
 
+// In two units, such as "2 h 10 min".
+function exactSpan(seconds) {
+  const place = UNITS.findIndex(([size]) => seconds >= size);
+  const [rest, smaller] = place < 0 ? [] : [seconds % UNITS[place][0], UNITS[place + 1]?.[0]];
+  if (seconds < 10) return `${Math.max(0, Number(seconds.toFixed(1)))} s`;
+  return rest >= smaller ? `${span(seconds)} ${span(rest)}` : span(seconds);
+}
+
+const dayAndTime = (at) =>
+  new Date(at * 1000).toLocaleString([], { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", hour12: false });
 const count = (number) => (number ?? 0).toLocaleString("en");
 const speed = (rate) => (rate >= 1 || rate === 0 ? rate.toFixed(1) + " steps/s" : `${(1 / rate).toFixed(1)} s/step`);
 const percent = (part) => `${(part * 100).toFixed(1)}%`;
 const short = (number) => (typeof number === "string" ? number : String(Number(number.toPrecision(4))));
-const marked = (text) => text.split("`").map((part, i) => (i % 2 ? h("code", {}, part) : part));
+const marked = (text) => text.split("`").map((part, i) => (i % 2 ? h("code", { title: "a click selects it" }, part) : part));
 const groupName = (name) => (name === "" ? "all workers" : name);
 const titleOf = (name) => (name === "" ? "The workers" : `Group ${name}`);
 
 const LANE = {
   training: "training", running: "training", leaving: "training", recovering: "recovering",
-  waiting: "waiting", starting: "waiting", silent: "detecting",
+  waiting: "waiting", rival: "waiting", starting: "waiting", silent: "detecting",
 };
 const laneOf = (state) => LANE[state] ?? "absent";
 const TONE = { training: "good", running: "good", finished: "good", left: "dim", failed: "bad",
   stalled: "bad", "not training": "bad" };
 const toneOf = (state) => TONE[state] ?? "busy";
+const toneOfJob = (now) => (now.ending ? TONE[now.ending.outcome] ?? "dim" : now.is_degraded ? "busy" : toneOf(now.state));
+const isStepping = (now) => ["training", "running"].includes(now.state);
+const reasonOf = (now) => (now.ending ? now.ending.why : now.why);
 
 // ---- a job
 
@@ -80,21 +93,25 @@ function headline(now) {
   const rate = now.steps_per_s;
   const usual = now.usual_steps_per_s;
   return h("div", { class: "headline" },
-    h("h1", { class: toneOf(now.state) }, now.state.toUpperCase()),
-    now.wanted > 0 && h("span", {}, h("b", {}, `${now.training} of ${now.wanted}`), " groups train"),
-    now.step_s_ago !== null && h("span", {}, "step ", h("b", {}, count(now.step))),
-    now.state === "training" && rate !== null &&
+    h("h1", { class: toneOfJob(now) }, now.headline),
+    now.wanted > 0 && !now.ending && !(now.is_degraded && now.training < now.wanted) &&
+      h("span", {}, h("b", {}, `${now.training} of ${now.wanted}`), " groups train"),
+    now.step_s_ago !== null && h("span", {}, "step ", h("b", {}, count(now.step)), now.last_step && ` of ${count(now.last_step)}`),
+    isStepping(now) && rate !== null &&
       h("span", {}, h("b", {}, speed(rate)), usual ? h("span", { class: "dim" }, ` usually ${speed(usual)}`) : ""),
+    now.done_in_s !== null &&
+      h("span", {}, "done in ", h("b", {}, exactSpan(now.done_in_s)), h("span", { class: "dim" }, ` ${dayAndTime(now.at + now.done_in_s)}`)),
     now.loss !== null && h("span", { class: typeof now.loss === "string" && "bad" }, "loss ", h("b", {}, short(now.loss))),
     now.saved_s_ago !== null && now.state !== "finished" &&
       h("span", {}, "checkpoint ", h("b", {}, span(now.saved_s_ago)), " ago"));
 }
 
-// Where the time since the job's first start went.
+// Where the time since the job's first step went.
 function goodput(now) {
   if (now.goodput === null) return null;
   const lost = Object.entries(now.lost).filter(([, part]) => part >= 0.001).map(([why, part]) => `${why} ${percent(part)}`);
-  return h("p", { class: "dim" }, "goodput ", h("b", {}, percent(now.goodput)), lost.length > 0 && `; lost to ${lost.join(", ")}`);
+  return h("p", { class: "dim" }, "goodput ", h("b", {}, percent(now.goodput)),
+    lost.length > 0 && `: ${exactSpan(now.lost_s)} of ${exactSpan(now.wall_s)} lost to ${lost.join(", ")}`);
 }
 
 function details(group, now) {
@@ -102,12 +119,20 @@ function details(group, now) {
   return isKnown && h("button", { onclick: () => showFailure(now.job, group) }, "details");
 }
 
+function restartButton(group, now) {
+  const query = { job: now.job, group: group.name };
+  const question = group.name === "" ? "Restart all workers? They go on from the script's own checkpoint." : `Restart group ${group.name}?`;
+  return mayOperate && group.can_restart && h("button", { onclick: () => confirmThen(question, "restart", query) }, "restart");
+}
+
 function trouble(group, now) {
   const why = group.why ? `: ${group.why}` : "";
   const next = (location.host && group.next_around_lighthouse?.join(`--lighthouse ${location.host}`)) || group.next;
   return h("div", { class: `trouble ${toneOf(group.state)}` },
     h("p", {}, h("b", {}, `${titleOf(group.name)}: ${group.state}`), marked(` for ${span(now.at - group.since)}${why}`)),
-    next && h("p", { class: "dim" }, "Next: ", marked(next), " ", details(group, now)));
+    next && h("p", { class: "dim" }, "Next: ", marked(next)),
+    h("p", {}, details(group, now), " ", ["failed", "stalled", "waiting", "restarting"].includes(group.state) && restartButton(group, now)),
+    group.stacks && h("pre", { tabindex: 0 }, group.stacks));
 }
 
 function row(group, now) {
@@ -172,23 +197,27 @@ function timeline(now) {
 }
 
 // `points`: pairs of seconds ago and a number, oldest first. From `bottom`, or from the lowest.
-function chart(title, points, told, bottom) {
+// `marks`: pairs of seconds ago and what happened then.
+function chart(title, points, told, bottom, marks = []) {
   if (points.length < 3) return [];
   const [oldest, numbers] = [points[0][0], points.map(([, number]) => number)];
   const [low, high] = [bottom ?? Math.min(...numbers), Math.max(...numbers)];
   const path = points.map(([ago, number], i) =>
     `${i ? "L" : "M"}${(1000 * (1 - ago / oldest)).toFixed(1)} ${(98 - 94 * ((number - low) / (high - low || 1))).toFixed(1)}`);
+  const shown = marks.filter(([ago]) => ago <= oldest);
   return h("div", { class: "chart" },
     h("h2", {}, title),
     h("p", {}, h("span", {}, `${told(low)} to ${told(high)}`)),
     h("svg", { viewBox: "0 0 1000 100", preserveAspectRatio: "none", role: "img", "aria-label": `${title} over time` },
-      h("path", { d: path.join("") })),
-    h("p", {}, h("span", {}, `${span(oldest)} ago`), h("span", {}, "now")));
+      h("path", { d: path.join("") }),
+      shown.map(([ago, text]) => h("path", { class: "mark", d: `M${(1000 * (1 - ago / oldest)).toFixed(1)} 0V100` }, h("title", {}, text)))),
+    h("p", {}, h("span", {}, `${span(oldest)} ago`), shown.length > 0 && h("span", { class: "bad" }, "┆ a failure"), h("span", {}, "now")));
 }
 
 function charts(now) {
   const losses = now.history.filter(([, , loss]) => typeof loss === "number").map(([ago, , loss]) => [ago, loss]);
-  return h("div", { class: "charts" }, chart("Speed", now.history, speed, 0), chart("Loss", losses, short));
+  const failures = now.incidents.map(({ at, text }) => [Math.max(0, now.at - at), text]);
+  return h("div", { class: "charts" }, chart("Speed", now.history, speed, 0, failures), chart("Loss", losses, short));
 }
 
 function incidents(now) {
@@ -203,12 +232,13 @@ function showJob(now) {
     show(h("h1", {}, "No such job"), h("p", {}, `Nobody has connected for the job ${job} yet. This page waits for it.`));
     return;
   }
-  document.title = `${now.state === "training" ? `${now.training}/${now.wanted}` : now.state} · ${now.job}`;
+  document.title = `${now.state === "training" ? `${now.training}/${now.wanted}` : now.state} · ${now.script.split(" ")[0] || now.job}`;
   const inTrouble = now.groups.filter((group) => !group.is_well);
   const stop = () => confirmThen("Let every group leave at the next step boundary? The job ends.", "stop", { job });
   show(
     headline(now),
-    now.why && h("p", { class: now.state === "training" ? "busy" : toneOf(now.state) }, marked(now.why)),
+    now.script && h("p", { class: "dim" }, h("code", {}, now.script), `, started ${dayAndTime(now.started_at)}`),
+    reasonOf(now) && h("p", { class: isStepping(now) ? "busy" : toneOfJob(now) }, marked(reasonOf(now))),
     goodput(now),
     now.slow.slice(0, 5).map(({ group, why: how }) => h("p", { class: "busy" }, `Group ${group} is slow: ${how}`)),
     now.state !== "finished" && inTrouble.slice(0, 5).map((group) => trouble(group, now)),
@@ -216,7 +246,7 @@ function showJob(now) {
     excluded(now),
     h("h2", {}, "What happened"), incidents(now),
     timeline(now), charts(now),
-    mayOperate && now.training > 0 && h("p", {}, h("button", { onclick: stop }, "stop the job")));
+    mayOperate && (now.training > 0 || now.groups.some((group) => group.has_agent)) && h("p", {}, h("button", { onclick: stop }, "stop the job")));
 }
 
 function showJobs({ jobs, count: total }) {
@@ -226,15 +256,18 @@ function showJobs({ jobs, count: total }) {
       h("code", {}, `everstep run --lighthouse ${location.host} …`), "; this page shows it then."));
     return;
   }
-  const head = ["job", "state", "groups", "step", "speed", ""].map((name) => h("th", {}, name));
+  const head = ["job", "started", "state", "groups", "step", "speed", "goodput", "lost", ""].map((name) => h("th", {}, name));
   show(h("h1", {}, total === 1 ? "1 job" : `${count(total)} jobs`),
     h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, jobs.map((now) => h("tr", {},
-      h("td", {}, h("a", { href: `/jobs/${encodeURIComponent(now.job)}` }, now.job)),
-      h("td", { class: toneOf(now.state) }, now.state),
-      h("td", { "data-name": "groups" }, `${now.training} of ${now.wanted}`),
+      h("td", { class: "job" }, h("a", { href: `/jobs/${encodeURIComponent(now.job)}` }, now.job), now.script && h("div", { class: "dim" }, now.script)),
+      h("td", { "data-name": "started" }, now.started_at ? dayAndTime(now.started_at) : ""),
+      h("td", { class: toneOfJob(now) }, now.headline),
+      h("td", { "data-name": "groups" }, now.wanted && !now.ending ? `${now.training} of ${now.wanted}` : ""),
       h("td", { "data-name": "step" }, count(now.step)),
-      h("td", {}, now.state === "training" && now.steps_per_s !== null ? speed(now.steps_per_s) : ""),
-      h("td", { class: "failure" }, now.why))))));
+      h("td", {}, isStepping(now) && now.steps_per_s !== null ? speed(now.steps_per_s) : ""),
+      h("td", { "data-name": "goodput" }, now.goodput === null ? "" : percent(now.goodput)),
+      h("td", { "data-name": "lost" }, now.goodput === null ? "" : exactSpan(now.lost_s)),
+      h("td", { class: "job" }, reasonOf(now)))))));
 }
 
 // ---- dialogs

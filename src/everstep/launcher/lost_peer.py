@@ -1,0 +1,27 @@
+"""Recognises the exception with which a worker ends because another rank has died.
+
+Its traceback says nothing about the cause, and would bury the line that does. So the worker prints
+one line instead. The whole exception is still in its error file (monitor/error_file.py).
+"""
+
+import re
+import sys
+
+TEXT_CHARS_MAX = 200
+# Gloo raises a plain RuntimeError, so only its text tells what has happened.
+_OF_GLOO = re.compile(
+    r"gloo/transport/.*(Connection closed by peer|Connection reset by peer).*?(?=\. |$)"
+)
+
+
+def line_for_lost_peer(error: BaseException) -> str:
+    """Return the line to print in place of the traceback, or "" for any other exception."""
+    # A script that has not imported this module cannot have raised its exceptions.
+    group_failed = getattr(sys.modules.get("everstep.errors"), "GroupFailed", None)
+    if group_failed is not None and isinstance(error, group_failed):
+        return f"everstep: this rank ends: {error}\n"
+    found = _OF_GLOO.search(str(error)) if isinstance(error, RuntimeError) else None
+    if found is None:
+        return ""
+    what = found.string[found.start(1) : found.end()][:TEXT_CHARS_MAX]
+    return f"everstep: this rank ends, because another rank is gone ({what})\n"

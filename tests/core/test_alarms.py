@@ -1,0 +1,119 @@
+"""A person is notified when they can do something, once, and otherwise sleeps."""
+
+from everstep.core.status.alarms import HOUR_S, AlarmCause, Alarms, Ask
+
+WELL = {
+    "state": "training",
+    "started_at": 1.0,
+    "step_s_ago": 0.1,
+    "steps_per_s": 4.0,
+    "usual_steps_per_s": 4.0,
+    "is_busy": False,
+    "ending": None,
+    "resumed": None,
+    "groups": [],
+}
+
+
+def failed(name, at, *, is_given_up=True):
+    return {
+        "name": name,
+        "state": "failed",
+        "since": at,
+        "failed_at": at,
+        "is_given_up": is_given_up,
+    }
+
+
+class Night:
+    """A job whose agents ask for its alarms every ten seconds."""
+
+    def __init__(self):
+        self.alarms = Alarms()
+        self.at = 1e9
+        self._job = {"step": 0, "wall_s": 1.0, "lost_s": 0.0}
+
+    def ask(self, state=None, **ask):
+        summary = WELL | self._job | {"at": self.at} | (state or {})
+        return self.alarms.answer(Ask(**{"receiver": "chat"} | ask), summary)
+
+    def passes(self, seconds, *, goodput=1.0, speed=1.0, **state):
+        """Return the alarms of that time. Two agents ask."""
+        told = []
+        for _ in range(int(seconds / 10)):
+            self.at += 10
+            self._job["step"] += round(40 * speed)
+            self._job["wall_s"] += 10
+            self._job["lost_s"] += 10 * (1 - goodput)
+            told += [alarm for asker in "ab" for alarm in self.ask(state, asker=asker).alarms]
+        return told
+
+
+def causes(alarms):
+    return [alarm.cause for alarm in alarms]
+
+
+def test_a_failure_that_the_job_gets_over_wakes_nobody():
+    night = Night()
+    restarting = failed("1", night.at, is_given_up=False)
+    assert night.passes(30, goodput=0.5, groups=[restarting]) == []
+    assert night.passes(2 * HOUR_S) == []
+
+
+def test_a_group_that_is_given_up_is_told_once_and_the_next_one_when_the_hour_is_over():
+    night = Night()
+    first = [failed("1", night.at)]
+    assert causes(night.passes(600, groups=first)) == [AlarmCause.GIVEN_UP]
+    both = [*first, failed("2", night.at)]
+    assert night.passes(2900, groups=both) == []
+    assert causes(night.passes(3 * HOUR_S, groups=both)) == [AlarmCause.GIVEN_UP]
+
+
+def test_a_job_that_stands_still_is_told_after_a_minute_and_then_once_an_hour():
+    night = Night()
+    assert night.passes(50, speed=0, state="stalled") == []
+    told = night.passes(2.5 * HOUR_S, speed=0, state="stalled")
+    assert causes(told) == [AlarmCause.STANDS_STILL] * 3
+    assert told[0].title == "the job has stood still for 1 min"
+
+
+def test_a_long_validation_is_told_only_after_half_an_hour():
+    night = Night()
+    assert night.passes(1700, speed=0, state="stalled", is_busy=True) == []
+    assert causes(night.passes(200, state="stalled", is_busy=True)) == [AlarmCause.STANDS_STILL]
+
+
+def test_a_bad_hour_is_told_however_good_the_days_before_were():
+    for bad, title in [
+        ({"goodput": 0.5}, "the goodput was 79 %"),
+        ({"speed": 0.3}, "the job made 5"),
+    ]:
+        night = Night()
+        assert night.passes(3 * HOUR_S) == []
+        (alarm,) = night.passes(HOUR_S, **bad)
+        assert alarm.cause is AlarmCause.LOW_GOODPUT
+        assert alarm.title.replace("80 %", "79 %").startswith(title)
+
+
+def test_a_resume_and_the_end_are_told_once():
+    night = Night()
+    (alarm,) = night.passes(2 * HOUR_S, resumed={"at": night.at, "step": 1200})
+    assert alarm.title == "everything died, and the job went on from the checkpoint of step 1,200"
+    (alarm,) = night.passes(2 * HOUR_S, state="not training", ending={"outcome": "failed"})
+    assert alarm.title == "the job has failed"
+
+
+def test_each_receiver_is_told():
+    night = Night()
+    state = {"groups": [failed("1", night.at)]}
+    told = [night.ask(state, receiver=name).alarms for name in ("chat", "mail", "chat")]
+    assert list(map(len, told)) == [1, 1, 0]
+
+
+def test_the_agent_that_would_die_with_the_lighthouse_never_has_the_first_turn_beside_others():
+    night = Night()
+    night.ask(asker="host", is_beside_lighthouse=True)
+    assert [night.ask(asker=name).turn for name in "ab"] == [0, 1]
+    assert night.ask(asker="host", is_beside_lighthouse=True).turn == 2
+    night.at += 60
+    assert night.ask(asker="b").turn == 0

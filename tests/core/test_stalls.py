@@ -1,0 +1,101 @@
+"""A script without a Manager stops stepping: when that is said, what is said, and when it is overdue."""
+
+import itertools
+
+from everstep.core.hangs.stalls import OVERDUE_BUSY_S, Sight, StallJudge, StallPolicy, Stepped
+
+BACKWARD = ("/env/site-packages/torch/autograd/graph.py", 9, "_engine_run_backward")
+
+
+def at(line, *inner, io_bytes=0):
+    frames = [*inner, ("/home/train.py", line, "<module>")]
+    text = "".join(f'  File "{file}", line {number} in {call}\n' for file, number, call in frames)
+    return Sight(f"Thread 0x1 (most recent call first):\n{text}", io_bytes)
+
+
+class Ranks:
+    """The judge of some ranks, which it looks at once a second."""
+
+    def __init__(self, count=2, **policy):
+        self.judge = StallJudge(StallPolicy(**policy))
+        self.names = [f"rank {number}" for number in range(count)]
+        self.now = 0.0
+        self.stepped = Stepped(0, 0.0)
+
+    def step(self, seconds, steps_per_s=10):
+        for _ in range(seconds):
+            self.now += 1
+            self.stepped = Stepped(self.stepped.steps + steps_per_s, self.now)
+            assert not self.judge.note(dict.fromkeys(self.names, self.stepped), self.now)
+        return self
+
+    def pause(self, seconds, sights):
+        """Return the stall at the last look. `sights` gives what the ranks show at each look."""
+        stall = None
+        for second in range(seconds):
+            self.now += 1
+            if self.judge.note(dict.fromkeys(self.names, self.stepped), self.now):
+                stall = self.judge.judge(dict(zip(self.names, sights(second), strict=True)))
+        return stall
+
+
+def hangs(_):
+    return at(19, BACKWARD), at(17)
+
+
+def validates(second):
+    return at(40 + second % 3), at(19, BACKWARD)
+
+
+def test_the_rank_that_the_others_wait_for_is_named_with_its_line_after_the_limit():
+    ranks = Ranks().step(5)
+    assert ranks.pause(9, hangs) is None
+    stall = ranks.pause(1, hangs)
+    assert stall.where == "rank 1 hangs at train.py:17; rank 0 waits at train.py:19"
+    assert stall.stacks.startswith("stack of rank 1 ")
+    assert "stack of rank 0 " in stall.stacks
+    assert (ranks.judge.suspect, stall.is_busy, stall.is_overdue) == ("rank 1", False, False)
+    assert ranks.pause(60, hangs).is_overdue
+
+
+def test_where_no_stack_shows_a_wait_as_on_gpus_the_odd_rank_is_blamed():
+    stall = Ranks(4).step(5).pause(10, lambda _: [at(21), at(21), at(17), at(21)])
+    assert stall.where == "rank 2 hangs at train.py:17; rank 0, rank 1, rank 3 stand at train.py:21"
+
+
+def test_a_first_validation_is_reported_as_busy_and_overdue_only_after_half_an_hour():
+    ranks = Ranks().step(5)
+    stall = ranks.pause(600, validates)
+    assert stall.where.startswith("rank 0 is busy at train.py:4")
+    assert (stall.is_busy, stall.is_overdue) == (True, False)
+    assert ranks.pause(int(OVERDUE_BUSY_S) - 600, validates).is_overdue
+
+
+def test_an_upload_that_stands_at_one_line_is_busy_by_what_it_reads():
+    read = itertools.count(step=1 << 20)
+    stall = Ranks(1).step(5).pause(600, lambda _: [at(60, io_bytes=next(read))])
+    assert (stall.is_busy, stall.is_overdue) == (True, False)
+
+
+def test_the_second_validation_is_not_reported_since_the_first_was_learned():
+    ranks = Ranks().step(5)
+    assert ranks.pause(100, validates) is not None
+    assert ranks.step(600).pause(100, validates) is None
+
+
+def test_the_first_steps_have_a_longer_limit_and_are_not_ended_for_standing_still():
+    ranks = Ranks().step(2, steps_per_s=1)
+    assert ranks.pause(59, hangs) is None
+    assert not ranks.pause(600, hangs).is_overdue
+
+
+def test_a_given_timeout_holds_whatever_the_ranks_do():
+    ranks = Ranks(timeout_s=100.0).step(5)
+    assert not ranks.pause(99, hangs).is_overdue
+    assert ranks.pause(1, validates).is_overdue
+
+
+def test_a_machine_that_was_frozen_makes_no_stall():
+    ranks = Ranks().step(5)
+    ranks.now += 3600
+    assert ranks.pause(1, hangs) is None
