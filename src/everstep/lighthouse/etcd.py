@@ -46,7 +46,8 @@ RENEW_S = 0.5
 LOOK_S = 0.2
 # One member of etcd has this time to answer, and then the next one is asked.
 REQUEST_S = 1.0
-RECORDS_A_PAGE = 16
+# A record may have 1.5 MB, and a page must arrive within REQUEST_S.
+RECORDS_A_PAGE = 4
 TRIES_MAX = 5
 PORT = 2379
 # etcd marks these refusals by no code of their own. They come if it has `auth enable`.
@@ -306,18 +307,9 @@ class EtcdState:
         key = self._jobs
         # This is the first key that sorts behind all keys with the jobs' prefix.
         end = self._jobs[:-1] + chr(ord("/") + 1)
-        limit = RECORDS_A_PAGE
         while True:
-            asked = {"key": _bytes(key), "range_end": _bytes(end), "limit": str(limit)}
-            try:
-                answer = self._etcd.call("kv/range", asked)
-            except TimeoutError:
-                if limit == 1:
-                    raise
-                # A page of large records may never arrive in time.
-                limit = 1
-                self._renew()
-                continue
+            asked = {"key": _bytes(key), "range_end": _bytes(end), "limit": str(RECORDS_A_PAGE)}
+            answer = self._etcd.call("kv/range", asked)
             for found in answer.get("kvs", []):
                 key = base64.b64decode(found["key"]).decode()
                 job_id = key.removeprefix(self._jobs)
