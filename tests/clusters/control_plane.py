@@ -41,7 +41,7 @@ CONTROLLERS = (
     "taint-eviction",
 )
 # A silent node counts as lost after this time. A real cluster waits 50 s.
-NODE_GRACE_S = 15
+NODE_GRACE_S = 20
 ANSWER_S = 120.0
 
 

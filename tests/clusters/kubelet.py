@@ -1,4 +1,4 @@
-"""Pretended nodes for a real control plane: what their kubelets and proxies do, on one thread.
+"""Pretended nodes for a real control plane: what their kubelets and proxies do.
 
 A container that ends starts again at once where its pod asks for that, without the pauses of
 CrashLoopBackOff. A Service has one pod, which takes over the Service's address once it is ready.
@@ -19,10 +19,9 @@ from tests.clusters.control_plane import ControlPlane
 from tests.clusters.pod import NAMESPACE, Pod
 
 NODES = "/api/v1/nodes"
-LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 CAPACITY = {"cpu": "16", "memory": "64Gi", "pods": "20", "nvidia.com/gpu": "8"}
 LOOK_S = 0.5
-HEARTBEAT_S = 2.0
+HEARTBEAT_S = 3.0
 
 
 @dataclasses.dataclass
@@ -44,7 +43,8 @@ class Kubelet:
         self._plane = plane
         self.pods: dict[str, Pod] = {}
         self._running: dict[str, _Running] = {}
-        self._nodes: set[str] = set()
+        # These nodes have power. The set is replaced as a whole, since both threads read it.
+        self._nodes: frozenset[str] = frozenset()
         self._lock = threading.Lock()
         self._is_over = threading.Event()
 
@@ -53,14 +53,12 @@ class Kubelet:
         ready = {"type": "Ready", "status": "True"}
         status = {"capacity": CAPACITY, "allocatable": CAPACITY, "conditions": [ready]}
         self._plane.request("POST", NODES, {"metadata": metadata, "status": status})
-        self._plane.request("POST", LEASES, {"metadata": {"name": name}})
-        with self._lock:
-            self._nodes.add(name)
+        self._nodes |= {name}
 
     def cut_power(self, node: str) -> None:
         """Let a node fall silent. Nobody reports that, and no connection is closed."""
         with self._lock:
-            self._nodes.remove(node)
+            self._nodes -= {node}
             for running in list(self._running.values()):
                 if running.pod.node == node:
                     running.pod.ip("link set eth0 down")
@@ -69,31 +67,33 @@ class Kubelet:
     @contextlib.contextmanager
     def at_work(self) -> Iterator[None]:
         """Run the pods until the block ends, and then kill them."""
-        thread = threading.Thread(target=self._run, name="kubelet")
-        thread.start()
+        # Starting pods may take long on a busy machine, and must not make the nodes look dead.
+        threads = [threading.Thread(target=work) for work in (self._run, self._send_heartbeats)]
+        for thread in threads:
+            thread.start()
         try:
             yield
         finally:
             self._is_over.set()
-            thread.join()
+            for thread in threads:
+                thread.join()
 
     def _run(self) -> None:
-        next_heartbeat = 0.0
         try:
             while not self._is_over.wait(LOOK_S):
                 with self._lock:
-                    if time.monotonic() >= next_heartbeat:
-                        next_heartbeat = time.monotonic() + HEARTBEAT_S
-                        self._send_heartbeats()
                     self._look_at_pods()
         finally:
             for pod in self.pods.values():
                 pod.kill()
 
     def _send_heartbeats(self) -> None:
-        now = datetime.now(timezone.utc).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
-        for name in self._nodes:
-            self._plane.request("PATCH", f"{LEASES}/{name}", {"spec": {"renewTime": now}})
+        while not self._is_over.wait(HEARTBEAT_S):
+            now = datetime.now(timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
+            ready = {"type": "Ready", "status": "True", "lastHeartbeatTime": now}
+            for name in self._nodes:
+                status = {"status": {"conditions": [ready]}}
+                self._plane.request("PATCH", f"{NODES}/{name}/status", status)
 
     def _look_at_pods(self) -> None:
         listed = self._plane.request("GET", f"{NAMESPACE}/pods")["items"]

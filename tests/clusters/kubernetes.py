@@ -12,7 +12,7 @@ from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import lighthouse_status
 from tests.clusters.control_plane import ControlPlane
-from tests.clusters.kubelet import LEASES, Kubelet
+from tests.clusters.kubelet import Kubelet
 from tests.clusters.pod import NAMESPACE, Pod
 from tests.support.waiting import wait_until
 
@@ -56,6 +56,10 @@ class Kubernetes:
         """Return the pods that the API server knows, by their names."""
         listed = self.plane.request("GET", f"{NAMESPACE}/pods")["items"]
         return {pod["metadata"]["name"]: pod for pod in listed}
+
+    def tainted_nodes(self) -> list[str]:
+        nodes = self.plane.request("GET", "/api/v1/nodes")["items"]
+        return [node["metadata"]["name"] for node in nodes if node["spec"].get("taints")]
 
     def job_is(self, name: str, condition: str) -> bool:
         job = self.plane.request("GET", f"/apis/batch/v1/namespaces/default/jobs/{name}")
@@ -114,10 +118,11 @@ def kubernetes_cluster(plane: ControlPlane) -> Iterator[Kubernetes]:
         with kubelet.at_work():
             for node in NODES:
                 kubelet.add_node(node)
-            yield Kubernetes(plane, kubelet)
+            cluster = Kubernetes(plane, kubelet)
+            cluster.wait("all nodes are ready", lambda: not cluster.tainted_nodes())
+            yield cluster
     finally:
         for kinds in MADE_BY_TESTS:
             plane.run("kubectl", "delete", kinds, "--all", "--force", "--grace-period=0")
-        plane.request("DELETE", LEASES)
         rights = "clusterroles,clusterrolebindings,serviceaccounts"
         plane.run("kubectl", "delete", rights, "--selector=app.kubernetes.io/name=everstep")

@@ -54,8 +54,8 @@ class Pod:
             link set {cable} up
         """
         self._plane.run("ip", "-batch", "-", stdin=outside)
-        self.ip(f"address add {self.address}/24 dev eth0", "link set eth0 up")
-        self.ip(f"route add default via {router}")
+        address = f"address add {self.address}/24 dev eth0"
+        self.ip(address, "link set eth0 up", f"route add default via {router}")
 
     def ip(self, *commands: str) -> None:
         """Run commands of `ip` in the pod's network."""
