@@ -29,7 +29,7 @@ FORMER_COMMANDS = ("admit",)
 HEADINGS = {
     "run": ("run", "demo", "lighthouse", "doctor", "config", "help"),
     "look": ("status", "why", "top", "page", "jobs", "events", "report"),
-    "act": ("stop", "restart", "drain", "kill", "nodes", "keep", "new-history"),
+    "act": ("stop", "restart", "drain", "kill", "nodes", "keep", "new-history", "force-lead"),
 }
 OF_THE_LAUNCHER = {
     "run": "Run a script as torchrun does, and watch it. It takes torchrun's options.",
@@ -370,6 +370,12 @@ def keep(said: Said) -> None:
 
 
 @command(*OF_A_JOB)
+def force_lead(said: Said) -> None:
+    """Let one node run the lighthouse though most voting nodes are off for good."""
+    _ask(said, "force-lead")
+
+
+@command(*OF_A_JOB)
 def new_history(said: Said) -> None:
     """Discard the state in the groups' memory, so that the job resumes from its checkpoint."""
     _ask(said, "new-history")
@@ -452,6 +458,10 @@ def status(said: Said) -> None:
     for paragraph in explanation.troubles(summary, option_words(**target.options)):
         _say(f"\n{paragraph}")
     _say(f"\n{explanation.title(summary)}")
+    # A lighthouse without failover names none.
+    leader, *successors = found.get("doors") or [""]
+    if leader:
+        _say(f"lighthouse: {leader}; could move to: {', '.join(successors) or 'no other node'}")
 
 
 @command(JSON, LIGHTHOUSE, TOKEN_FILE, TLS_CA)

@@ -100,6 +100,19 @@ class Hosts:
         """These can reach each other, and nobody else."""
         self.cut(names, [name for name in self._numbers if name not in names])
 
+    def unplug(self, name: str) -> None:
+        """Nothing passes this host's cable, whatever `cut` and `heal` say, until `plug`."""
+        self._cable("add", name)
+
+    def plug(self, name: str) -> None:
+        """The host is back, and has forgotten its connections, as after a loss of power."""
+        _run("ip", "netns", "exec", self._namespace(name), "ss", "--kill", "--tcp", "--numeric")
+        self._cable("del", name)
+
+    def _cable(self, what: str, name: str) -> None:
+        for way in ("from", "to"):
+            _ip("-n", self._router, "rule", what, way, self.address(name), "blackhole")
+
     def slow(self, receiver: str, bytes_per_s: int) -> None:
         """From here on no more than that arrives at `receiver`, of everything together."""
         limit = ("tbf", "rate", f"{8 * bytes_per_s}bit", "burst", "128kb", "latency", "100ms")

@@ -59,12 +59,9 @@ from everstep.errors import ConfigError, RendezvousEnded
 from everstep.exit_codes import ExitCode
 from everstep.launcher import automatic_groups
 from everstep.launcher.cordon import cordon_if_excluded
-from everstep.launcher.embedded import (
-    lighthouse_of,
-    url_for_workers,
-    wait_for_other_nodes,
-    with_token,
-)
+from everstep.launcher.embedded import url_for_workers, wait_for_other_nodes, with_token
+from everstep.launcher.failover import Access, access_to_lighthouse
+from everstep.launcher.failover_news import say_which_node_is_needed
 from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
 from everstep.launcher.health_verdict import NodeHealth
 from everstep.launcher.machine import cpus_near_gpus, cuda_devices, torch_accelerator
@@ -86,7 +83,6 @@ from everstep.launcher.store_host import StoreHost
 from everstep.launcher.worker_logs import make_log_folder
 from everstep.launcher.worker_variables import common_environment, shares_store
 from everstep.launcher.workers import GroupWorkers
-from everstep.lighthouse.app import Lighthouse
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.seat import SeatClient
@@ -119,25 +115,30 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     check_start(settings)
     settings = with_token(settings)
     with (
-        lighthouse_of(settings) as (lighthouse, hosted),
-        cordon_if_excluded(settings, _link_target(settings, lighthouse)),
+        access_to_lighthouse(settings) as access,
+        cordon_if_excluded(settings, lambda: _link_target(settings, access.url)),
         Notifier(
-            settings, _link_target(settings, lighthouse), is_beside_lighthouse=hosted is not None
+            settings, _link_target(settings, access.url), is_beside_lighthouse=access.is_at_endpoint
         ).running() as notifier,
     ):
-        meeting = dataclasses.replace(settings.meeting, hosts_lighthouse=hosted is not None)
-        settings = dataclasses.replace(settings, meeting=meeting)
+        lighthouse = access.url
+        settings = dataclasses.replace(settings, meeting=access.meeting)
         why = "--replica-groups auto"
         if not settings.has_automatic_groups:
+            if settings.replica_groups:
+                say_which_node_is_needed(settings)
             code = _run_agent(settings, budget, lighthouse, notifier)
             if code is not None:
                 return code
             why = "this script trains copies of one model, so its workers start as with " + why
         log.info("%s: %s", why, automatic_groups.described(settings))
         if automatic_groups.has_several_nodes(settings):
-            code = _run_as_group(settings, budget, lighthouse, hosted, notifier)
-            if code == CODE_OK and hosted is not None:
-                wait_for_other_nodes(hosted)
+            say_which_node_is_needed(settings)
+            access.regroup()
+            notifier.follow(_link_target(settings, access.url))
+            code = _run_as_group(settings, budget, access, notifier)
+            if code == CODE_OK and access.hosted is not None:
+                wait_for_other_nodes(access.hosted)
         else:
             of_workers = automatic_groups.groups_of_workers(settings)
             code = _run_agent(of_workers, budget, lighthouse, notifier)
@@ -148,11 +149,11 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
 def _run_as_group(
     world: JobSettings,
     budget: BudgetPolicy | None,
-    lighthouse: str,
-    hosted: Lighthouse | None,
+    access: Access,
     notifier: Notifier,
 ) -> int | None:
     """Get this node's number among the nodes, and run the replica group of that name."""
+    lighthouse = access.url
     seats = automatic_groups.seat_client(world, _link_target(world, lighthouse))
     with seats:
         try:
@@ -162,10 +163,12 @@ def _run_as_group(
             log.info("this node was not needed: %s", ended)
             return CODE_OK
         log.info("this node is replica group %d; the job has %d", seat.number, seat.groups)
-        if hosted is not None:
-            lighthouse = url_for_workers(lighthouse, hosted, world.said.local_addr)
+        if access.hosted is not None:
+            lighthouse = url_for_workers(lighthouse, access.hosted, world.said.local_addr)
         of_node = automatic_groups.group_of_node(world, seat)
-        return _run_agent(of_node, budget, lighthouse, notifier, seats)
+        code = _run_agent(of_node, budget, lighthouse, notifier, seats)
+        access.is_complete = seats.closed is not None
+        return code
 
 
 def _run_agent(

@@ -12,7 +12,7 @@ import dataclasses
 import logging
 import shutil
 import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Protocol
 
 from everstep.core.commands import shell_command
@@ -77,9 +77,10 @@ class SlurmNode:
 
 
 @contextlib.contextmanager
-def cordon_if_excluded(settings: JobSettings, target: LinkTarget) -> Iterator[None]:
+def cordon_if_excluded(settings: JobSettings, target: Callable[[], LinkTarget]) -> Iterator[None]:
     """Cordon this node after the block, if that is asked for and the job has excluded it.
 
+    `target` is called after the block, since failover may change the lighthouse's address.
     Raises ConfigError before the block if there is no scheduler to tell.
     """
     if not settings.said.cordon_nodes:
@@ -89,7 +90,7 @@ def cordon_if_excluded(settings: JobSettings, target: LinkTarget) -> Iterator[No
     try:
         yield
     finally:
-        _cordon(node, settings, dataclasses.replace(target, connect_timeout_s=ANSWER_S))
+        _cordon(node, settings, dataclasses.replace(target(), connect_timeout_s=ANSWER_S))
 
 
 def _scheduled_node(settings: JobSettings) -> ScheduledNode:

@@ -13,8 +13,10 @@ from urllib.parse import quote, urlsplit
 
 from everstep.core.types import joined
 from everstep.errors import ConfigError, LighthouseUnreachable
+from everstep.launcher.meeting import Failover
 from everstep.launcher.settings import JobSettings
 from everstep.lighthouse.app import CannotListen, Lighthouse
+from everstep.lighthouse.failover import FailoverNode
 from everstep.link import local_lighthouses
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
@@ -27,6 +29,9 @@ OTHERS_S = 5.0
 # A finished node keeps its lighthouse this long for nodes that still work, as torchrun waits.
 LAST_NODES_S = 300.0
 LOOK_S = 0.02
+
+# A lighthouse that runs in this agent, or may come to.
+Hosted = Lighthouse | FailoverNode
 
 log = logging.getLogger("everstep.launcher")
 
@@ -59,16 +64,8 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
         yield meeting.lighthouse, None
         return
     with contextlib.ExitStack() as stack:
-        is_own_token = settings.token is not None and local_lighthouses.is_own(settings.token)
-        hosted = LighthouseSettings(
-            bind=meeting.lighthouse_bind,
-            port=meeting.lighthouse_port,
-            token=settings.token,
-            jobs=(settings.job_id,),
-            own_user_reads=is_own_token,
-        )
         try:
-            lighthouse = stack.enter_context(Lighthouse.in_thread(hosted))
+            lighthouse = stack.enter_context(Lighthouse.in_thread(lighthouse_settings(settings)))
         except CannotListen as error:
             if not meeting.hosts_only_if_free or meeting.lighthouse is None:
                 raise ConfigError(
@@ -77,37 +74,71 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
             log.info("another process has the lighthouse: %s", meeting.lighthouse)
             yield meeting.lighthouse, None
             return
-        if settings.token is not None and is_loopback(meeting.lighthouse_bind):
-            local = LocalLighthouse(url=lighthouse.url, job_id=settings.job_id)
+        stack.enter_context(announced(settings, lighthouse.url))
+        yield meeting.lighthouse or lighthouse.url, lighthouse
+        see_job_end(lighthouse, target_of(settings, lighthouse.url))
+
+
+def lighthouse_settings(settings: JobSettings) -> LighthouseSettings:
+    """Return the settings of a lighthouse in this agent."""
+    return LighthouseSettings(
+        bind=settings.meeting.lighthouse_bind,
+        port=settings.meeting.lighthouse_port,
+        token=settings.token,
+        jobs=(settings.job_id,),
+        own_user_reads=settings.token is not None and local_lighthouses.is_own(settings.token),
+    )
+
+
+def target_of(settings: JobSettings, url: str) -> LinkTarget:
+    """Return how this agent's job is asked at the URL."""
+    credentials = Credentials(job_id=settings.job_id, token=settings.token)
+    return LinkTarget(url=url, credentials=credentials, token_file=settings.token_file)
+
+
+@contextlib.contextmanager
+def announced(settings: JobSettings, url: str, *, is_logged: bool = True) -> Iterator[None]:
+    """Tell this user's other commands of the lighthouse at this agent's URL, and log it too."""
+    meeting = settings.meeting
+    is_private = is_loopback(meeting.lighthouse_bind)
+    with contextlib.ExitStack() as stack:
+        if settings.token is not None and (is_private or meeting.failover is not Failover.OFF):
+            local = LocalLighthouse(
+                url=url, job_id=settings.job_id, is_private=is_private, endpoints=meeting.endpoints
+            )
             local_lighthouses.announce(local)
             stack.callback(local_lighthouses.forget, local)
-        job = settings.job_id
-        target = LinkTarget(
-            url=lighthouse.url,
-            credentials=Credentials(job_id=job, token=settings.token),
-            token_file=settings.token_file,
-        )
-        # People get the address at which other machines reach it, too.
-        shown = dataclasses.replace(target, url=meeting.lighthouse or lighthouse.url)
-        log.info("to see this job's status, run: %s", shown.command("status"))
-        # With a token the page needs a key, which `everstep page` prints.
-        if settings.token is None:
-            log.info("web page of this job: %s/jobs/%s", lighthouse.url, quote(job, safe=""))
-        else:
-            log.info("to get the address of this job's web page, run: %s", shown.command("page"))
-        yield meeting.lighthouse or lighthouse.url, lighthouse
-        _is_left_within(lighthouse, OTHERS_S)
-        # The lighthouse knows no job, and has no report, if no script has made a Manager.
-        with contextlib.suppress(ConfigError, LighthouseUnreachable):
-            report = job_report(target)
-            try:
-                local_lighthouses.keep_report(job, report)
-            except ConfigError as error:
-                # This must not change the exit code, since the job may have ended well.
-                log.warning("how this job went is not kept for `everstep report`: %s", error)
+        if is_logged:
+            _say_how_to_watch(settings, url)
+        yield
 
 
-def wait_for_other_nodes(hosted: Lighthouse) -> None:
+def _say_how_to_watch(settings: JobSettings, url: str) -> None:
+    # People get the addresses at which other machines reach it, too.
+    public = ",".join(f"http://{endpoint}" for endpoint in settings.meeting.endpoints)
+    shown = target_of(settings, public or settings.meeting.lighthouse or url)
+    log.info("to see this job's status, run: %s", shown.command("status"))
+    # With a token the page needs a key, which `everstep page` prints.
+    if settings.token is None:
+        log.info("web page of this job: %s/jobs/%s", url, quote(settings.job_id, safe=""))
+    else:
+        log.info("to get the address of this job's web page, run: %s", shown.command("page"))
+
+
+def see_job_end(hosted: Hosted, target: LinkTarget) -> None:
+    """Give the other nodes a moment to hear of the end, and keep the job's web page."""
+    _is_left_within(hosted, OTHERS_S)
+    # The lighthouse knows no job, and has no report, if no script has made a Manager.
+    with contextlib.suppress(ConfigError, LighthouseUnreachable):
+        report = job_report(target)
+        try:
+            local_lighthouses.keep_report(target.credentials.job_id, report)
+        except ConfigError as error:
+            # This must not change the exit code, since the job may have ended well.
+            log.warning("how this job went is not kept for `everstep report`: %s", error)
+
+
+def wait_for_other_nodes(hosted: Hosted) -> None:
     """Keep the lighthouse for nodes whose workers still run, after this node's have finished.
 
     A node that came back during the last steps may still be loading. Only the lighthouse can tell
@@ -122,7 +153,7 @@ def wait_for_other_nodes(hosted: Lighthouse) -> None:
         _is_left_within(hosted, LAST_NODES_S)
 
 
-def _is_left_within(lighthouse: Lighthouse, timeout_s: float) -> bool:
+def _is_left_within(lighthouse: Hosted, timeout_s: float) -> bool:
     """Wait until no node or member is connected any more. Return False if the time runs out."""
     deadline = time.monotonic() + timeout_s
     while lighthouse.links > 0:
@@ -132,7 +163,7 @@ def _is_left_within(lighthouse: Lighthouse, timeout_s: float) -> bool:
     return True
 
 
-def url_for_workers(url: str, hosted: Lighthouse, local_addr: str | None) -> str:
+def url_for_workers(url: str, hosted: Hosted, local_addr: str | None) -> str:
     """Return the URL by which this node's workers reach the lighthouse that is in its agent.
 
     Workers listen at the address by which they reach the lighthouse. On Debian and Ubuntu a

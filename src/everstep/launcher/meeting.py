@@ -5,23 +5,38 @@ With `--lighthouse`, all nodes meet there. Without it, one node runs a lighthous
     the only node             with `--standalone`, or with one node and no address
     node 0                    with the static backend, where nodes have ranks
     the node of the endpoint  otherwise
+
+With failover, that node only begins: any other agent may run the lighthouse later (failover.py).
 """
 
+import enum
 from dataclasses import dataclass, replace
 
-from everstep.core.types import joined
+from everstep.core.types import host_and_port, joined
 from everstep.errors import ConfigError
 from everstep.launcher.machine import Machine
-from everstep.launcher.options import Values
+from everstep.launcher.option_kinds import AUTO
+from everstep.launcher.options import COMMAND_LINE, Values
 from everstep.settings import addresses
 from everstep.settings.config import is_ipv6, is_loopback, lighthouse_url
-from everstep.settings.spelling import FLAG
+from everstep.settings.spelling import FLAG, bare
 
 # With the static backend the given port belongs to the workers' store, as under torchrun. The
 # lighthouse listens so many ports away from it.
 PORT_DISTANCE = 10_000
 # Each backend has a default for an address that names no port.
 PORTS = {"static": 29500, "c10d": 29400, "everstep": 29520}
+# With fewer nodes, no majority is left when one has died.
+FAILOVER_NODES_MIN = 3
+
+
+class Failover(enum.Enum):
+    """Says whether another agent takes the lighthouse over when its node is lost."""
+
+    OFF = enum.auto()
+    ON = enum.auto()
+    # The nodes begin as one world. If they go on as replica groups, those have failover.
+    IF_REGROUPED = enum.auto()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,6 +55,11 @@ class Meeting:
     store: tuple[str, int] | None = None
     # No other node can ever join.
     is_alone: bool = False
+    # If the lighthouse is in an agent, the command names these HOST:PORT for it.
+    endpoints: tuple[str, ...] = ()
+    # This agent may listen at these of them.
+    own_endpoints: tuple[str, ...] = ()
+    failover: Failover = Failover.OFF
 
 
 ALONE = Meeting(hosts_lighthouse=True, is_alone=True)
@@ -50,8 +70,85 @@ def where_to_meet(values: Values, node_rank: int | None, machine: Machine) -> Me
 
     Raises ConfigError if the options contradict each other, or name no place.
     """
+    if values.failover and values.no_failover and _are_given_alike(values):
+        raise ConfigError(
+            f"{values.named('failover')} and {values.named('no_failover')} contradict each other; "
+            "give one"
+        )
+    first, *others = _endpoints(values)
+    meeting = _meeting_at(values, first, node_rank, machine)
+    if not meeting.lighthouse_port or meeting.is_alone:
+        if others:
+            raise ConfigError(
+                f"{values.named('rdzv_endpoint')} names several nodes, and this job has only one: "
+                "give --nnodes, or one address"
+            )
+        return meeting
+    assert meeting.lighthouse is not None
+    endpoints = (meeting.lighthouse.removeprefix("http://"), *others)
+    is_host = FLAG.of(values.rdzv_conf.get("is_host") or "1", "--rdzv-conf is_host")
+    own = [each for each in others if is_host and machine.is_here(host_and_port(each)[0])]
+    return replace(
+        meeting,
+        endpoints=endpoints,
+        own_endpoints=(endpoints[0], *own) if meeting.hosts_lighthouse else tuple(own),
+        failover=_failover(values, has_several_endpoints=bool(others)),
+    )
+
+
+def _are_given_alike(values: Values) -> bool:
+    """Say whether both options are from one place. Otherwise the command line wins, as always."""
+    return (values.origin("failover") == COMMAND_LINE) == (
+        values.origin("no_failover") == COMMAND_LINE
+    )
+
+
+def _failover(values: Values, *, has_several_endpoints: bool) -> Failover:
+    if values.failover and (not values.no_failover or values.origin("failover") == COMMAND_LINE):
+        return Failover.ON
+    if values.no_failover or values.is_given("failover"):
+        if has_several_endpoints:
+            raise ConfigError(
+                f"{values.named('rdzv_endpoint')} names several nodes, which needs failover: give "
+                "one address, or leave failover on"
+            )
+        return Failover.OFF
+    if has_several_endpoints:
+        return Failover.ON
+    if values.has_groups or values.nnodes[1] < FAILOVER_NODES_MIN:
+        return Failover.OFF
+    return Failover.ON if values.replica_groups == AUTO else Failover.IF_REGROUPED
+
+
+def _endpoints(values: Values) -> list[str]:
+    """Return `--rdzv-endpoint`, or each HOST:PORT of it if it names several nodes."""
+    text = values.rdzv_endpoint
+    if "," not in text or "://" in text or values.lighthouse:
+        return [text]
+    name = values.named("rdzv_endpoint")
+    if values.rdzv_backend not in ("c10d", "everstep"):
+        raise ConfigError(f"{name} names several nodes: give --rdzv-backend c10d too")
+    entries = [bare(entry) for entry in text.removesuffix(",").split(",")]
+    if any(entry.isdecimal() for entry in entries):
+        raise ConfigError(f"{name}={text}: write a host before each port")
+    found = [addresses.ADDRESS.of(entry, name) for entry in entries]
+    # A port that is written once holds for all names: `node0,node1:29400`.
+    ports = [each.port for each in found if each.port is not None] or [PORTS[values.rdzv_backend]]
+    if 0 in ports:
+        raise ConfigError("port 0 is for a single node; give the port that all nodes use")
+    if len({is_loopback(each.host) for each in found}) > 1:
+        raise ConfigError(
+            f"{name}={text} names this machine by a loopback address, at which no other node "
+            "reaches it: give its name in the network"
+        )
+    hosts = ["127.0.0.1" if each.host == "localhost" else each.host.lower() for each in found]
+    pairs = zip(hosts, found, strict=True)
+    return list(dict.fromkeys(joined((host, each.port or ports[-1])) for host, each in pairs))
+
+
+def _meeting_at(values: Values, endpoint: str, node_rank: int | None, machine: Machine) -> Meeting:
+    """Return the meeting without failover, where `endpoint` stands for `--rdzv-endpoint`."""
     backend = values.rdzv_backend
-    endpoint = values.rdzv_endpoint
     nodes_max = values.nnodes[1]
     if backend not in PORTS:
         raise ConfigError(

@@ -78,6 +78,10 @@ class Notifier:
             self._ask_at_end()
             self._sender.close()
 
+    def follow(self, target: LinkTarget) -> None:
+        """Ask at this address from now on."""
+        self._target = dataclasses.replace(target, connect_timeout_s=REQUEST_S)
+
     def group_ended(self, code: int, why: str, *, is_known: bool) -> None:
         """Note how a group has ended here, and whether the lighthouse could be told."""
         self._code = code

@@ -205,6 +205,20 @@ class EverstepOptions:
         value="HOST:PORT",
         otherwise="a node of the job runs one",
     )
+    failover: bool = option(
+        FLAG,
+        "If the lighthouse's node is lost, another of three or more nodes takes over.",
+        more="`everstep help failover` says how.",
+        default="0",
+        otherwise="on for --replica-groups auto from three nodes on",
+        is_rare=True,
+    )
+    no_failover: bool = option(
+        FLAG,
+        "Keep the lighthouse on the first node, as EVERSTEP_FAILOVER=0 does.",
+        default="0",
+        is_rare=True,
+    )
     token_file: str | None = option(
         PATH, "The file of the job token, with mode 0600.", value="PATH", otherwise="EVERSTEP_TOKEN"
     )
@@ -299,7 +313,7 @@ class TorchrunOptions:
     rdzv_endpoint: str = option(
         BARE,
         "The HOST:PORT where nodes meet. That node's agent runs the lighthouse, unless one is "
-        "already running there.",
+        "already running there. With failover, it may name several nodes, as A,B,C:PORT.",
         default="",
     )
     rdzv_id: str = option(

@@ -37,7 +37,7 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import NoReturn
 
 import msgspec
@@ -45,13 +45,20 @@ from aiohttp import web
 
 from everstep import __version__
 from everstep.compat.releases import NO_CRASH_LOOPS
+from everstep.core.lighthouse.successor import Successor
 from everstep.core.messages import PROTOCOL_VERSION
 from everstep.errors import ConfigError
 from everstep.lighthouse.etcd import EtcdState
 from everstep.lighthouse.job import make_machine
-from everstep.lighthouse.jobs import Jobs, NotDurable
-from everstep.lighthouse.journal import StateDir
-from everstep.lighthouse.listener import listen, look_after, refuse_foreign_pages, trust
+from everstep.lighthouse.jobs import Jobs, NewMachine, NotDurable
+from everstep.lighthouse.journal import Journals, StateDir
+from everstep.lighthouse.listener import (
+    connections,
+    listen,
+    look_after,
+    refuse_foreign_pages,
+    trust,
+)
 from everstep.lighthouse.metrics import exposition
 from everstep.lighthouse.same_user import is_of_this_user
 from everstep.lighthouse.site import Site
@@ -153,21 +160,43 @@ class Lighthouse:
                 loop.call_soon_threadsafe(stop.set)
             thread.join(STOP_S)
 
-    async def _serve(self, listener: socket.socket, tls: ssl.SSLContext | None) -> None:
-        """Put the server together, and listen.
+    @contextlib.asynccontextmanager
+    async def behind_door(
+        self, state: Journals, doors: Callable[[], tuple[str, ...]]
+    ) -> AsyncIterator[Callable[[], asyncio.Protocol]]:
+        """Serve under failover, without a port. Yield what makes each connection's protocol.
 
-        The jobs are not told of the links that are cut at the end. For their state machines,
-        closing is a sudden end.
+        `doors` returns the HOST:PORT that lead to this lighthouse, its own agent's first.
         """
-        token = self._settings.token
-        state = self._state
+        self.address = doors()[0]
+        new_machine = functools.partial(make_machine, address=self.address, kind=Successor)
+        async with self._closing:
+            yield connections(await self._assemble(state, new_machine, doors))
+
+    async def _serve(self, listener: socket.socket, tls: ssl.SSLContext | None) -> None:
         closing = self._closing
         # A forked child that kept listening would take this port's connections and answer none.
         closing.callback(
             fork_guard.guard(lambda: [listener.fileno()] if listener.fileno() >= 0 else [])
         )
         new_machine = functools.partial(make_machine, address=self._address_for_people(listener))
-        jobs = self._jobs = Jobs(self._settings, state, new_machine)
+        runner = await self._assemble(self._state, new_machine, doors=tuple)
+        try:
+            closing.callback((await listen(runner, listener, tls)).close)
+        except OSError as error:
+            raise _cannot_listen(error, self._settings) from error
+
+    async def _assemble(
+        self, state: Journals | None, new_machine: NewMachine, doors: Callable[[], tuple[str, ...]]
+    ) -> web.AppRunner:
+        """Put the server together.
+
+        The jobs are not told of the links that are cut at the end. For their state machines,
+        closing is a sudden end.
+        """
+        token = self._settings.token
+        closing = self._closing
+        jobs = self._jobs = Jobs(self._settings, state, new_machine, doors)
         app = web.Application(
             middlewares=[look_after, refuse_foreign_pages(has_token=token is not None)]
         )
@@ -179,6 +208,7 @@ class Lighthouse:
             nodes=jobs.rendezvous,
             on_proven=trust,
             may_speak=lambda: state is None or state.leads,
+            doors=doors,
         )
         closing.callback(self._server.close)
         jobs.attach(self._server)
@@ -189,10 +219,7 @@ class Lighthouse:
         _Pages(self._settings, jobs, site).add_to(app)
         site.add_to(app)
         await runner.setup()
-        try:
-            closing.callback((await listen(runner, listener, tls)).close)
-        except OSError as error:
-            raise _cannot_listen(error, self._settings) from error
+        return runner
 
     def _address_for_people(self, listener: socket.socket) -> str:
         """Return the value of --lighthouse in the commands that people are told."""

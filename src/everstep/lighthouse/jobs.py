@@ -22,10 +22,9 @@ from everstep.core.status.node_news import Order
 from everstep.core.status.summary import history
 from everstep.core.types import RefusalCode
 from everstep.errors import ConfigError
-from everstep.lighthouse.etcd import EtcdState
 from everstep.lighthouse.event_stream import EventStreams
 from everstep.lighthouse.job import Job, make_machine
-from everstep.lighthouse.journal import StateDir
+from everstep.lighthouse.journal import Journals
 from everstep.lighthouse.orders import Orders
 from everstep.lighthouse.rendezvous import RendezvousServer
 from everstep.link.server import LinkServer
@@ -52,18 +51,21 @@ class NotDurable(Exception):
 class Jobs:
     """Passes the events of members' links to their jobs. It is the server's LinkListener.
 
-    If `state` is None, the jobs have no journals and are kept in memory only.
+    If `state` is None, the jobs have no journals and are kept in memory only. Under failover,
+    `doors` returns the addresses that lead to this lighthouse, its own agent's first.
     """
 
     def __init__(
         self,
         settings: LighthouseSettings,
-        state: StateDir | EtcdState | None,
+        state: Journals | None,
         new_machine: NewMachine = make_machine,
+        doors: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
         self._settings = settings
         self._new_machine = new_machine
         self._state = state
+        self._doors = doors
         self._server: LinkServer | None = None
         self._jobs: dict[str, LighthouseJob] = {}
         # The job of each open link, by the link's number.
@@ -115,7 +117,8 @@ class Jobs:
         status = self._status_of(job_id)
         if status is None:
             return None
-        return {**self.streams.summary(job_id, status, rows_max), "history": history(status)}
+        summary = self.streams.summary(job_id, status, rows_max)
+        return {**summary, "history": history(status), "doors": status["doors"]}
 
     def alarms(self, job_id: str, ask: Ask) -> Answer:
         """Return the job's alarms that are due, and count them as told. Raises LookupError."""
@@ -145,6 +148,7 @@ class Jobs:
         return {
             **job.machine.status(now),
             "links": len(job.open_links),
+            "doors": list(self._doors()),
             "agents": self.orders(job_id).book.status(now),
             "rendezvous": self.rendezvous.status(job_id),
             "excluded_nodes": self.rendezvous.excluded(job_id),

@@ -33,6 +33,10 @@ METRICS = {
     "failures_total": ("counter", "Members that failed, since this lighthouse knows the job."),
     # This falls when a job resumes from a checkpoint, so it is no counter, despite its name.
     "seconds_total": ("gauge", "Where the job's time went since its first start, by account."),
+    "voter_leads": (
+        "gauge",
+        "Under failover, one for each voting node: 1 if it runs the lighthouse, else 0.",
+    ),
     "group_up": ("gauge", "1 while the group trains, else 0."),
     "group_restarts": (
         "gauge",
@@ -79,6 +83,8 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
     yield "steps_per_second", of_job, summary["steps_per_s"]
     yield "seconds_since_step", of_job, summary["step_s_ago"]
     yield "seconds_since_checkpoint", of_job, summary["saved_s_ago"]
+    for place, door in enumerate(job["doors"]):
+        yield "voter_leads", of_job | {"address": door}, int(place == 0)
     for group in present:
         of_group = of_job | {"group": group["name"]}
         yield "group_up", of_group, int(GroupState(group["state"]) in UP)

@@ -19,6 +19,7 @@ from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.local_lighthouses import LocalLighthouse
 from everstep.link.operate import job_status
+from everstep.settings.config import job_token
 
 ANSWER_S = 3.0
 # A kept page has the data that it shows in this element (lighthouse/site.py).
@@ -58,7 +59,8 @@ def how_to_name(here: LocalLighthouse, among: Sequence[LocalLighthouse]) -> str:
 
 def _summary_of(here: LocalLighthouse) -> Summary | None:
     """Return the job's summary, or None if its lighthouse has just ended or has another token."""
-    credentials = Credentials(job_id=here.job_id, token=local_lighthouses.own_token().encode())
+    token = local_lighthouses.own_token().encode() if here.is_private else job_token()
+    credentials = Credentials(job_id=here.job_id, token=token)
     target = LinkTarget(url=here.url, credentials=credentials, connect_timeout_s=ANSWER_S)
     try:
         summary: Summary = job_status(target)["summary"]

@@ -32,6 +32,10 @@ class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
     job_id: str
     # The process in which the lighthouse runs.
     pid: int = msgspec.field(default_factory=os.getpid)
+    # It listens on loopback only. Otherwise it is a node's door, and the user gave its token.
+    is_private: bool = True
+    # The agents of one job with failover each have an entry, with the same endpoints.
+    endpoints: tuple[str, ...] = ()
 
 
 def own_token() -> str:
@@ -72,7 +76,8 @@ def find(url: str) -> LocalLighthouse | None:
     # A list of several addresses never names the lighthouse of an agent.
     if "," in url or not is_loopback(urlsplit(url).hostname or ""):
         return None
-    return _read(_path(url))
+    here = _read(_path(url))
+    return here if here is not None and here.is_private else None
 
 
 def token_for(url: str) -> bytes | None:
@@ -93,14 +98,14 @@ def running(job_id: str | None = None) -> list[LocalLighthouse]:
 
     The entries of lighthouses that do not answer are removed.
     """
-    found = []
+    found: dict[object, LocalLighthouse] = {}
     for path in sorted(_folder().glob("[0-9]*[0-9]")):
         here = _read(path)
         if here is not None and _answers(here.url):
-            found.append(here)
+            found.setdefault((here.job_id, here.endpoints or here.url), here)
         elif here is not None:
             path.unlink(missing_ok=True)
-    return [here for here in found if job_id in (None, here.job_id)]
+    return [here for here in found.values() if job_id in (None, here.job_id)]
 
 
 def keep_report(job_id: str, report: str) -> None:
@@ -150,6 +155,21 @@ def temporary_folder() -> Path:
             "a container with a read-only root, mount one on /tmp (Kubernetes: an emptyDir; "
             "Docker: --tmpfs /tmp)"
         ) from error
+
+
+def own_file(name: str) -> Path:
+    """Return the path of a file in the folder. Raises ConfigError."""
+    return _folder() / name
+
+
+def write_file(path: Path, content: bytes) -> None:
+    """Replace a file in the folder, in one step. Raises ConfigError."""
+    _written(path, content).replace(path)
+
+
+def newest_files(pattern: str) -> list[Path]:
+    """Return the folder's files of this pattern, the newest first. Raises ConfigError."""
+    return sorted(_folder().glob(pattern), key=_written_at, reverse=True)
 
 
 def _report_path(job_id: str) -> Path:

@@ -37,6 +37,8 @@ from everstep.net.peer_auth import tune
 PATH = "/api/v1/events"
 # This is aiohttp's answer to a path that it does not know.
 NO_SUCH_ROUTE = "404: Not Found"
+# A door sets this header if it answers in place of a lighthouse, since none leads.
+NOBODY_LEADS = "Everstep-Nobody-Leads"
 # One line must hold the `resync` event of a very large job.
 LINE_BYTES_MAX = 16 << 20
 QUEUE_MAX = 1024
@@ -46,6 +48,8 @@ RETRY_MAX_S = 2.0
 SILENT_S = 30.0
 # A thread that waits on the queue checks this often whether it should go on waiting.
 LOOK_S = 1.0
+# Of several lighthouses, each but the last has so long to take the connection.
+NEXT_S = 1.5
 
 log = logging.getLogger("everstep.link")
 _decode = msgspec.json.Decoder(JobEvent).decode
@@ -60,6 +64,7 @@ def ask(target: LinkTarget, request: str, **query: str) -> str:
       group that has the job's state.
     - `admit-node` with `node` lets that node in, although a script has excluded it.
     - `keep` with `group` chooses among rival states the one that this group holds.
+    - `force-lead` has that node run the lighthouse, though most voters are gone.
     - `new-history` gives up the state that the job's members hold.
 
     Raises ConfigError if there is no such job, group or node, LighthouseRefused for a wrong token,
@@ -166,12 +171,17 @@ def _request(target: LinkTarget, method: str, path: str, scope: str) -> str:
     reasons = []
     for url in target.urls:
         try:
-            connection = connect(target, url, target.connect_timeout_s)
+            is_last = url == target.urls[-1]
+            connection = connect(target, url, target.connect_timeout_s if is_last else NEXT_S)
+            connection.sock.settimeout(target.connect_timeout_s)
             try:
                 response = request(connection, target, method, urlsplit(url).path + path, scope)
                 _check_that_a_lighthouse_answers(response, url)
                 text = response.read().decode(errors="replace").strip()
-                break
+                if response.getheader(NOBODY_LEADS) is None:
+                    break
+                # This node may be cut off from the job's others.
+                reasons.append(text)
             finally:
                 connection.close()
         except (OSError, http.client.HTTPException) as error:
@@ -185,6 +195,8 @@ def _request(target: LinkTarget, method: str, path: str, scope: str) -> str:
     if response.status != http.client.OK:
         if text == NO_SUCH_ROUTE and urlsplit(url).path:
             raise ConfigError(page_instead(url))
+        if text == NO_SUCH_ROUTE and path.startswith("/api/v1/force-lead"):
+            raise ConfigError(f"the lighthouse at {url} has no failover, so it leads already")
         if text == NO_SUCH_ROUTE:
             raise ConfigError(f"the lighthouse at {url} does not know this request: upgrade it")
         raise ConfigError(text or f"HTTP {response.status}")

@@ -17,7 +17,7 @@ import msgspec
 
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.errors import ConfigError
-from everstep.link import local_jobs, local_lighthouses
+from everstep.link import known_nodes, local_jobs, local_lighthouses
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.local_lighthouses import LocalLighthouse
@@ -94,7 +94,8 @@ def target(
     here = _local(url, job_id) if token is None or url is None else None
     if here is not None:
         url = url or here.url
-        token = token or local_lighthouses.own_token().encode()
+        if token is None and here.is_private:
+            token = local_lighthouses.own_token().encode()
         job = here.job_id if job == "default" else job
     if url is None:
         last = "`everstep why` shows how the last one ended"
@@ -102,6 +103,13 @@ def target(
             f"which lighthouse? No job of yours runs here ({last}): "
             "set EVERSTEP_LIGHTHOUSE, or give host:port"
         )
+    known = known_nodes.last_seen_at(url, job) if settings.lighthouse else None
+    if known is not None:
+        # The job has failover, and the node that was named may be dead.
+        urls = (*url.split(","), *(f"http://{voter}" for voter in known.voters))
+        url = ",".join(dict.fromkeys(urls))
+        if token is None and known.has_own_token:
+            token = local_lighthouses.own_token().encode()
     return LinkTarget(
         url=url,
         credentials=Credentials(job_id=job, token=token),

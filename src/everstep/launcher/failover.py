@@ -1,0 +1,246 @@
+"""Finds the job's lighthouse for an agent, with failover or without.
+
+Without failover, the lighthouse is where the command says (embedded.py). With it, the agent joins
+the job's council, and its workers reach the lighthouse through the agent's own door.
+
+A world may turn out to be replica groups, and has failover from then on. Until then only the
+endpoint's agent is in the council. The others just ask where the job is, and connect there.
+"""
+
+import contextlib
+import dataclasses
+import logging
+import time
+from collections.abc import Iterator
+
+from everstep.core.failover.council import CouncilConfig
+from everstep.core.failover.letters import JobPhase, Peer
+from everstep.core.types import host_and_port, joined
+from everstep.errors import LighthouseUnreachable
+from everstep.launcher import embedded
+from everstep.launcher.automatic_groups import leaving_on_signals
+from everstep.launcher.failover_news import CouncilNews
+from everstep.launcher.failover_port import Port, open_port, own_address
+from everstep.launcher.machine import is_this_host
+from everstep.launcher.meeting import Failover, Meeting
+from everstep.launcher.settings import JobSettings
+from everstep.lighthouse.failover import FailoverNode, Standing, new_agent_id
+from everstep.link import known_nodes, local_lighthouses
+from everstep.link.client import SAY_AFTER_S
+from everstep.link.known_nodes import KnownNodes
+from everstep.settings.config import is_loopback
+from everstep.settings.host_lists import scheduled_hosts
+
+# Each of several endpoints gives the one before it so long to found the council.
+FOUND_AFTER_S = 10.0
+LOOK_S = 0.02
+# A name that is unknown is looked up again after this time.
+RESOLVE_S = 0.5
+
+log = logging.getLogger("everstep.launcher")
+
+
+class Access:
+    """This agent's way to its job's lighthouse. `access_to_lighthouse` makes it."""
+
+    def __init__(self, settings: JobSettings, stack: contextlib.ExitStack) -> None:
+        self._settings = settings
+        self._stack = stack
+        # The agent and its workers connect here.
+        self.url = ""
+        # The lighthouse may run in this agent.
+        self.hosted: embedded.Hosted | None = None
+        # This agent is the one that the job's address names.
+        self.is_at_endpoint = False
+        # Set this if the job's training is complete, so that the same command begins a new one.
+        self.is_complete = False
+        self._news: CouncilNews | None = None
+        # This agent has found the council at these addresses without joining it.
+        self._found_at: tuple[str, ...] = ()
+
+    @property
+    def meeting(self) -> Meeting:
+        """The meeting, with the part that this node has really got in it."""
+        meeting = dataclasses.replace(self._settings.meeting, hosts_lighthouse=self.is_at_endpoint)
+        store = meeting.store
+        if meeting.failover is Failover.ON and store is not None and not is_this_host(store[0]):
+            # This node has replaced node 0, whose name must not become the workers' MASTER_ADDR.
+            return dataclasses.replace(meeting, store=None)
+        return meeting
+
+    def open(self) -> None:
+        """Wait until there is a lighthouse to connect to. Raises EverstepError."""
+        failover = self._settings.meeting.failover
+        if failover is Failover.OFF:
+            self.url, self.hosted = self._stack.enter_context(
+                embedded.lighthouse_of(self._settings)
+            )
+            self.is_at_endpoint = self.hosted is not None
+        else:
+            self._join(is_wanted=failover is Failover.ON)
+
+    def regroup(self) -> None:
+        """Take part in the failover from now on, if this world's replica groups are to have one."""
+        if self._news is not None:
+            self._news.is_quiet = False
+        elif self._found_at:
+            self._join(is_wanted=True)
+
+    def _join(self, *, is_wanted: bool) -> None:
+        settings = self._settings
+        with contextlib.ExitStack() as stack:
+            port = open_port(settings)
+            stack.enter_context(port.listener)
+            stays = is_wanted or port.endpoint is not None
+            known = known_nodes.recall(settings.job_id, settings.meeting.endpoints)
+            with leaving_on_signals(settings):
+                config = self._config(port, known, volunteers=stays)
+                url = f"http://{config.me.address}"
+                hosted = embedded.lighthouse_settings(settings)
+                node = FailoverNode(
+                    config, port.listener, embedded.target_of(settings, url), hosted
+                )
+                stack.enter_context(node.running())
+                news = self._watch(stack, node, config, is_quiet=not is_wanted)
+                standing = _wait_for_leader(node, settings)
+            if standing.leader is None or not stays:
+                self._connect_directly(standing)
+                return
+            self.url = url
+            self.hosted = node
+            self.is_at_endpoint = port.endpoint is not None
+            self._news = news
+            stack.enter_context(embedded.announced(settings, url, is_logged=self.is_at_endpoint))
+            stack.push(lambda kind, *_: self._end(node) if kind is None else None)
+            self._stack.enter_context(stack.pop_all())
+
+    def _config(self, port: Port, known: KnownNodes, *, volunteers: bool) -> CouncilConfig:
+        """Work out who this agent is, and whom it asks. Raises LighthouseUnreachable."""
+        settings = self._settings
+        endpoints = settings.meeting.endpoints
+        listed = (*self._found_at, *_listed(settings))
+        others = (*self._found_at, *endpoints, *known.voters, *listed)
+        deadline = time.monotonic() + settings.rendezvous.connect_timeout
+        warn_at = time.monotonic() + SAY_AFTER_S
+        while (address := own_address(settings, port, others)) is None:
+            why = "its name is unknown, or no route leads there"
+            if time.monotonic() >= deadline:
+                raise _unreachable(settings, why)
+            if time.monotonic() >= warn_at:
+                warn_at = deadline
+                _warn_of_waiting(settings, why, deadline)
+            time.sleep(RESOLVE_S)
+        place = endpoints.index(port.endpoint) if port.endpoint is not None else None
+        return CouncilConfig(
+            me=Peer(new_agent_id(), address),
+            endpoints=endpoints,
+            listed=listed,
+            remembered=known.voters,
+            founds_after_s=None if place is None else place * FOUND_AFTER_S,
+            volunteers=volunteers,
+            finished_with=known.finished_with,
+        )
+
+    def _watch(
+        self, stack: contextlib.ExitStack, node: FailoverNode, config: CouncilConfig, is_quiet: bool
+    ) -> CouncilNews:
+        """Log the council's news until the stack ends, and forget the job then if it has ended."""
+        settings = self._settings
+        known = KnownNodes(
+            job_id=settings.job_id,
+            endpoints=config.endpoints,
+            has_own_token=settings.token is not None and local_lighthouses.is_own(settings.token),
+        )
+        news = CouncilNews(node, embedded.target_of(settings, node.url), known)
+        news.is_quiet = is_quiet
+
+        def forget_if_ended() -> None:
+            standing = node.standing()
+            if self.is_complete or standing.phase is JobPhase.ENDED:
+                news.forget_job(finished_with=standing.council if self.is_complete else "")
+
+        stack.callback(forget_if_ended)
+        stack.enter_context(news.watching())
+        return news
+
+    def _connect_directly(self, standing: Standing) -> None:
+        """Connect as without failover: to a lighthouse that has none, or as a node of a world."""
+        endpoints = self._settings.meeting.endpoints
+        if standing.leader is None:
+            address = next(endpoint for endpoint in endpoints if endpoint in standing.foreign)
+            if self._settings.meeting.failover is Failover.ON:
+                log.info("no failover: at %s, %s", address, standing.reasons[address])
+        else:
+            is_first_there = endpoints[0] not in standing.reasons and len(standing.voters) == 1
+            address = endpoints[0] if is_first_there else standing.leader.address
+            self._found_at = (address,)
+        self.url = f"http://{address}"
+
+    def _end(self, node: FailoverNode) -> None:
+        if node.leads:
+            embedded.see_job_end(node, embedded.target_of(self._settings, node.url))
+
+
+@contextlib.contextmanager
+def access_to_lighthouse(settings: JobSettings) -> Iterator[Access]:
+    """Find or start the lighthouse, and keep it within reach until the block ends.
+
+    Raises ConfigError or LighthouseUnreachable.
+    """
+    with contextlib.ExitStack() as stack:
+        access = Access(settings, stack)
+        access.open()
+        yield access
+
+
+def _listed(settings: JobSettings) -> list[str]:
+    """Return the addresses of the nodes that the scheduler names."""
+    meeting = settings.meeting
+    if is_loopback(meeting.lighthouse_bind):
+        return []
+    host, port = host_and_port(meeting.endpoints[0])
+    nodes = max(settings.node.max_nodes, settings.replica_groups_total)
+    return [joined((name, port)) for name in scheduled_hosts(settings.environment, host, nodes)]
+
+
+def _wait_for_leader(node: FailoverNode, settings: JobSettings) -> Standing:
+    """Wait until an agent leads, or until an endpoint turns out to have no failover.
+
+    A council that has no leader is waited for as long as other nodes would be. Raises
+    LighthouseUnreachable.
+    """
+    began_at = time.monotonic()
+    endpoints = settings.meeting.endpoints
+    has_warned = False
+    while (standing := node.standing()).leader is None:
+        is_foreign = any(endpoint in standing.foreign for endpoint in endpoints)
+        if is_foreign and standing.has_searched and not standing.council:
+            break
+        why = standing.why_nobody_leads
+        deadline = began_at + settings.node.join_timeout_s
+        if not why:
+            reasons = (standing.reasons.get(endpoint, "no job yet") for endpoint in endpoints)
+            why = "; ".join(dict.fromkeys(reasons))
+            deadline = began_at + settings.rendezvous.connect_timeout
+        if time.monotonic() >= deadline:
+            raise _unreachable(settings, why)
+        if not has_warned and not standing.council and time.monotonic() >= began_at + SAY_AFTER_S:
+            has_warned = standing.has_searched
+            if has_warned:
+                _warn_of_waiting(settings, why, deadline)
+        time.sleep(LOOK_S)
+    return standing
+
+
+def _warn_of_waiting(settings: JobSettings, why: str, deadline: float) -> None:
+    where = ",".join(settings.meeting.endpoints)
+    left_s = deadline - time.monotonic()
+    log.warning("no lighthouse at %s yet (%s); it is tried for %.0f s more", where, why, left_s)
+
+
+def _unreachable(settings: JobSettings, why: str) -> LighthouseUnreachable:
+    return LighthouseUnreachable(
+        f"no lighthouse at {','.join(settings.meeting.endpoints)} ({why}): start the job's node "
+        "there, or correct --rdzv-endpoint. If that node is dead and the job runs on, name a living "
+        "node too, after a comma"
+    )

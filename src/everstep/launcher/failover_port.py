@@ -1,0 +1,101 @@
+"""Works out where an agent listens under failover, and by which address the others reach it.
+
+Every node listens at the port of `--rdzv-endpoint`. An agent takes a free port instead if another
+program has that one, or if it is not the endpoint's agent but shares a machine with that.
+"""
+
+import dataclasses
+import socket
+from collections.abc import Iterable
+
+from everstep.core.types import host_and_port, joined
+from everstep.errors import ConfigError
+from everstep.launcher.machine import PROBE_PORT, is_this_host
+from everstep.launcher.settings import JobSettings
+from everstep.lighthouse.listener import BACKLOG
+from everstep.settings.config import is_loopback
+
+
+@dataclasses.dataclass(frozen=True)
+class Port:
+    """A socket that listens, and the endpoint that it serves, if any."""
+
+    listener: socket.socket
+    endpoint: str | None
+
+    @property
+    def number(self) -> int:
+        return int(self.listener.getsockname()[1])
+
+
+def open_port(settings: JobSettings) -> Port:
+    """Listen for the job's other nodes. Raises ConfigError."""
+    meeting = settings.meeting
+    bind = meeting.lighthouse_bind
+    for endpoint in meeting.own_endpoints:
+        host, number = host_and_port(endpoint)
+        try:
+            return Port(_listener(host if is_loopback(bind) else bind, number), endpoint)
+        except OSError as error:
+            if meeting.hosts_lighthouse and not meeting.hosts_only_if_free:
+                raise _cannot_listen(bind, number, error) from error
+    hosts = [host_and_port(endpoint)[0] for endpoint in meeting.endpoints]
+    if not any(map(is_this_host, hosts)):
+        try:
+            return Port(_listener(bind, meeting.lighthouse_port), None)
+        except OSError:
+            # Another job has the port on this machine. The others learn this agent's from itself.
+            pass
+    try:
+        return Port(_listener(bind, 0), None)
+    except OSError as error:
+        raise _cannot_listen(bind, 0, error) from error
+
+
+def own_address(settings: JobSettings, port: Port, others: Iterable[str]) -> str | None:
+    """Return this agent's host:port, or None while no address of the `others` leads anywhere.
+
+    The host is the one from which this machine reaches the others, as it is for the workers.
+    """
+    bound = str(port.listener.getsockname()[0])
+    if is_loopback(bound):
+        return joined((bound, port.number))
+    routes = (_route_to(host_and_port(address)[0], port.listener.family) for address in others)
+    host = settings.said.local_addr or next(filter(None, routes), None)
+    if host is not None:
+        return joined((host, port.number))
+    # On Debian and Ubuntu a machine's own name stands for a loopback address. Others know better.
+    names = (host_and_port(endpoint)[0] for endpoint in settings.meeting.endpoints)
+    name = (
+        host_and_port(port.endpoint)[0]
+        if port.endpoint
+        else next(filter(is_this_host, names), None)
+    )
+    return joined((name, port.number)) if name is not None else None
+
+
+def _route_to(host: str, family: socket.AddressFamily) -> str | None:
+    """Return this machine's address towards the host, unless that is loopback. Nothing is sent."""
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((host, PROBE_PORT))
+            own = str(probe.getsockname()[0])
+    except (OSError, UnicodeError):
+        return None
+    return None if is_loopback(own) else own
+
+
+def _listener(host: str, port: int) -> socket.socket:
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    listener = socket.create_server((host, port), family=family, backlog=BACKLOG)
+    listener.setblocking(False)
+    return listener
+
+
+def _cannot_listen(bind: str, port: int, error: OSError) -> ConfigError:
+    # Python appends the address to the error, and our message has it already.
+    why = str(error.strerror).partition(" (while")[0].lower()
+    return ConfigError(
+        f"cannot listen on {bind} port {port} ({why}): give another --master-port or "
+        "--rdzv-endpoint"
+    )

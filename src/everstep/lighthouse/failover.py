@@ -1,0 +1,340 @@
+"""Runs an agent's part in the failover on a thread: its council, its door, and its lighthouse.
+
+The machine in core/failover/council.py decides. While it leads, a lighthouse runs here, which
+begins from the council's newest record. Each term has a lighthouse of its own.
+"""
+
+import asyncio
+import concurrent.futures
+import contextlib
+import dataclasses
+import functools
+import logging
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any, TypeVar
+
+from aiohttp import web
+
+from everstep.core.failover.council import Council, CouncilConfig, Event, ForceLead, Leave
+from everstep.core.failover.letters import JobPhase, Peer, Post
+from everstep.core.messages import JournalRecord
+from everstep.lighthouse.app import START_S, STOP_S, Lighthouse, run_until_complete
+from everstep.lighthouse.council_state import CouncilState
+from everstep.lighthouse.door import FORCE_LEAD_PATH, Door, Here
+from everstep.lighthouse.listener import connections, look_after, refuse_foreign_pages
+from everstep.link import auth
+from everstep.link.dial import LinkTarget
+from everstep.link.driver import Driver
+from everstep.link.letters import Letters
+from everstep.link.operate import NOBODY_LEADS
+from everstep.settings.config import LighthouseSettings
+
+# An agent that ends waits at most so long for the others to go on without its vote.
+LEAVE_S = 3.0
+LOOK_S = 0.01
+
+log = logging.getLogger("everstep.lighthouse")
+
+_Result = TypeVar("_Result")
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Standing:
+    """What an agent knows of its council at one moment. Addresses are host:port."""
+
+    # The council's id, or "" while this agent has found none.
+    council: str
+    leader: Peer | None
+    voters: tuple[Peer, ...]
+    phase: JobPhase
+    without_leader_s: float
+    # This tells people why nobody leads, and what to do. It is "" while somebody does, and while
+    # nothing is known of the job.
+    why_nobody_leads: str
+    # Every known address has been tried once.
+    has_searched: bool
+    # Something answers at these addresses that is no agent of this job with failover.
+    foreign: frozenset[str]
+    # Why the last connection to each address has failed.
+    reasons: dict[str, str]
+
+
+class FailoverNode:
+    """One agent in its job's council. Use `running`; then any thread may use the rest.
+
+    `listener` is the socket of its door, and `target` leads to that door. `settings` are those of
+    the lighthouse that runs here while this agent leads.
+    """
+
+    def __init__(
+        self,
+        config: CouncilConfig,
+        listener: socket.socket,
+        target: LinkTarget,
+        settings: LighthouseSettings,
+    ) -> None:
+        self._config = config
+        self._listener = listener
+        self._target = target
+        self._settings = settings
+        self._letters = Letters(target.credentials.job_id, settings.token, self._receive)
+        # These two belong to the term in which this agent leads.
+        self._state: CouncilState | None = None
+        self._lighthouse: Lighthouse | None = None
+        self._is_changed = asyncio.Event()
+
+    @property
+    def url(self) -> str:
+        return self._target.url
+
+    @property
+    def links(self) -> int:
+        """The number of members and nodes that are connected to a lighthouse in this agent."""
+        lighthouse = self._lighthouse
+        return lighthouse.links if lighthouse is not None else 0
+
+    @property
+    def own_hosts(self) -> list[str]:
+        """This machine's addresses at which other nodes have arrived."""
+        lighthouse = self._lighthouse
+        return [*self._letters.own_hosts, *(lighthouse.own_hosts if lighthouse else ())]
+
+    @property
+    def leads(self) -> bool:
+        return self._lighthouse is not None
+
+    def standing(self) -> Standing:
+        return self._on_loop(self._standing())
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator["FailoverNode"]:
+        """Take part until the block ends. Then hand the lead over, and stop being a voter."""
+        ready: concurrent.futures.Future[asyncio.Event] = concurrent.futures.Future()
+
+        def thread_main() -> None:
+            try:
+                run_until_complete(functools.partial(self._run, ready))
+            except BaseException as error:
+                # An error during the start goes to the thread that waits for it.
+                if ready.done():
+                    raise
+                ready.set_exception(error)
+
+        thread = threading.Thread(target=thread_main, name="everstep-lighthouse", daemon=True)
+        thread.start()
+        stop = ready.result(START_S)
+        try:
+            yield self
+        finally:
+            with contextlib.suppress(RuntimeError):  # the loop has ended
+                self._loop.call_soon_threadsafe(stop.set)
+            thread.join(LEAVE_S + STOP_S)
+
+    def _on_loop(self, work: Coroutine[None, None, _Result]) -> _Result:
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+
+    # ---- the thread
+
+    async def _run(self, ready: "concurrent.futures.Future[asyncio.Event]") -> None:
+        self._loop = asyncio.get_running_loop()
+        async with contextlib.AsyncExitStack() as stack:
+            runner = web.AppRunner(self._own_pages(), access_log=None, shutdown_timeout=0.1)
+            await runner.setup()
+            stack.push_async_callback(runner.cleanup)
+            self._door = Door(self._listener, self._letters.protocol, connections(runner))
+            self._letters.start()
+            stack.push_async_callback(self._letters.close)
+            self._begin_council(self._config)
+            stack.callback(lambda: self._driver.close())
+            await self._door.open()
+            stack.push_async_callback(self._door.close)
+            leading = self._loop.create_task(self._lead_whenever_elected())
+            stack.push_async_callback(self._stop_leading, leading)
+            stop = asyncio.Event()
+            ready.set_result(stop)
+            await stop.wait()
+            await self._leave()
+
+    async def _leave(self) -> None:
+        self._receive(Leave())
+        deadline = time.monotonic() + LEAVE_S
+        while not self._council.is_released(now := time.monotonic()) and now < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(LOOK_S)
+
+    # ---- the council
+
+    def _begin_council(self, config: CouncilConfig) -> None:
+        self._council = Council(config, time.monotonic())
+        # The driver is typed for the effects of members and lighthouses. It only passes them on.
+        machine: Any = self._council
+        perform: Any = self._perform
+        self._driver: Driver[Event] = Driver(machine, perform, on_crash=self._crashed)
+        self._driver.attach(self._loop)
+
+    def _receive(self, event: Event) -> None:
+        self._call(lambda now: self._council.receive(event, now))
+
+    def _propose(self, record: JournalRecord) -> None:
+        self._call(lambda now: self._council.write(record, now))
+
+    def _call(self, call: Callable[[float], Any]) -> None:
+        try:
+            self._driver.run(call)
+        except Exception as error:
+            # A bug in the council must not end this node's workers.
+            self._crashed(error)
+
+    def _crashed(self, error: Exception) -> None:
+        """Go on as a new agent would, which remembers nothing but the voters' addresses."""
+        log.error("the failover has met a bug; this node joins it anew", exc_info=error)
+        self._driver.close()
+        if self._state is not None:
+            self._state.close()
+        me = Peer(new_agent_id(), self._config.me.address)
+        remembered = tuple(voter.address for voter in self._council.voters)
+        self._begin_council(dataclasses.replace(self._config, me=me, remembered=remembered))
+        self._perform([])
+
+    def _perform(self, posts: list[Post]) -> None:
+        for post in posts:
+            self._letters.send(post.address, post.letter)
+        raft = self._council.raft
+        state = self._state
+        if state is not None and not self._serves(state):
+            state.close()
+        if state is not None:
+            state.look()
+        if not raft.leads:
+            self._door.lead_to(raft.leader)
+        if (state is not None and not state.leads) or (state is None and raft.leads):
+            self._is_changed.set()
+
+    def _serves(self, state: CouncilState) -> bool:
+        """Say whether the state is still that of this agent's council, which it may have left."""
+        return state.leads and self._council.raft.leads
+
+    # ---- the lighthouse
+
+    async def _lead_whenever_elected(self) -> None:
+        while True:
+            await self._is_changed.wait()
+            self._is_changed.clear()
+            while self._council.raft.leads:
+                await self._lead_one_term()
+
+    async def _lead_one_term(self) -> None:
+        state = self._state = CouncilState(self._council.raft, self._propose)
+        lighthouse = Lighthouse(self._settings)
+        try:
+            async with lighthouse.behind_door(state, self._addresses) as serve:
+                try:
+                    if state.leads:
+                        self._lighthouse = lighthouse
+                        self._door.lead_to(Here(serve))
+                    while state.leads:
+                        await self._is_changed.wait()
+                        self._is_changed.clear()
+                finally:
+                    # The lighthouse cannot end while one of its writes waits.
+                    state.close()
+                    self._lighthouse = None
+                    raft = self._council.raft
+                    self._door.lead_to(None if raft.leads else raft.leader)
+        finally:
+            self._state = None
+
+    async def _stop_leading(self, leading: "asyncio.Task[None]") -> None:
+        leading.cancel()
+        await asyncio.wait({leading})
+
+    def _addresses(self) -> tuple[str, ...]:
+        """Return where the job can be found: at this agent, which leads, and at the other voters."""
+        peers = (self._council.me, *self._council.voters)
+        return tuple(dict.fromkeys(peer.address for peer in peers))
+
+    # ---- for people
+
+    async def _standing(self) -> Standing:
+        council = self._council
+        has_leader = council.raft.leader is not None
+        return Standing(
+            council=council.id,
+            leader=council.raft.leader,
+            voters=council.voters,
+            phase=council.phase,
+            without_leader_s=0.0 if has_leader else time.monotonic() - council.led_at,
+            why_nobody_leads="" if has_leader else self._why_nobody_leads(),
+            has_searched=council.search.is_complete,
+            foreign=frozenset(self._letters.foreign),
+            reasons=dict(self._letters.reasons),
+        )
+
+    def _why_nobody_leads(self) -> str:
+        council = self._council
+        command = self._target.command("force-lead")
+        if not council.id:
+            silent = council.search.silent_voters
+            if self._config.founds_after_s is None or not silent:
+                return ""
+            return (
+                f"this job has run at {', '.join(silent)}, and may still run there. Nothing begins "
+                f"here until they answer, or more nodes come. If they are off for good, run `{command}`"
+            )
+        missing = [voter.address for voter in council.missing_voters]
+        if 2 * len(missing) < len(council.voters):
+            return "the nodes are electing the next one"
+        return (
+            f"of the job's {len(council.voters)} voting nodes, too few can be reached "
+            f"(missing: {', '.join(missing)}). This node waits, since the others may be training on. "
+            f"Start them again, or if they are off for good, run this once: `{command}`"
+        )
+
+    def _own_pages(self) -> web.Application:
+        has_token = self._settings.token is not None
+        app = web.Application(middlewares=[look_after, refuse_foreign_pages(has_token=has_token)])
+        app.router.add_post(FORCE_LEAD_PATH, self._force_lead)
+        app.router.add_route("*", "/{path:.*}", self._say_that_nobody_leads)
+        return app
+
+    def _admits(self, request: web.Request, scope: str) -> bool:
+        bearer = request.headers.get("Authorization", "").removeprefix("Bearer ")
+        return auth.admits(self._settings.token, bearer, scope)
+
+    async def _say_that_nobody_leads(self, request: web.Request) -> web.Response:
+        leader = self._council.raft.leader
+        why = f"{leader.address} cannot be reached" if leader else self._why_nobody_leads()
+        details = f": {why}" if why and self._admits(request, "read") else ""
+        response = _last_answer(503, f"nobody leads{details}")
+        response.headers[NOBODY_LEADS] = "1"
+        return response
+
+    async def _force_lead(self, request: web.Request) -> web.Response:
+        if not self._admits(request, "operate"):
+            return _last_answer(401, "the job token is missing or wrong")
+        job = self._target.credentials.job_id
+        if request.query.get("job", "default") != job:
+            return _last_answer(404, f"this node belongs to job {job!r}: give that with --job")
+        leader = self._council.raft.leader
+        if leader is not None:
+            return _last_answer(409, f"{leader.address} leads, so there is nothing to force")
+        self._receive(ForceLead())
+        return _last_answer(
+            200,
+            f"{self._config.me.address} leads now, and the nodes that reach it go on. "
+            f"`{self._target.command('status')}` shows whether the job still waits for a group",
+        )
+
+
+def _last_answer(status: int, text: str) -> web.Response:
+    """Return a response that ends its connection, so that the door sorts the next request anew."""
+    response = web.Response(status=status, text=text + "\n")
+    response.force_close()
+    return response
+
+
+def new_agent_id() -> str:
+    return secrets.token_hex(8)

@@ -1,0 +1,70 @@
+"""What this machine remembers of the jobs with failover that it has been a node of.
+
+An agent that starts again finds its job by this, though the node of `--rdzv-endpoint` may be dead.
+So does `everstep status`. The files are only hints: a node that has lost them is invited by the
+job's leader.
+"""
+
+import contextlib
+import hashlib
+from pathlib import Path
+
+import msgspec
+
+from everstep.errors import ConfigError
+from everstep.link import local_lighthouses
+
+JOBS_MAX = 50
+
+
+class KnownNodes(msgspec.Struct, frozen=True, kw_only=True):
+    """Where one job was last seen. Addresses are host:port."""
+
+    job_id: str
+    # The job's command names these addresses.
+    endpoints: tuple[str, ...]
+    voters: tuple[str, ...] = ()
+    # The job's token is that of `local_lighthouses.own_token`.
+    has_own_token: bool = False
+    # The job has finished, and this was the id of its council.
+    finished_with: str = ""
+
+
+def remember(known: KnownNodes) -> None:
+    """Store this in place of what was known of the job. Raises ConfigError."""
+    path = _path(known.job_id, known.endpoints)
+    local_lighthouses.write_file(path, msgspec.json.encode(known))
+    for old in local_lighthouses.newest_files("*.nodes")[JOBS_MAX:]:
+        old.unlink(missing_ok=True)
+
+
+def recall(job_id: str, endpoints: tuple[str, ...]) -> KnownNodes:
+    """Return what is known of this job, which may be nothing."""
+    with contextlib.suppress(ConfigError):
+        if (known := _read(_path(job_id, endpoints))) is not None:
+            return known
+    return KnownNodes(job_id=job_id, endpoints=endpoints)
+
+
+def last_seen_at(url: str, job_id: str) -> KnownNodes | None:
+    """Return the job of this name if it has not ended, and one of the URLs has led to it."""
+    given = {each.removeprefix("http://") for each in url.split(",")}
+    # No agent can have written into a folder that is of no use.
+    with contextlib.suppress(ConfigError):
+        for known in map(_read, local_lighthouses.newest_files("*.nodes")):
+            is_running = known is not None and known.job_id == job_id and bool(known.voters)
+            if known is not None and is_running and given & {*known.endpoints, *known.voters}:
+                return known
+    return None
+
+
+def _path(job_id: str, endpoints: tuple[str, ...]) -> Path:
+    digest = hashlib.sha256(msgspec.json.encode([job_id, endpoints])).hexdigest()[:16]
+    return local_lighthouses.own_file(f"{digest}.nodes")
+
+
+def _read(path: Path) -> KnownNodes | None:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=KnownNodes)
+    except (OSError, msgspec.MsgspecError):
+        return None

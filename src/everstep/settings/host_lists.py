@@ -1,0 +1,57 @@
+"""Reads the names of a job's other machines from what Slurm or Kubernetes tells each of them.
+
+A node asks these for its job, in case the node of `--rdzv-endpoint` is dead. They are only hints,
+so a list that cannot be read counts as empty.
+"""
+
+import itertools
+import re
+from collections.abc import Iterator, Mapping
+
+from everstep.settings import addresses, spelling
+
+# Any living node knows where the job is, so the first few are enough.
+HOSTS_MAX = 8
+SLURM_VARIABLES = ("SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST")
+
+
+def scheduled_hosts(environ: Mapping[str, str], endpoint_host: str, nodes: int) -> list[str]:
+    """Return the first hosts of the job that the scheduler has started. It has so many `nodes`."""
+    names: Iterator[str] = iter(())
+    if listed := next(filter(None, (spelling.variable(environ, v) for v in SLURM_VARIABLES)), ""):
+        names = _slurm_hosts(listed)
+    elif spelling.variable(environ, "KUBERNETES_SERVICE_HOST"):
+        names = _sibling_pods(endpoint_host, nodes)
+    try:
+        return [addresses.host(name) for name in itertools.islice(names, HOSTS_MAX)]
+    except ValueError:
+        return []
+
+
+def _slurm_hosts(text: str) -> Iterator[str]:
+    """Expand a list such as `gpu[01-03,7],rack[1-2]n5`."""
+    for pattern in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", text):
+        yield from _expanded(pattern)
+
+
+def _expanded(pattern: str) -> Iterator[str]:
+    found = re.fullmatch(r"([^\[]*)\[([^\]]*)\](.*)", pattern)
+    if found is None:
+        yield pattern
+        return
+    before, ranges, after = found.groups()
+    for each in ranges.split(","):
+        first, _, last = each.partition("-")
+        for number in range(int(first), int(last or first) + 1):
+            for rest in _expanded(after):
+                yield f"{before}{number:0{len(first)}}{rest}"
+
+
+def _sibling_pods(endpoint_host: str, nodes: int) -> Iterator[str]:
+    """Name the pods beside pod 0 of an indexed Job, a JobSet, a StatefulSet or a PyTorchJob."""
+    pod, dot, domain = endpoint_host.partition(".")
+    if pod.endswith("-master-0"):
+        stem = pod.removesuffix("master-0") + "worker-"
+        yield from (f"{stem}{number}{dot}{domain}" for number in range(nodes - 1))
+    elif pod.endswith("-0"):
+        yield from (f"{pod[:-1]}{number}{dot}{domain}" for number in range(1, nodes))

@@ -1,0 +1,1 @@
+"""Jobs whose agents elect the lighthouse."""

@@ -1,0 +1,223 @@
+"""A job on machines that can lose power: network namespaces with their own names and disks (root)."""
+
+import contextlib
+import json
+import os
+import shlex
+import shutil
+import signal
+import sys
+import time
+from typing import NamedTuple
+
+import pytest
+
+from tests.failover.model import replay
+from tests.launcher.agents import QUIET, ROOT, stderr_of
+from tests.support import proc
+from tests.support.waiting import wait_until
+from tests.train.namespaces import Hosts
+
+DEADLINE_S = 400.0
+EXEC = "import os, sys; os.execvp(sys.argv[1], sys.argv[1:])"
+MEETING = "--rdzv-backend c10d --rdzv-endpoint node0:29400"
+
+
+class Commit(NamedTuple):
+    step: int
+    groups: int
+    # The monotonic clock is the same in all namespaces.
+    at: float
+    batches: list
+    weights: list
+
+
+class Nodes:
+    """`with Nodes(spawn, folder, 3) as nodes` has the machines node0, node1 and node2.
+
+    `options` are those of `everstep run`; the README's by default. `spare` machines get no agent
+    from `start_all`.
+    """
+
+    def __init__(self, spawn, folder, count, options="", *, spare=0, **environment):
+        self._spawn = spawn
+        self._folder = folder
+        self._environment = environment
+        self.options = options or f"--nnodes {count} --replica-groups auto {MEETING}"
+        self.names = [f"node{number}" for number in range(count)]
+        self._machines = [f"node{number}" for number in range(count + spare)]
+        self.hosts = Hosts(self._machines)
+        self.agents = {}
+        self._logs = {}
+
+    def __enter__(self):
+        self.hosts.__enter__()
+        return self
+
+    def __exit__(self, kind, *_):
+        for name, agent in self.agents.items():
+            if kind is not None:
+                print(f"=== {name}\n{agent.output()}")
+            _kill_family(agent)
+        self.hosts.__exit__()
+
+    # ---- machines
+
+    def everstep(self, name, words, **environment):
+        """Run `everstep WORDS` on a machine. As on Debian, its own name stands for loopback."""
+        disk = self._folder / name
+        disk.mkdir(exist_ok=True)
+        lines = [
+            f"{'127.0.1.1' if other == name else self.hosts.address(other)} {other}\n"
+            for other in self._machines
+        ]
+        hosts = self._folder / f"hosts-{name}"
+        hosts.write_text("127.0.0.1 localhost\n" + "".join(lines))
+        shell = (
+            f"hostname {name} && mount --bind {hosts} /etc/hosts && "
+            f'mount --bind /dev/null /etc/resolv.conf && exec "$PYTHON" -m everstep.cli {words}'
+        )
+        inside = ["nsenter", f"--net={self.hosts.file(name)}", "unshare", "--mount", "--uts"]
+        own = {
+            "TMPDIR": str(disk),
+            "EVERSTEP_TOKEN": "the token of this test",
+            "PYTHON": sys.executable,
+            "PYTHONPATH": f"{ROOT / 'src'}:{ROOT}",
+        }
+        variables = QUIET | own | self._environment | environment
+        return self._spawn(["-c", EXEC, *inside, "sh", "-c", shell], env=variables)
+
+    def ask(self, name, words):
+        """Return the exit code and the output of a command."""
+        command = self.everstep(name, words)
+        code = command.wait(DEADLINE_S)
+        with pytest.raises(AssertionError, match="output ended"):
+            command.expect_line(lambda _: False)
+        return code, command.stdout_path.read_text() + stderr_of(command)
+
+    def start(self, name, more="", **environment):
+        script = shlex.join([str(ROOT / "tests/failover/train.py"), str(self._folder), name])
+        words = f"run --no-standby {self.options} {more} {script}"
+        self.agents[name] = self.everstep(name, words, **environment)
+
+    def start_all(self):
+        for name in self.names:
+            self.start(name)
+        self.until_all_train()
+
+    def lose_power(self, *names):
+        """Nothing leaves these machines any more, not even the end of a connection. Return when."""
+        for name in names:
+            self.hosts.unplug(name)
+        at = time.monotonic()
+        for name in names:
+            _kill_family(self.agents.pop(name))
+        self.go_on(*names)
+        return at
+
+    def power_on(self, name, *, has_disk=True):
+        if not has_disk:
+            shutil.rmtree(self._folder / name)
+        self.hosts.plug(name)
+
+    def workers(self, name):
+        """Return the process ids of the node's workers that have made a Manager."""
+        pids = [int(file.name.rpartition("-")[2]) for file in self._folder.glob(f"steps-{name}-*")]
+        return sorted(filter(proc.is_alive, pids))
+
+    def log(self, name):
+        return stderr_of(self.agents[name])
+
+    def until_logged(self, name, text):
+        wait_until(lambda: text in self.log(name), DEADLINE_S, what=f"{name} logs {text!r}")
+
+    def leader(self, asked):
+        """Return the name of the machine that runs the lighthouse, as the machine `asked` says."""
+        _, said = self.ask(asked, "status --json")
+        host = json.loads(said)["doors"][0].rpartition(":")[0]
+        return next(name for name in self._machines if host in (name, self.hosts.address(name)))
+
+    # ---- the script
+
+    def halt(self, name, place):
+        (self._folder / f"halted-{name}-{place}").unlink(missing_ok=True)
+        (self._folder / f"halt-{name}-{place}").touch()
+
+    def until_halted(self, name, place):
+        halted = self._folder / f"halted-{name}-{place}"
+        wait_until(halted.exists, DEADLINE_S, what=f"{name} reaches {place}")
+
+    def go_on(self, *names):
+        for name in names:
+            for file in self._folder.glob(f"halt-{name}-*"):
+                file.unlink()
+
+    def commits(self, name="*"):
+        """Return what the workers of one node, or of all, have logged so far."""
+        found = []
+        for file in self._folder.glob(f"steps-{name}-*"):
+            offset, known = self._logs.get(file, (0, []))
+            with file.open("rb") as log:
+                log.seek(offset)
+                whole, newline, _ = log.read().rpartition(b"\n")
+            known += [Commit(*json.loads(line)) for line in whole.splitlines()]
+            self._logs[file] = offset + len(whole + newline), known
+            found += known
+        return found
+
+    def until_trained(self, names, groups, since=None):
+        """Wait until these nodes have each committed a step of so many groups. Return when."""
+        since = time.monotonic() if since is None else since
+
+        def first_of(name):
+            times = (c.at for c in self.commits(name) if c.at > since and c.groups == groups)
+            return min(times, default=0.0)
+
+        what = f"{names} commit a step of {groups} groups"
+        wait_until(lambda: all(map(first_of, names)), DEADLINE_S, what=what)
+        return max(map(first_of, names))
+
+    def until_all_train(self):
+        return self.until_trained(list(self.agents), len(self.agents))
+
+    def until_any_may_fail(self):
+        """Wait until the voters are as many as the running agents allow, and all are among them."""
+        count = min(5, len(self.agents) - 1 + len(self.agents) % 2)
+        living = {*self.agents, *map(self.hosts.address, self.agents)}
+
+        def is_settled():
+            code, said = self.ask(next(iter(self.agents)), "status --json")
+            hosts = (
+                [door.rpartition(":")[0] for door in json.loads(said)["doors"]] if not code else []
+            )
+            return len(hosts) == count and set(hosts) <= living
+
+        wait_until(is_settled, DEADLINE_S, what=f"{count} living voters")
+
+    def finish(self):
+        """Let the job end, and check that it has trained one model and lost no step."""
+        (self._folder / "enough").touch()
+        for agent in self.agents.values():
+            assert agent.wait(DEADLINE_S) == 0, agent.output()
+        by_step = {}
+        for commit in self.commits():
+            first = by_step.setdefault(commit.step, commit)
+            assert (commit.batches, commit.weights) == (first.batches, first.weights), commit.step
+        assert sorted(by_step) == list(range(1, len(by_step) + 1))
+        steps = [by_step[step].batches for step in sorted(by_step)]
+        samples = [sample for batches in steps for batch in batches for sample in batch]
+        assert len(samples) == len(set(samples))
+        assert by_step[len(steps)].weights == pytest.approx(replay(steps), rel=1e-6, abs=1e-9)
+        for file in (self._folder / "enough", *self._folder.glob("steps-*")):
+            file.unlink()
+        self._logs.clear()
+
+
+def _kill_family(agent):
+    family = [stat.pid for stat in proc.descendants(agent.pid)] if agent.is_alive() else []
+    agent.kill()
+    for pid in family:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    agent.wait()
+    wait_until(lambda: not any(map(proc.is_alive, family)), DEADLINE_S)

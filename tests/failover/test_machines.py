@@ -1,0 +1,249 @@
+"""Machines lose power and networks split under real jobs. bench/failover.py says how long it takes.
+
+`Nodes.finish` checks each job: one model, no step lost, and the weights of a replay.
+"""
+
+import os
+import re
+import signal
+import time
+
+import pytest
+
+from everstep.exit_codes import ExitCode
+from tests.failover.nodes import DEADLINE_S, MEETING, Nodes
+from tests.train.namespaces import why_not
+
+pytestmark = [pytest.mark.soak, pytest.mark.skipif(bool(why_not()), reason=why_not())]
+
+
+def others(nodes, *names):
+    return [name for name in nodes.agents if name not in names]
+
+
+def lose(nodes, name):
+    """The node loses power. The others go on in the processes that they have."""
+    workers = {other: nodes.workers(other) for other in others(nodes, name)}
+    nodes.lose_power(name)
+    nodes.until_all_train()
+    assert {other: nodes.workers(other) for other in nodes.agents} == workers
+
+
+def bring_back(nodes, name, **how):
+    nodes.power_on(name, **how)
+    nodes.start(name)
+    nodes.until_all_train()
+    nodes.until_any_may_fail()
+
+
+def lose_at(place):
+    def strike(nodes, victim):
+        nodes.halt(victim, place)
+        nodes.until_halted(victim, place)
+        lose(nodes, victim)
+
+    return strike
+
+
+def lose_while_it_waits_for_one_at(place):
+    """The victim is within the collective that follows this place."""
+
+    def strike(nodes, victim):
+        slow = others(nodes, victim)[0]
+        nodes.halt(slow, place)
+        nodes.until_halted(slow, place)
+        nodes.lose_power(victim)
+        nodes.go_on(slow)
+        nodes.until_all_train()
+
+    return strike
+
+
+def lose_while_another_joins(nodes, victim):
+    joiner = others(nodes, victim)[0]
+    nodes.halt(joiner, "joining")
+    os.kill(nodes.workers(joiner)[0], signal.SIGKILL)
+    nodes.until_halted(joiner, "joining")
+    nodes.lose_power(victim)
+    nodes.go_on(joiner)
+    nodes.until_all_train()
+
+
+def lose_while_it_joins(nodes, victim):
+    nodes.halt(victim, "joining")
+    os.kill(nodes.workers(victim)[0], signal.SIGKILL)
+    nodes.until_halted(victim, "joining")
+    lose(nodes, victim)
+
+
+def lose_in_a_failure_round(nodes, victim):
+    """The round for another node's worker waits for the victim's, which is stopped."""
+    os.kill(nodes.workers(victim)[0], signal.SIGSTOP)
+    os.kill(nodes.workers(others(nodes, victim)[0])[0], signal.SIGKILL)
+    nodes.lose_power(victim)
+    nodes.until_all_train()
+
+
+MOMENTS = {
+    "forward": lose_at("forward"),
+    "reduction": lose_while_it_waits_for_one_at("forward"),
+    "reduced": lose_at("reduced"),
+    "vote": lose_while_it_waits_for_one_at("reduced"),
+    "optimizer": lose_at("optimizer"),
+    "between": lose_at("between"),
+    "lending": lose_while_another_joins,
+    "joining": lose_while_it_joins,
+    "round": lose_in_a_failure_round,
+}
+
+
+@pytest.mark.parametrize("moment", MOMENTS)
+@pytest.mark.parametrize("count", [3, 5])
+def test_each_node_in_turn_loses_power_and_the_others_go_on(spawn, tmp_path, count, moment):
+    """The leader comes first each time, while it has not had its turn."""
+    with Nodes(spawn, tmp_path, count) as nodes:
+        nodes.start_all()
+        nodes.until_any_may_fail()
+        waiting = list(nodes.names)
+        while waiting:
+            leader = nodes.leader("node0")
+            victim = leader if leader in waiting else waiting[0]
+            waiting.remove(victim)
+            MOMENTS[moment](nodes, victim)
+            if waiting:
+                bring_back(nodes, victim)
+        nodes.finish()
+
+
+def test_five_nodes_lose_their_leader_for_good_until_two_are_left(spawn, tmp_path):
+    with Nodes(spawn, tmp_path, 5) as nodes:
+        nodes.start_all()
+        while len(nodes.agents) > 2:
+            nodes.until_any_may_fail()
+            lose(nodes, nodes.leader(others(nodes)[0]))
+        nodes.until_logged(others(nodes)[0], "this job needs the node")
+        nodes.finish()
+
+
+@pytest.mark.parametrize("groups", ["--replica-groups auto", ""])
+def test_a_first_day_with_torchruns_command(spawn, tmp_path, groups):
+    options = f"--nnodes 3 --nproc-per-node 2 {groups} {MEETING}"
+    with Nodes(spawn, tmp_path, 3, options) as nodes:
+        nodes.start_all()
+        nodes.until_logged("node1", "any node of this job may fail")
+        lose(nodes, "node0")
+        nodes.until_logged("node2", "died (its node cannot be reached); others went on")
+        for words in ("status", "status --lighthouse node0:29400"):
+            code, said = nodes.ask("node2", words)
+            assert (code, "training" in said) == (0, True), said
+        bring_back(nodes, "node0", has_disk=False)
+        lose(nodes, nodes.leader("node0"))
+        nodes.finish()
+
+        (absent,) = set(nodes.names) - set(nodes.agents)
+        nodes.power_on(absent)
+        nodes.start_all()
+        nodes.finish()
+
+
+@pytest.mark.parametrize(("count", "minority"), [(3, 1), (5, 2)])
+def test_in_a_partition_only_the_majority_commits(spawn, tmp_path, count, minority):
+    with Nodes(spawn, tmp_path, count) as nodes:
+        nodes.start_all()
+        nodes.until_any_may_fail()
+        few, most = nodes.names[:minority], nodes.names[minority:]
+        nodes.hosts.cut_off(*few)
+        nodes.until_trained(most, len(most))
+        nodes.until_logged("node0", "everstep force-lead")
+        assert {commit.groups for name in few for commit in nodes.commits(name)} == {count}
+        nodes.hosts.heal()
+        nodes.until_all_train()
+        nodes.finish()
+
+
+def test_a_minority_waits_until_the_operator_runs_the_command_that_it_names(spawn, tmp_path):
+    with Nodes(spawn, tmp_path, 3) as nodes:
+        nodes.start_all()
+        nodes.until_any_may_fail()
+        nodes.lose_power("node0", "node1")
+        nodes.until_logged("node2", "everstep force-lead")
+        code, said = nodes.ask("node2", "status")
+        assert code != 0
+        assert {commit.groups for commit in nodes.commits()} == {3}
+        (command,) = re.findall(r"`everstep (force-lead [^`]*)`", said)
+        assert nodes.ask("node2", command)[0] == 0
+        nodes.until_all_train()
+        nodes.finish()
+
+
+def test_when_a_lost_majority_is_started_again_no_operator_is_needed(spawn, tmp_path):
+    with Nodes(spawn, tmp_path, 3) as nodes:
+        nodes.start_all()
+        nodes.until_any_may_fail()
+        nodes.lose_power("node0", "node1")
+        for name in ("node0", "node1"):
+            nodes.power_on(name, has_disk=False)
+            nodes.start(name)
+        nodes.until_all_train()
+        nodes.finish()
+
+
+@pytest.mark.parametrize(
+    ("more", "environment"),
+    [("--rdzv-endpoint node0,node1:29400", {}), ("", {"SLURM_JOB_NODELIST": "node[0-3]"})],
+)
+def test_a_new_machine_finds_the_job_though_the_endpoint_is_dead(
+    spawn, tmp_path, more, environment
+):
+    with Nodes(spawn, tmp_path, 3, spare=1) as nodes:
+        nodes.start_all()
+        nodes.until_any_may_fail()
+        lose(nodes, "node0")
+        nodes.start("node3", more, **environment)
+        nodes.until_all_train()
+        nodes.finish()
+
+
+def test_a_dead_master_addr_keeps_no_group_from_starting_torchs_process_group(spawn, tmp_path):
+    options = "--nnodes 3 --nproc-per-node 2 --replica-groups auto --master-addr node0"
+    with Nodes(spawn, tmp_path, 3, options, OWN_PROCESS_GROUP="1") as nodes:
+        for rank, name in enumerate(nodes.names):
+            nodes.start(name, f"--node-rank {rank}")
+        nodes.until_all_train()
+        nodes.until_any_may_fail()
+        lose(nodes, "node0")
+        before = nodes.workers("node1")
+        os.kill(before[0], signal.SIGKILL)
+        nodes.until_trained(["node2"], 1)
+        nodes.until_all_train()
+        assert not set(before) & set(nodes.workers("node1"))
+        nodes.finish()
+
+
+def test_the_leaders_node_is_drained_and_hands_the_lighthouse_over(spawn, tmp_path):
+    with Nodes(spawn, tmp_path, 3) as nodes:
+        nodes.start_all()
+        for _ in range(2):
+            nodes.until_any_may_fail()
+            agent = nodes.agents.pop(nodes.leader(others(nodes)[0]))
+            agent.kill(signal.SIGTERM)
+            assert agent.wait(DEADLINE_S) == ExitCode.DRAINED
+        (last,) = nodes.agents
+        assert nodes.leader(last) == last
+        nodes.until_trained([last], 1, since=time.monotonic())
+        nodes.finish()
+
+
+def test_without_failover_the_first_node_goes_on_alone_and_a_line_says_that_it_is_needed(
+    spawn, tmp_path
+):
+    options = f"--replica-groups 1 --num-replica-groups 3 {MEETING}"
+    with Nodes(spawn, tmp_path, 3, options) as nodes:
+        nodes.options = options.replace("node0", nodes.hosts.address("node0"))
+        for rank, name in enumerate(nodes.names):
+            nodes.start(name, f"--node-rank {rank}")
+        nodes.until_all_train()
+        assert "give --failover" in nodes.log("node1")
+        nodes.lose_power("node1", "node2")
+        nodes.until_all_train()
+        nodes.finish()
