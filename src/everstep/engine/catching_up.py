@@ -22,7 +22,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from everstep.core.member.partial import Setback, Standing
-from everstep.core.member.replica_events import Beginning, Recover, StepAside
+from everstep.core.member.replica_events import Beginning, Outcome, Recover, StepAside
 from everstep.core.recovery import RecoveryOutcome, RecoveryReport
 from everstep.core.types import QuorumId
 from everstep.engine.background_fetch import BackgroundFetch
@@ -32,8 +32,9 @@ from everstep.engine.first_weights import FirstWeights
 from everstep.engine.lending import Moment, key_of, roles_of
 from everstep.engine.live_state import LiveState
 from everstep.engine.presence import Presence
-from everstep.errors import PeerLost, RecoveryFailed, RemoteProtocolError, StateMismatch
+from everstep.errors import PeerLost, RecoveryFailed, RemoteProtocolError
 from everstep.recovery import Fetching, HttpTransport, Peer
+from everstep.recovery.fit import NAMED_MAX
 from everstep.recovery.layout import flatten
 from everstep.recovery.pieces import ChunkName, NotLent, Pieces, Repair
 from everstep.recovery.sharded import local_of
@@ -58,8 +59,9 @@ _UNSETTLED = (
     "this machine"
 )
 _LACKING = (
-    "the others' scripts have registered {names}, and this one has not: call manager.register() "
-    "before the first step, or whenever manager.current_step() is at or past its step"
+    "the others' scripts have made {names}, and this one has not: make it and call "
+    "manager.register() before the first step, or whenever manager.current_step() is at or past "
+    "its step"
 )
 
 
@@ -88,6 +90,7 @@ class _Run:
     was_exact: bool
     # This is None once the rank wants checks.
     sweep: _Sweep | None
+    entered_exactly: bool = False
     proven: set[ChunkName] = dataclasses.field(default_factory=set)
     # Its own optimizer has stepped since the state was last found or made exact.
     has_stepped: bool = False
@@ -109,6 +112,8 @@ class CatchUp:
         self._pass: tuple[Pieces, BackgroundFetch] | None = None
         # The tensors have had the job's values at some time, so a script may compute with them.
         self.has_weights = False
+        # The last entry has overwritten some of them.
+        self.has_written = False
         # What this rank says in the next vote.
         self.standing = Standing.WHOLE
 
@@ -140,15 +145,19 @@ class CatchUp:
         report = RecoveryReport(quorum_id=move.quorum.id, step=move.lineage.step, transport="http")
         run = self._run = _Run(report, began_at, was_exact=False, sweep=None)
         fetch = self._read(donor.address, key, pieces)
-        with (
-            presence.fetching(fetch, move.quorum.id),
-            watched(report, {donor.address: donor.name}, fetch.report, self._show_entry),
-        ):
-            state = fetch.run()
+        try:
+            with (
+                presence.fetching(fetch, move.quorum.id),
+                watched(report, {donor.address: donor.name}, fetch.report, self._show_entry),
+            ):
+                state = fetch.run()
+        finally:
+            self.has_written = bool(pieces.fetched)
         first_weights.spare = {}
         self.has_weights = True
         run.sent_bytes = sum(fetch.report.bytes_from.values())
         run.was_exact = len(choose(pieces)) == pieces.chunk_count
+        run.entered_exactly = run.was_exact
         run.sweep = None if run.was_exact else _Sweep()
         summary = (
             f"step={move.lineage.step} from={donor.name} "
@@ -175,7 +184,9 @@ class CatchUp:
         self.standing = Standing.FETCHING if sweep is not None else Standing.CHECKING
         if sweep is None or begun.partial[begun.rank] is not Standing.FETCHING:
             return
-        pieces = Pieces(self._state.save(), roles_of(self._comparison), sweep.left_in)
+        pieces = Pieces(
+            self._state.save(), roles_of(self._comparison), sweep.left_in, must_fit=False
+        )
         key = key_of(begun.quorum_id, begun.batch, Moment.PASS)
         self._pass = pieces, BackgroundFetch(self._read(donor_address, key, pieces)).start()
 
@@ -210,29 +221,39 @@ class CatchUp:
         assert run is not None
         assert begun.quorum_id is not None
         own = self._state.save()
-        pieces = Pieces(own, roles_of(self._comparison), _unproven(run.proven), compares=True)
+        roles = roles_of(self._comparison)
+        pieces = Pieces(own, roles, _unproven(run.proven), must_fit=False, compares=True)
         fetch = self._read(donor_address, key_of(begun.quorum_id, begun.batch, Moment.VOTE), pieces)
         try:
             with self._presence.fetching(fetch, begun.quorum_id):
                 theirs = fetch.run()
-        except StateMismatch as error:
-            setback = Setback.NOT_LENT if isinstance(error, NotLent) else Setback.ELSEWHERE
-            self._step_aside(begun.quorum_id, setback, str(error))
+        except NotLent as error:
+            self._step_aside(begun.quorum_id, Setback.NOT_LENT, str(error))
             return
         except (RecoveryFailed, RemoteProtocolError) as error:
             raise PeerLost(f"recovery: {first_line(error)}", begun.donors[begun.rank]) from None
         self._count(run, pieces)
-        if pieces.unknown_parts:
-            run.lacking_steps += 1
-            if run.lacking_steps >= LACKING_STEPS_MAX:
-                detail = _LACKING.format(names=pieces.unknown_parts)
-                self._step_aside(begun.quorum_id, Setback.ELSEWHERE, detail)
-            return
-        # Values that were right at the entry, and differ now, are each group's own.
-        values_count = not run.was_exact or bool(pieces.repairs)
-        differing = [it for it in own if _differs(own[it], theirs[it], pieces, values_count)]
-        self._state.load_parts(theirs, differing)
-        self._judge(run, begun.quorum_id, pieces.repairs)
+        if not pieces.unknown_parts:
+            # Values that were right at the entry, and differ now, are each group's own.
+            values_count = not run.was_exact or bool(pieces.repairs)
+            shared = (name for name in own if name in theirs)
+            differing = [it for it in shared if _differs(own[it], theirs[it], pieces, values_count)]
+            self._state.load_parts(theirs, differing)
+        if lacking := pieces.unknown_parts or self._state.lacking_modules():
+            self._wait_for_script(run, begun.quorum_id, lacking)
+        elif roles or not run.entered_exactly:
+            self._judge(run, begun.quorum_id, pieces.repairs)
+        else:
+            # Nothing tells this script's weights from what is each group's own.
+            self._judge(run, begun.quorum_id, ())
+
+    def _wait_for_script(self, run: _Run, quorum_id: QuorumId, lacking: list[str]) -> None:
+        """Give the script another step to make what the others' scripts have."""
+        run.was_exact = False
+        run.lacking_steps += 1
+        if run.lacking_steps >= LACKING_STEPS_MAX:
+            detail = _LACKING.format(names=", ".join(lacking[:NAMED_MAX]))
+            self._step_aside(quorum_id, Setback.ELSEWHERE, detail)
 
     def _judge(self, run: _Run, quorum_id: QuorumId, repairs: Sequence[Repair]) -> None:
         """Decide from the weights that a check has replaced whether this rank may contribute."""
@@ -248,12 +269,12 @@ class CatchUp:
             run.has_stepped = False
         run.was_exact = True
 
-    def step_ended(self, *, is_committed: bool, is_whole: bool, is_left_out: bool) -> None:
+    def step_ended(self, outcome: Outcome, *, is_whole: bool) -> None:
         self.end_pass()
         run = self._run
         assert run is not None
-        run.has_stepped |= is_committed
-        if is_left_out:
+        run.has_stepped |= outcome.committed
+        if outcome.step < 0:
             # The others make steps without it from now on.
             run.was_exact = False
             self._end(run, RecoveryOutcome.CUT_SHORT)
@@ -261,17 +282,22 @@ class CatchUp:
             self._end(run, RecoveryOutcome.DONE)
             self._presence.log.info(
                 "caught up: this group contributes from step %d on, sent=%d seconds=%.2f",
-                self._presence.replica.step + 1,
+                outcome.step + 1,
                 run.sent_bytes,
                 run.report.seconds,
             )
-            self.took_over()
+
+    def close(self) -> None:
+        """Stop what runs beside the script, which has ended."""
+        self.first_weights.stop_watching()
+        self.end_pass()
 
     def took_over(self) -> None:
         """Note that this rank holds the job's state, however it has come by it."""
         self._run = None
         self.has_weights = True
         self.first_weights.spare = {}
+        self.first_weights.has_written = False
         self.standing = Standing.WHOLE
 
     # ---- what the three have in common

@@ -23,11 +23,12 @@ from torch.utils.hooks import RemovableHandle
 from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.torch_private import backward_pass_id
 from everstep.core.member.replica_events import ReplicaConfig
-from everstep.core.types import Quorum
+from everstep.core.types import MemberId, Quorum
 from everstep.engine.advice import BETWEEN_STEPS, SKIPPED, Advice
 from everstep.engine.comparison import Comparison
 from everstep.engine.copies import Copies
 from everstep.engine.drain_on_sigterm import DrainOnSigterm
+from everstep.engine.entrances import Entrances
 from everstep.engine.evaluation import Evaluation
 from everstep.engine.group_presence import make_presence
 from everstep.engine.header import Contribution, Contributions
@@ -43,8 +44,9 @@ from everstep.engine.regrouping import start_again_as_groups
 from everstep.engine.stepper import Stepper, StepResult
 from everstep.engine.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS, STEPS_KEPT, Turns
 from everstep.engine.wrapped_modules import WrappedModules
-from everstep.errors import ConfigError
+from everstep.errors import ConfigError, GroupDrained
 from everstep.inprocess.interrupt import at_early_end
+from everstep.recovery import HttpTransport
 from everstep.settings.config import ManagerSettings, manager_settings
 from everstep.settings.worker_environment import has_lighthouse
 
@@ -55,6 +57,10 @@ _REDUCE_OPS = {"avg": ReduceOp.SUM, "sum": ReduceOp.SUM, "min": ReduceOp.MIN, "m
 _AFTER_A_STEP = "after a step"
 _NOT_STARTED = "the Manager is not started: use `with es.Manager() as manager:`, or call start()"
 _SITS_OUT = "this group joins the others when its next iteration begins"
+_ENDS_WITHOUT_STATE = (
+    "the script's training has ended before this group had all of the job's state. It ends here, "
+    "so that nothing uses its weights"
+)
 
 
 class Samples(Protocol):
@@ -113,11 +119,14 @@ class Engine:
         init_sync: bool,
         host: str | None,
         drain_on_sigterm: bool,
+        runs_along: bool = False,
     ) -> None:
         """`arguments` are those of `manager_settings`. The others are the Manager's."""
         self._arguments = arguments
         self._init_sync = init_sync
         self._host = host
+        # Groups that return may run along. What rules that out resets this before the first step.
+        self.runs_along = runs_along
         self._sigterm = DrainOnSigterm(self._on_sigterm) if drain_on_sigterm else None
 
         # These exist from the start on. The presence goes again at the end.
@@ -139,7 +148,13 @@ class Engine:
         self.advice = Advice(self)
         self.own_count = OwnCount()
         self._turns = Turns()
+        self._entrances = Entrances()
         self._first_zero_grad: object = None
+        # After the last vote joiners wait for the next step, or this group is one of them.
+        self._lets_in = False
+        self._was_left_out = False
+        # The step was not begun at a pass, since the script is about to come to an entrance.
+        self._awaits_entrance = False
         # A group that was left out in the middle of an iteration takes no part in the rest of it.
         # This is how many more steps it sits out at most.
         self._sits_out = 0
@@ -151,6 +166,8 @@ class Engine:
         self._last_step = 0
         self._has_made_last_step = False
         self._evaluations_since_step = 0
+        # These groups have run along in the last committed step.
+        self._listeners: tuple[MemberId, ...] = ()
 
         self.live_state.register("everstep", self._save_own, self._load_own, may_replace=False)
 
@@ -172,15 +189,27 @@ class Engine:
         self.holdings.start(presence.siblings, is_one_world=is_placed_by_launcher)
         self.own_count.manager_starts()
         self.times.begin(presence.replica.stopwatch)
-        recovery = Recovery(presence, self.live_state)
+        recovery = Recovery(presence, self.live_state, self.comparison)
         self._stepper = Stepper(
-            presence, recovery, self.comparison, self._contribution, self._turns.ends_iteration
+            presence, recovery, self.comparison, self._contribution, self._ends_iteration
         )
         self._optimizer_hook = register_optimizer_step_pre_hook(self._before_any_optimizer_steps)
         if self._sigterm is not None:
             self._sigterm.install()
         self._open_checkpoints()
         at_early_end(self._abandon)
+        self._lets_in = False
+        self._was_left_out = False
+        self._awaits_entrance = False
+        if self._can_run_along:
+            recovery.catch_up.first_weights.watch_forward_passes()
+
+    @property
+    def _can_run_along(self) -> bool:
+        """Only our own transport over HTTP serves a state while its owner trains."""
+        has_lighthouse = self._place().lighthouse is not None
+        is_http = type(self.presence.transport) is HttpTransport
+        return self.runs_along and has_lighthouse and is_http
 
     def _replica_config(self, settings: ManagerSettings) -> ReplicaConfig:
         return ReplicaConfig(
@@ -205,6 +234,8 @@ class Engine:
         try:
             if presence is None:
                 return
+            if self._stepper is not None:
+                self._stepper.recovery.catch_up.close()
             presence.__exit__(None, error, None)
             # A script that has failed may have left its weights half updated.
             if error is None or (isinstance(error, SystemExit) and not error.code):
@@ -220,11 +251,24 @@ class Engine:
                 "the script ends without a step: its loop got no batch. With drop_last=True a "
                 "dataset that is smaller than a batch has none"
             )
+        if self._stepper is not None and self._stepper.recovery.is_torn:
+            # It has only run along, so the last checkpoint is another group's to write.
+            self.live_state.checkpoints.end(None)
+            return
         # The first group of the last step may have left earlier. The first of the rest writes.
         is_first = self._main_rank.participating_rank(presence) == 0
         checkpoints = self.live_state.checkpoints
         checkpoints.step_committed(self._last_step, is_due=False, is_first=is_first)
         checkpoints.end(None if presence.replica.others_stay else self.live_state.save)
+
+    def end_block(self, error: BaseException | None) -> None:
+        """Do as `end`. Raises GroupDrained if the script would go on with inexact weights."""
+        is_inexact = self._presence is not None and self.stepper.recovery.catch_up.is_inexact
+        if is_inexact and error is None:
+            self.presence.log.warning(_ENDS_WITHOUT_STATE)
+        self.end(error)
+        if is_inexact and error is None:
+            raise GroupDrained
 
     def _abandon(self, error: BaseException) -> None:
         """End a Manager that has no `with` block, when its restartable function fails."""
@@ -284,17 +328,65 @@ class Engine:
     # ---- a step begins
 
     def start_step(self) -> None:
+        """Do as `be_in_step`, at a place where an iteration may begin (entrances.py)."""
+        if not self.has_open_step:
+            self._entrances.passed()
+        self.be_in_step()
+
+    def step_for_script(self) -> int:
+        """Do as `current_step`. If the call is the condition of the loop, joiners enter here."""
+        if self._presence is not None and not self.has_open_step and self._entrances.is_condition():
+            self._entrances.passed()
+            if self._has_entry_due:
+                self.be_in_step()
+        return self.current_step()
+
+    def before_forward(self) -> None:
+        """Begin the step, because a forward pass with gradients does."""
+        self._begin_unless_entrance_follows()
+        if not self._awaits_entrance:
+            self._entrances.forward()
+
+    def _begin_unless_entrance_follows(self) -> None:
+        """The weights may be there for a moment only, such as an average for a picture."""
+        self._awaits_entrance = self._entrances.is_ahead and self._has_entry_due
+        if not self._awaits_entrance:
+            self.be_in_step()
+
+    @property
+    def _has_entry_due(self) -> bool:
+        """Whether the state is lent, or taken over, when the next step begins."""
+        if self._lets_in or self._was_left_out:
+            return True
+        return self.has_begun and self.presence.group_size == 1 and self.stepper.is_left_out
+
+    def _do_without_entrance(self) -> None:
+        """The script reduces or votes, and has not come to the entrance that was expected."""
+        if not self._awaits_entrance:
+            return
+        self._awaits_entrance = False
+        if self._lets_in and not self._was_left_out:
+            self.be_in_step()
+        else:
+            # It must not take the state over in the middle of a pass.
+            self._sits_out = self._sits_out or 1
+
+    def be_in_step(self) -> None:
         """Be a settled member with the current state: join, recover and wait as needed.
 
         Within a step this returns at once.
         """
+        self._awaits_entrance = False
         if not self.has_begun:
+            self.stepper.runs_along = self._can_run_along
             for prepare in self._preparations:
                 prepare()
         elif self._is_left_out_within_iteration():
             self._sits_out = self._sits_out or STEPS_KEPT
         if self._sits_out:
             return
+        self._lets_in = False
+        self._was_left_out = False
         if self.stepper.begin():
             self._main_rank.step_begun(self.presence, self.stepper.drawn_among())
         self.live_state.load_late()
@@ -302,7 +394,11 @@ class Engine:
     def _is_left_out_within_iteration(self) -> bool:
         """Several ranks notice that at different times, so they all wait for `decide` to say it."""
         has_one_rank = self.presence.group_size == 1
-        return self.stepper.is_left_out and has_one_rank and not self._turns.ends_iteration()
+        return self.stepper.is_left_out and has_one_rank and not self._ends_iteration()
+
+    def _ends_iteration(self) -> bool:
+        by_entrances = self._entrances.ends_iteration()
+        return self._turns.ends_iteration() if by_entrances is None else by_entrances
 
     def zero_gradients(self, place: tuple[CodeType, int]) -> None:
         """Begin a step if this `zero_grad()` stands at the same line as the script's first one.
@@ -313,7 +409,7 @@ class Engine:
         """
         self._first_zero_grad = self._first_zero_grad or place
         if self._first_zero_grad == place:
-            self.start_step()
+            self._begin_unless_entrance_follows()
 
     def step_to_make(self, count: int) -> int:
         """Return the job's step, and begin the next one unless the job has made `count`."""
@@ -339,6 +435,7 @@ class Engine:
 
     def reduce(self, reduction: Reduction) -> None:
         """Add gradients to the step. `complete_reductions` waits for them."""
+        self._do_without_entrance()
         self.step_so_far.has_gradients = True
         if not self._sits_out:
             self.stepper.append(reduction)
@@ -350,7 +447,7 @@ class Engine:
 
     def reduce_optional(self, reduction: Reduction) -> None:
         """Make a reduction that the step can do without, such as of buffers, and wait for it."""
-        if not self._sits_out and self.stepper.makes_optional:
+        if not self._sits_out and not self._awaits_entrance and self.stepper.makes_optional:
             self.stepper.reduce_optional(reduction)
 
     def end_batches(self) -> None:
@@ -375,7 +472,7 @@ class Engine:
         of_group = None
         if copies is not None:
             # A sibling may need this rank to settle in a new quorum first.
-            self.start_step()
+            self.be_in_step()
             of_group = copies.reduce(tensor, _REDUCE_OPS[op])
             if is_average:
                 of_group /= copies.siblings.size
@@ -383,6 +480,7 @@ class Engine:
 
     def issue(self, reduction: Reduction) -> AllReduce:
         """Add a reduction to the step that the script may wait for by itself."""
+        self._do_without_entrance()
         self.step_so_far.reduces_itself = True
         if self._sits_out:
             return AllReduce(None, reduction)
@@ -405,8 +503,10 @@ class Engine:
         """
         self._prepare_vote(turn)
         decision = self._sit_out() if self._sits_out else self._vote(objection)
-        if self._sits_out and self._turns.ends_iteration():
+        if self._sits_out and self._ends_iteration():
             self._sits_out = 0
+        self._lets_in = decision.lets_in
+        self._was_left_out = decision.is_left_out
         self._last_step = decision.step
         self._has_made_last_step = decision.committed
         if decision.committed:
@@ -421,7 +521,8 @@ class Engine:
         if self._samples is not None and not is_skipped:
             self._samples.step_decided(decision)
         self.step_so_far = StepSoFar()
-        if decision.committed:
+        # The ranks of a group that runs along take the state over at different speeds.
+        if decision.committed and not decision.ran_along:
             self.holdings.step_committed(decision.step - 1)
         return decision
 
@@ -441,7 +542,9 @@ class Engine:
 
     def _prepare_vote(self, turn: str) -> None:
         """Issue all that belongs to this step and that the script has not caused yet."""
-        self.live_state.end_first_step()
+        self._do_without_entrance()
+        self.live_state.end_first_step(runs_along=self._sits_out > 0 or self.runs_along_now)
+        self._entrances.step_made()
         self._first_zero_grad = self._first_zero_grad or _AFTER_A_STEP
         self._turns.take(turn)
         self.own_count.look(self.known_step(), self.presence)
@@ -473,11 +576,19 @@ class Engine:
         checkpoints = self.live_state.checkpoints
         self.batches_committed += decision.participants
         self._evaluations_since_step = 0
+        self._listeners = decision.listeners
         is_first = self._main_rank.step_committed(presence, tuple(decision.contributions))
         checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first)
         all_groups = max(decision.participants, self.announced_groups)
         self.times.step_committed(decision.participants / all_groups)
         presence.replica.saved_at = checkpoints.saved_at
+
+    def script_differs(self, text: str) -> None:
+        """Raise ConfigError with this text. A group that only runs along steps aside instead."""
+        if self.runs_along_now:
+            self.stepper.along.step_aside(text)
+        elif not self._sits_out and not self._awaits_entrance:
+            raise ConfigError(text)
 
     def check_averaged(self, parameters: Iterable[torch.Tensor]) -> None:
         """Raise ConfigError for a parameter that is to be stepped, and that nobody averages."""
@@ -503,7 +614,9 @@ class Engine:
         copies = self.holdings.copies_of_all()
         siblings = None if copies is None else copies.siblings
         members = self._main_rank.last_members
-        evaluation = Evaluation(self.presence, members, name, self._settle, siblings)
+        evaluation = Evaluation(
+            self.presence, members, name, self._settle, siblings, self._listeners
+        )
         return evaluation.run(batches, measure)
 
     def _settle(self) -> None:
@@ -557,6 +670,11 @@ class Engine:
         return self._stepper is not None and self._stepper.has_begun
 
     @property
+    def runs_along_now(self) -> bool:
+        """Whether this group is a partial member in the step at hand."""
+        return self._stepper is not None and self._stepper.along.is_partial
+
+    @property
     def has_open_step(self) -> bool:
         """Whether something was reduced since the last vote."""
         return self._stepper is not None and self._stepper.is_open
@@ -569,7 +687,7 @@ class Engine:
     def current_step(self) -> int:
         """Return the job's step. If the script has an optimizer, join the job to learn it."""
         if self._presence is not None and not self.has_begun and self._preparations:
-            self.start_step()
+            self.be_in_step()
         return self.known_step()
 
     def known_step(self) -> int:
@@ -583,8 +701,7 @@ class Engine:
     def num_participants(self) -> int:
         presence = self.presence
         with presence.changed:
-            quorum = presence.replica.quorum
-            return len(quorum.members) if quorum is not None else 0
+            return len(presence.replica.whole_members)
 
     def participating_rank(self) -> int | None:
         return self._main_rank.participating_rank(self.presence)
@@ -607,10 +724,12 @@ class Engine:
         """Return the groups that share the samples out, in rank order, and this group.
 
         Each is named `replica#incarnation`. Within a step they are the groups that it was begun
-        with, on every rank, whichever has died since.
+        with, on every rank, whichever has died since. A group that runs along is not among them. It
+        takes itself for the last one, so its script makes as many passes as that group's.
         """
         begun = self.stepper.drawn_among()
-        return tuple(map(str, begun.members)), str(begun.member)
+        me = begun.members[-1] if begun.is_partial else begun.member
+        return tuple(map(str, begun.members)), str(me)
 
     def group_place(self) -> tuple[int, int]:
         """Return this rank's number within its replica group, and how many ranks that has."""
@@ -657,6 +776,7 @@ class Engine:
             "comparison": self.comparison.state_dict(),
             "since_checkpoint_s": self.live_state.checkpoints.since_due_s,
             "turns": self._turns.state_dict(),
+            "entrances": self._entrances.state_dict(),
             "time": self.times.state_dict(),
             "makes_optional": self._stepper is None or self._stepper.makes_optional,
         }
@@ -665,6 +785,8 @@ class Engine:
         self.comparison.load_state_dict(state["comparison"])
         self.holdings.state_replaced()
         self._turns.load_state_dict(state["turns"])
+        if not self.live_state.is_from_checkpoint:
+            self._entrances.load_state_dict(state.get("entrances", {}))
         self.batches_committed = state["batches_committed"]
         self.times.load_state_dict(state["time"])
         # After a checkpoint the script may have been mended.

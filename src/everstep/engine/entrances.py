@@ -99,9 +99,13 @@ class Entrances:
         length = self._lengths[0]
         return length - self._since if self._since <= length < HELD_BACK_MAX else None
 
-    def ends_iteration(self) -> bool:
-        """Return whether a joiner may enter at the next step, as far as the entrances tell."""
-        return not self._steps_to_entrance
+    def ends_iteration(self) -> bool | None:
+        """Return whether the next step begins an iteration, or None if the entrances do not tell.
+
+        An entrance before every step tells nothing, since a GAN may draw a batch for each turn.
+        """
+        steps = self._steps_to_entrance
+        return None if steps is None or self._lengths[0] == 1 else steps == 0
 
     @property
     def is_ahead(self) -> bool:

@@ -8,6 +8,9 @@ If a group has died or does not come, each of the others evaluates that share, t
 decides anything, and nobody waits for ever. All get the same bits, since the shares and the order
 in which they are added stay what they were.
 
+A group that has only run along in the last step has no share. It hears the sums of the others, so
+its script acts on the same number.
+
 Ranks that hold copies of the model each take a part of the batches. Rank r does all of the above
 for part r, with rank r of the other groups. At the end the ranks of each group add up their parts.
 """
@@ -88,11 +91,12 @@ class Evaluation:
         name: str,
         settle: Callable[[], None],
         copies: Siblings | None = None,
+        listeners: tuple[MemberId, ...] = (),
     ) -> None:
         """`members` have made the last step. `name` is the same on all of them, and is unique.
 
         `settle` takes part in the handling of a failure. `copies` are the ranks of this group, if
-        each holds the whole model.
+        each holds the whole model. `listeners` have run along in the last step.
         """
         self._copies = copies
         self._presence = presence
@@ -101,7 +105,12 @@ class Evaluation:
         with presence.changed:
             self._me = presence.replica.member
             self._quorum = presence.replica.quorum
-        self._members = members if self._me in members else (self._me,)
+        if self._me not in (*members, *listeners):
+            members = (self._me,)
+            listeners = ()
+        # The first `_shares` of these have a share each. The others only hear the results.
+        self._members = (*members, *listeners)
+        self._shares = len(members)
         self._rank = self._members.index(self._me)
 
     def run(self, loader: Iterable[Any], measure: Callable[[Any], Any]) -> torch.Tensor:
@@ -121,7 +130,7 @@ class Evaluation:
 
         def evaluate(number: int) -> Share:
             first = number
-            stride = len(self._members)
+            stride = self._shares
             if self._copies is not None:
                 first += stride * self._copies.rank
                 stride *= self._copies.size
@@ -133,15 +142,19 @@ class Evaluation:
             return Share(order, *self._sum(batches, measure))
 
         started_at = time.monotonic()
-        shares = {self._rank: evaluate(self._rank)}
+        own = evaluate(self._rank) if self._rank < self._shares else Share(order)
+        shares = {self._rank: own}
         if len(self._members) > 1:
             timeout_s = max(SHARE_TIMEOUT_S, SHARE_TIMEOUT_FACTOR * (time.monotonic() - started_at))
-            shares |= self._exchange(shares[self._rank], timeout_s)
-            missing = [number for number in range(len(self._members)) if number not in shares]
+            if self._rank >= self._shares:
+                # A listener cannot tell how long a share takes. The members come, or are gone.
+                timeout_s = self._presence.replica.config.collective_timeout_s
+            shares |= self._exchange(own, timeout_s)
+            missing = [number for number in range(self._shares) if number not in shares]
             if self._copies is None:
                 missing = self._missing_on_a_rank(missing)
             shares = {number: share for number, share in shares.items() if number not in missing}
-        for number, member in enumerate(self._members):
+        for number, member in enumerate(self._members[: self._shares]):
             if number not in shares:
                 _warn_of_missing(member)
                 shares[number] = evaluate(number)
@@ -149,7 +162,7 @@ class Evaluation:
                 raise ConfigError(
                     f"group {member.replica_id} evaluates other batches: give all the same loader"
                 )
-        every = [share for _, share in sorted(shares.items())]
+        every = [shares[number] for number in range(self._shares)]
         if self._copies is not None:
             every = self._of_all_ranks(self._copies, every)
         totals = [
@@ -184,7 +197,8 @@ class Evaluation:
         with contextlib.ExitStack() as stack:
             meetings = {}
             for number in range(len(self._members)):
-                if number != self._rank and not self._is_gone(number):
+                has_share = min(number, self._rank) < self._shares
+                if number != self._rank and has_share and not self._is_gone(number):
                     first, second = sorted((number, self._rank))
                     # Each rank of a group has meetings of its own.
                     name = f"{self._presence.rank_prefix} {first} {second}"
@@ -194,7 +208,8 @@ class Evaluation:
             stack.callback(self._presence.timekeeper.mark, Activity.COMPUTING)
             deadline = time.monotonic() + timeout_s
             for number, take in meetings.items():
-                if values := take(number, deadline):
+                # A listener has had all the time of this share to come, and is not waited for.
+                if values := take(number, deadline if number < self._shares else 0.0):
                     their_place = 0 if number < self._rank else 1
                     found[number] = msgspec.msgpack.decode(values[their_place], type=Share)
         return found

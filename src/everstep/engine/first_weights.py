@@ -58,7 +58,7 @@ class FirstWeights:
         """If the job is running, have the first forward pass fetch the weights."""
         if self._ask().addresses:
             # Scripts call parts of their modules, too, and only this hook sees those.
-            self._hook = register_module_forward_pre_hook(untraced(self._before_forward))
+            self._hook = register_module_forward_pre_hook(self._before_forward)
 
     def stop_watching(self) -> None:
         if self._hook is not None:
@@ -68,9 +68,12 @@ class FirstWeights:
     def before_joining(self) -> None:
         """Fetch the state if a job is running, and its model is too large to come at once."""
         self.stop_watching()
-        if not self._has_tried and _bytes_in(self._state.save()) > AT_ONCE_BYTES:
+        if self._has_tried or not self._ask().addresses:
+            return
+        if _bytes_in(self._state.save()) > AT_ONCE_BYTES:
             self._fetch()
 
+    @untraced
     def _before_forward(self, module: torch.nn.Module, _: object) -> None:
         if threading.current_thread() is not self._thread:
             return

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol
 
 from everstep.core.types import Lineage
+from everstep.engine.late_entries import LateEntries
 from everstep.engine.rank_exchange import RankExchange
 from everstep.errors import (
     ConfigError,
@@ -136,6 +137,8 @@ class LiveState:
         self.is_from_checkpoint = False
         # The state was not lent for this reason, which the log has said.
         self._refused_for = ""
+        # What each wrapped module lacks of the job's, by the name of its part.
+        self.late_entries: dict[str, LateEntries] = {}
 
     def register(self, name: str, save: Save, load: Load, *, may_replace: bool) -> None:
         if name in self._parts and not may_replace:
@@ -210,6 +213,10 @@ class LiveState:
             if name in self._parts and isinstance(part, dict):
                 _, load = self._parts[name]
                 load(part)
+
+    def lacking_modules(self) -> list[str]:
+        """Return the entries of submodules that the others' scripts have made, and this has not."""
+        return [f"{part}.{it}" for part, late in self.late_entries.items() for it in late.lacking]
 
     def load_again(self, name: str) -> None:
         """Note that a part has changed, so that `load_late` gives it what was recovered for it."""

@@ -61,6 +61,11 @@ class OwnCount:
             return
 
 
+def script_line() -> str:
+    """Return the file and line of the script's call that is running, for people."""
+    return next((f"{file}:{line}" for file, line in _script_places()), "its call")
+
+
 def _script_places() -> Iterator[_Place]:
     """Yield where the script's own functions stand now, the innermost first."""
     frame = sys._getframe()

@@ -107,6 +107,7 @@ CLEAN_S = 30.0
 EXIT_STUCK_S = 3.0
 # The link has its own time limit for connecting. The wait for it is longer by this much.
 CONNECT_MARGIN_S = 10.0
+_HOW_GONE = {Cause.LEFT: "left", Cause.WARMING_UP: "stepped aside"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -392,7 +393,7 @@ class Presence:
         before = ended.quorum.member_ids
         gone = ", ".join(member.replica_id for member in before if not quorum.is_member(member))
         if gone:
-            how = "left" if ended.notice.cause is Cause.LEFT else "died"
+            how = _HOW_GONE.get(ended.notice.cause, "died")
             took_ms = (time.monotonic() - ended.opened_at) * 1000
             text = "group %s %s (%s); others went on after %.0f ms, 0 steps lost"
             self.log.info(text, gone, how, ended.notice.detail, took_ms)

@@ -11,12 +11,14 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from everstep.collectives.process_group import Membership
+from everstep.core.member.partial import Setback
 from everstep.core.member.replica_events import (
     BarrierEnded,
     CollectiveFailed,
     ReadyToJoin,
     Recover,
     StateRecovered,
+    StepAside,
 )
 from everstep.core.messages import Activity
 from everstep.core.recovery import (
@@ -25,8 +27,11 @@ from everstep.core.recovery import (
     RecoveryReport,
 )
 from everstep.core.types import NO_ROUND, Lineage, Quorum, QuorumId, genesis
+from everstep.engine.catching_up import CatchUp
+from everstep.engine.comparison import Comparison
 from everstep.engine.fetch_watch import first_line, watched
 from everstep.engine.journal import StepJournal
+from everstep.engine.lending import Lender
 from everstep.engine.live_state import Checkpoints, LiveState
 from everstep.engine.presence import Presence
 from everstep.engine.rank_exchange import RankExchange
@@ -38,6 +43,7 @@ from everstep.errors import (
     StepInterrupted,
 )
 from everstep.recovery import Arrival, Meeting, Peer, Snapshot, Transfer
+from everstep.recovery.pieces import NotLent
 
 # A long wait is cut into slices, so that Python runs signal handlers in between.
 WAIT_SLICE_S = 0.5
@@ -106,9 +112,12 @@ class Recovery:
     The bytes travel on the transport's own threads.
     """
 
-    def __init__(self, presence: Presence, state: LiveState) -> None:
+    def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
         self._presence = presence
         self._state = state
+        # These two are the sides of a join in which the joiner runs along.
+        self.lender = Lender(presence, state, comparison)
+        self.catch_up = CatchUp(presence, state, comparison)
         # The quorum whose process group was built last, and this member's rank in it.
         self._quorum: Quorum | None = None
         self._rank = 0
@@ -118,6 +127,8 @@ class Recovery:
         self._addresses: Sequence[str] = ()
         # The fetched state that waits to be applied, and the text to log about it then.
         self._fetched: tuple[dict[str, object], str] | None = None
+        # That state lets this group run along, and is not proven to be the job's.
+        self._runs_along = False
         self._fetch_again_s = FETCH_AGAIN_MIN_S
         # The state is torn from the start of a fetch into this member's own tensors until a whole
         # state is applied. Meanwhile the tensors hold neither the old state nor a new one.
@@ -158,6 +169,7 @@ class Recovery:
         be had, and ConfigError if the checkpoint does not fit this script.
         """
         evictions = self._presence.replica.evictions
+        self._is_torn |= self.catch_up.first_weights.has_written
         if self._holds_state_after != evictions:
             self._read_step = None
             with self._presence.timekeeper.section("checkpoint"):
@@ -171,6 +183,19 @@ class Recovery:
                 "state that did not end has overwritten a part of them: start this replica group "
                 "again"
             )
+        self.catch_up.took_over()
+
+    @property
+    def is_torn(self) -> bool:
+        """Whether this rank's tensors hold pieces of a state that is not proven to be the job's."""
+        return self._is_torn
+
+    def note_whole(self) -> None:
+        """Note that this rank holds the job's state now, which has come from another group."""
+        self._is_torn = False
+        self._holds_state_after = self._presence.replica.evictions
+        self._read_step = None
+        self.catch_up.took_over()
 
     def _read_checkpoint(self, lineage: Lineage) -> None:
         is_expected = lineage.step != self._own_step
@@ -284,6 +309,10 @@ class Recovery:
             is_current = replica.quorum is not None and replica.quorum.id == quorum.id
             return replica.plan if is_current and not replica.is_frozen else None
 
+    def address_of(self, rank: int) -> str:
+        """Return where the member with this rank in the current quorum lends its state."""
+        return self._addresses[rank]
+
     def _transfer(self, lineage: Lineage, joiner: int, donors: Sequence[int]) -> Transfer:
         """Describe the transfer of the state to one joiner. The numbers are ranks in the quorum."""
         quorum = self._quorum
@@ -327,7 +356,7 @@ class Recovery:
                     transfers = [
                         self._transfer(plan.lineage, each, plan.donors_of(each)) for each in joiners
                     ]
-                    snapshot = self._snapshot(plan.lineage)
+                    snapshot = self._snapshot(plan, joiners[0])
                     # Callbacks run in reverse order, so the snapshot is revoked first.
                     lent.callback(presence.transport.withdraw, transfers[0].key)
                     lent.callback(snapshot.revoke)
@@ -342,8 +371,11 @@ class Recovery:
         if summary:
             presence.log.debug("sent %s send_ms=%.1f", summary, _ms_since(started_at))
 
-    def _snapshot(self, lineage: Lineage) -> Snapshot:
+    def _snapshot(self, plan: RecoveryPlan, joiner: int) -> Snapshot:
         """Return what to lend. Only before a history's first step is a failure this rank's own."""
+        lineage = plan.lineage
+        if joiner in plan.partial:
+            return self.lender.snapshot()
         if lineage == genesis(lineage.history, lineage.step):
             return Snapshot.lend(self._state.save())
         return self._state.lend()
@@ -357,8 +389,15 @@ class Recovery:
         """
         presence = self._presence
         quorum_id = move.quorum.id
+        self._runs_along = move.runs_along
         try:
-            self._fetch(move)
+            if move.runs_along:
+                self._enter(move)
+            else:
+                self._fetch(move)
+        except NotLent as error:
+            presence.feed(StepAside(quorum_id, Setback.NOT_LENT, str(error)))
+            return
         except StepInterrupted:
             # A failure round has begun, and the machine has left this quorum already.
             return
@@ -382,8 +421,17 @@ class Recovery:
             self._put_in_place()
             presence.feed(StateRecovered(quorum_id))
 
+    def _enter(self, move: Recover) -> None:
+        """Fetch what this group needs to run along, and keep it for `_put_in_place`."""
+        transfer = self._transfer(move.lineage, self._rank, move.donors)
+        try:
+            self._fetched = self.catch_up.enter(move, transfer.donors[0], transfer.key)
+        finally:
+            self._is_torn |= self.catch_up.has_written
+
     def _fetch(self, move: Recover) -> None:
         """Fetch the state from the donors, verify it, and keep it for `_put_in_place`."""
+        self.catch_up.first_weights.spare = {}
         presence = self._presence
         started_at = time.monotonic()
         step = move.lineage.step
@@ -443,9 +491,10 @@ class Recovery:
         self._fetched = None
         started_at = time.monotonic()
         self._state.load(state)
-        self._is_torn = False
-        self._holds_state_after = self._presence.replica.evictions
-        self._read_step = None
+        if self._runs_along:
+            self._is_torn = True
+        else:
+            self.note_whole()
         self._presence.log.info("recovered %s apply_ms=%.1f", summary, _ms_since(started_at))
 
 

@@ -34,6 +34,7 @@ from everstep.engine.inner_parallelism import (
     parameters_in_order,
     spread_gradient_as_parameter,
 )
+from everstep.engine.late_entries import LateEntries
 from everstep.engine.module_buffers import Broadcast, ModuleBuffers, buffers_of, parameters_of
 from everstep.engine.same_batches import SameBatches
 from everstep.engine.shared_buffers import SharedBuffers
@@ -94,8 +95,9 @@ class Reducer:
         self.is_syncing = True
         # A trainer has hidden the wrapper, and calls the module where it would call torch's DDP.
         self.is_wrapper_hidden = False
-        # These names are in this module's state or in the state to be taken over, but not in both.
+        # If the module has names that the state to be taken over lacks, this has all that differ.
         self.differing: list[str] = []
+        self.late_entries = engine.live_state.late_entries[name] = LateEntries(module)
         # All members have the same weights. If the module is wrapped after the first step, its
         # first forward pass has to see to that.
         self._is_shared = not (init_sync and engine.has_begun)
@@ -187,10 +189,16 @@ class Reducer:
                 )
         if self.differing:
             self._engine.live_state.load_again(self._name)
-        self._engine.start_step()
-        if self.differing:
-            raise ConfigError(
-                f"{', '.join(self.differing[:4])}: not in every replica group's module. Build it "
+        self._engine.before_forward()
+        differing = self.differing
+        if self.late_entries.are_awaited:
+            self.late_entries.take()
+            # A group that runs along has some steps' time to make what it lacks.
+            if not self._engine.runs_along_now:
+                differing = differing or self.late_entries.lacking
+        if differing:
+            self._engine.script_differs(
+                f"{', '.join(differing[:4])}: not in every replica group's module. Build it "
                 "alike everywhere; if the script changes it later, as by pruning, let "
                 "manager.current_step() say when"
             )
@@ -288,6 +296,8 @@ class Reducer:
 
     def flush(self) -> None:
         """Issue the module's buffers. The engine calls this after `average`, before the vote."""
+        if self.late_entries.are_awaited:
+            self.late_entries.end_step()
         self.buffers.before_vote(self._copies)
 
     def step_decided(self, is_committed: bool) -> None:

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Any, NoReturn
 
+from everstep.core.member.partial import Standing
 from everstep.core.member.replica_events import (
     Applied,
     Apply,
@@ -26,6 +27,8 @@ from everstep.core.member.replica_events import (
     ReadyToJoin,
     Recover,
     Reduce,
+    Return,
+    Returned,
     UnitReduced,
     Vote,
     VoteCast,
@@ -39,7 +42,8 @@ from everstep.engine.header import Contribution, Contributions, StepHeader
 from everstep.engine.journal import Reduction, StepJournal
 from everstep.engine.presence import Presence
 from everstep.engine.recovering import WAIT_SLICE_S, Recovery, reporting
-from everstep.engine.vote import numbers_of, result_of
+from everstep.engine.running_along import RunningAlong
+from everstep.engine.vote import END_OF_STEP, numbers_of, result_of
 from everstep.errors import ConfigError, GroupDrained, OperationsDiffer, PeerLost, StepInterrupted
 
 # After a wait of this length, the log says what the script waits for.
@@ -52,6 +56,7 @@ class StepResult:
 
     `step` counts the committed steps. `participants` is the number of groups that contributed
     gradients. `why` says why the step did not commit. `loss` is what a closure has returned.
+    `ran_along` says that this group was still taking the state over, so its batch did not count.
     """
 
     committed: bool
@@ -59,6 +64,7 @@ class StepResult:
     participants: int
     why: str = ""
     loss: Any = None
+    ran_along: bool = dataclasses.field(default=False, repr=False)
     # The remaining fields are for Everstep itself.
     contributions: Contributions = dataclasses.field(
         default_factory=Contributions, repr=False, compare=False
@@ -67,6 +73,10 @@ class StepResult:
     saves: bool = dataclasses.field(default=False, repr=False)
     # This group has lost its place in the quorum, and its state with it.
     is_left_out: bool = dataclasses.field(default=False, repr=False)
+    # The vote has let joiners in, who wait for the beginning of the next step.
+    lets_in: bool = dataclasses.field(default=False, repr=False, compare=False)
+    # These groups have run along in the step.
+    listeners: tuple[MemberId, ...] = dataclasses.field(default=(), repr=False, compare=False)
 
     def __bool__(self) -> bool:
         return self.committed
@@ -115,6 +125,9 @@ class Stepper:
         self._comparison = comparison
         self._contribution = contribution
         self._ends_iteration = ends_iteration
+        self.along = RunningAlong(presence, recovery)
+        # This process can run along, and let others do so. The Engine says so before it begins.
+        self.runs_along = False
 
         # These belong to the batch at hand. `_begun` is None between two batches.
         self._begun: Beginning | None = None
@@ -171,12 +184,22 @@ class Stepper:
             if self._presence.leaves_alone or (replica.has_left and not replica.has_begun):
                 raise GroupDrained
         if not self.has_begun:
-            self.has_begun = True
-            self._presence.feed(ReadyToJoin(self.recovery.checkpoints.newest()))
+            self._get_ready()
         self.recovery.save_if_due()
         self._drive(lambda move: isinstance(move, Reduce) or replica.has_begun)
         self._begun = self._presence.begin_batch()
+        self.along.step_begun(self._begun)
         return True
+
+    def _get_ready(self) -> None:
+        """Do what nobody waits for yet, and then ask to join."""
+        first_weights = self.recovery.catch_up.first_weights
+        first_weights.stop_watching()
+        if self.runs_along:
+            first_weights.before_joining()
+        self.has_begun = True
+        newest = self.recovery.checkpoints.newest()
+        self._presence.feed(ReadyToJoin(newest, self.runs_along, self._presence.own_recovery))
 
     def settle(self) -> None:
         """Begin a batch, and settle again if a failure has come since it was begun.
@@ -194,7 +217,7 @@ class Stepper:
         carrier = reduction if isinstance(reduction, GradientReduction) else None
         begins_backward = carrier is not None and self._journal.is_between_units
         if not headers or begins_backward:
-            header = StepHeader(self._contribution())
+            header = self._new_header()
             headers.append(header)
             if carrier is None or not carrier.carry(header):
                 self._journal.append(header)
@@ -250,7 +273,7 @@ class Stepper:
         attempt = self._attempt
         if not attempt.headers:
             # A step in which nothing was reduced still needs a header, which says who took part.
-            header = StepHeader(self._contribution())
+            header = self._new_header()
             attempt.headers.append(header)
             self._journal.append(header)
         self.complete()
@@ -264,6 +287,11 @@ class Stepper:
         if decision.committed:
             self._presence.steps_file.count(decision.step)
         return decision
+
+    def _new_header(self) -> StepHeader:
+        # A partial member's sampler is asked too, since it follows what the script has used.
+        contribution = self._contribution()
+        return StepHeader(Contribution(weight=0) if self.along.is_partial else contribution)
 
     # ---- the loop
 
@@ -331,6 +359,8 @@ class Stepper:
                 self.recovery.apply()
                 self._presence.feed(Applied())
                 self._timekeeper.mark(Activity.WAITING)
+            case Return():
+                self._presence.feed(Returned())
             case Reduce(quorum):
                 self._timekeeper.wait_for_reduction()
                 self._collective(quorum, self._reduce)
@@ -376,6 +406,8 @@ class Stepper:
 
         Raises ConfigError in that group, and PeerLost in the others.
         """
+        if self.along.has_partial_members(quorum):
+            self.along.blame(operation)
         group = self._presence.group
         odd, what = self._comparison.find_odd(group, quorum.member_ids, operation)
         text = f"the scripts of the replica groups differ after step {self._replica.step}: {what}. "
@@ -401,14 +433,14 @@ class Stepper:
         return since
 
     def _issue(self, quorum: Quorum) -> None:
-        self._journal.issue_pending(self._presence.group, quorum)
+        self._journal.issue_pending(*self.along.whole_part(quorum))
         # If issuing has raised, the mark of the wait stays. The ledger reads from it how long the
         # failure went undetected.
         self._timekeeper.mark(Activity.COMPUTING)
 
     def _reduce(self, quorum: Quorum) -> None:
         """Wait for the step's next unit, and give it to the script once the machine counts it."""
-        self._journal.issue_pending(self._presence.group, quorum)
+        self._journal.issue_pending(*self.along.whole_part(quorum))
         if self._attempt.headers:
             # The digest is computed now, while the other members' gradients are on their way.
             self._attempt.weights = self._attempt.weights or self._weights()
@@ -422,14 +454,19 @@ class Stepper:
         """Hand in this rank's ballot. If that completes the group's vote, issue the vote."""
         objection = self._attempt.objection
         if must_be_no and not objection:
-            objection = f"{len(quorum.members)} replica groups are fewer than min_replicas"
-        vote = self._cast(self._ballot(objection))
+            _, whole = self.along.whole_part(quorum)
+            objection = f"{len(whole.members)} replica groups are fewer than min_replicas"
+        vote = self._cast(self._ballot(objection, self.along.before_vote(quorum)))
         if vote is None:
             return
         self._timekeeper.wait_for_vote()
         numbers = numbers_of(vote, self._comparison.settings())
-        minimum = self._presence.group.least("the end of the step", numbers)
-        self._presence.feed(result_of(quorum.id, minimum))
+        group = self._presence.group
+        if vote.standing is None:
+            ended = result_of(quorum.id, group.least(END_OF_STEP, numbers))
+        else:
+            ended = result_of(quorum.id, *group.least_and_each(END_OF_STEP, numbers, vote.standing))
+        self._presence.feed(ended)
 
     def _cast(self, ballot: Ballot) -> VoteCast | None:
         """Give the machine the ballot. Return the group's vote if this rank must issue it now."""
@@ -445,8 +482,8 @@ class Stepper:
 
     def _compare(self, quorum: Quorum) -> None:
         """Find out with the same rank of the other groups what the vote has shown to differ."""
-        group = self._presence.group
-        members = quorum.member_ids
+        group, whole = self.along.whole_part(quorum)
+        members = whole.member_ids
         self._level_settings(quorum)
         if are_equal(*group.least("the weights", extremes(self._weights()))):
             self._presence.feed(Compared(quorum.id, Difference.NONE, ""))
@@ -461,7 +498,7 @@ class Stepper:
             self._comparison.level(group)
         elif has_no_majority:
             difference = Difference.NO_MAJORITY
-        elif group.rank in finding.differing:
+        elif group.rank in finding.differing and not self.along.is_partial:
             difference = Difference.HERE
         # If some groups differ from a majority, only those groups tell the lighthouse of it.
         is_in_majority = finding.verdict is Verdict.SOME_DIFFER and difference is Difference.NONE
@@ -469,14 +506,15 @@ class Stepper:
 
     def _level_settings(self, quorum: Quorum) -> None:
         """Take over the optimizers' settings of the group that has been in the job for longest."""
-        members = quorum.member_ids
+        group, whole = self.along.whole_part(quorum)
+        members = whole.member_ids
         oldest = min(range(len(members)), key=lambda rank: members[rank].incarnation)
-        overruled = self._comparison.level_settings(self._presence.group, oldest)
+        overruled = self._comparison.level_settings(group, oldest)
         if overruled and self._overruled_by != members[oldest]:
             self._overruled_by = members[oldest]
             self._presence.log.warning(_OVERRULED, overruled, members[oldest].replica_id)
 
-    def _ballot(self, objection: str) -> Ballot:
+    def _ballot(self, objection: str, standing: Standing) -> Ballot:
         first = self._journal.needed_units[0]
         contributions = self.contributions
         digest = self._journal.made_by()
@@ -491,11 +529,13 @@ class Stepper:
             weights=self._attempt.weights or self._weights(),
             shares=contributions.shares() if self._presence.group_size > 1 else b"",
             ends_iteration=self._ends_iteration(),
+            standing=standing,
+            is_asked=self.recovery.lender.is_asked,
         )
 
     def _weights(self) -> int | None:
         """Return the digest of this step's part of the weights, or None if none is compared."""
-        if self._presence.group.size == 1 or self._begun is None:
+        if self._presence.group.size == 1 or self._begun is None or self.along.is_partial:
             return None
         digest = self._comparison.digest(self._begun.batch.step)
         return None if digest == NOTHING else digest
@@ -509,15 +549,19 @@ class Stepper:
     def _close(self) -> StepResult:
         """End the decided batch, and return the result that all ranks of this group return."""
         assert self._begun is not None
-        batch = self._begun.batch
+        begun = self._begun
+        batch = begun.batch
         with self._presence.changed:
             replica = self._replica
             step = replica.step
             is_evicted = replica.evictions != batch.evictions
+            lets_in = replica.lets_in and not replica.is_settled
+            is_asked = replica.is_asked
         is_committed = not is_evicted and step == batch.step + 1
         why = "" if is_committed else self._why_not(is_evicted)
         saves = is_committed and self.recovery.checkpoints.is_due(step)
-        outcome = self._presence.agree(Outcome(is_committed, step, why, saves))
+        outcome = self._presence.agree(Outcome(is_committed, step, why, saves, lets_in, is_asked))
+        self.along.step_ended(outcome)
         contributions = self.contributions if outcome.committed else Contributions()
         self._journal.clear()
         self._begun = None
@@ -531,6 +575,9 @@ class Stepper:
             contributions=contributions,
             saves=outcome.saves,
             is_left_out=outcome.step < 0,
+            ran_along=begun.is_partial,
+            lets_in=outcome.lets_in,
+            listeners=begun.partial_members,
         )
 
     def _why_not(self, is_evicted: bool) -> str:

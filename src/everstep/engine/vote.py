@@ -7,10 +7,13 @@ minimum of the negated ones is the negated maximum, so every member learns wheth
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from everstep.core.member.partial import Standing
 from everstep.core.member.replica_events import VoteCast, VoteEnded
 from everstep.core.types import QuorumId
 from everstep.engine.comparison import are_equal, extremes
 
+# The members compare this name of the operation, and people may be told it.
+END_OF_STEP = "the end of the step"
 # A quorum's id is sent as one integer: its epoch above this many bits, and its `seq` within them.
 _SEQ_BITS = 32
 _SEQ_MASK = (1 << _SEQ_BITS) - 1
@@ -41,7 +44,9 @@ def numbers_of(vote: VoteCast, settings: int) -> VoteNumbers:
     )
 
 
-def result_of(quorum_id: QuorumId, minimum: Sequence[int]) -> VoteEnded:
+def result_of(
+    quorum_id: QuorumId, minimum: Sequence[int], standings: Sequence[int] = ()
+) -> VoteEnded:
     """Return how the vote has ended, from the minimum of all members' numbers."""
     least = VoteNumbers._make(minimum)
     are_settings_equal = are_equal(least.settings, least.negated_settings)
@@ -52,6 +57,7 @@ def result_of(quorum_id: QuorumId, minimum: Sequence[int]) -> VoteEnded:
         lowest=_as_quorum_id(least.proposal),
         highest=_as_quorum_id(-least.negated_proposal),
         are_equal=are_settings_equal and are_weights_equal,
+        standings=tuple(map(Standing, standings)),
     )
 
 

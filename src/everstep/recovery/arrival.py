@@ -112,8 +112,7 @@ class Arrival:
         """
         if not isinstance(manifest, Manifest):
             manifest = decode(manifest, Limits())
-        if self.expected is not None:
-            check_fit(build(manifest), self.expected, SAME_KEYS_UNDER)
+        self._check(build(manifest))
         try:
             self._place(manifest)
         except (RuntimeError, MemoryError) as error:  # torch's allocator raises RuntimeError
@@ -221,6 +220,10 @@ class Arrival:
         self._mine = []
         self._own = {}
         self._buffers = {}
+
+    def _check(self, theirs: Mapping[str, object]) -> None:
+        if self.expected is not None:
+            check_fit(theirs, self.expected, SAME_KEYS_UNDER)
 
     def _place(self, manifest: Manifest) -> None:
         """Choose each region's memory: our own tensors, new memory on the GPU, or the host."""

@@ -18,10 +18,8 @@ from everstep.recovery.layout import as_bytes, lay_out
 from everstep.recovery.manifest import (
     CHUNK_BYTES_MAX,
     DTYPES,
-    Limits,
     Manifest,
     build,
-    decode,
 )
 from everstep.recovery.sharded import Meshes
 from everstep.recovery.snapshot import Snapshot, digest_of, memory_of
@@ -129,17 +127,20 @@ class Pieces(Arrival):
         choose: Callable[["Pieces"], Sequence[int]],
         *,
         spare: Mapping[TensorsOfRegion, torch.Tensor] | None = None,
+        must_fit: bool = True,
         compares: bool = False,
     ) -> None:
         """`choose` returns the chunks to fetch, in their order, once the manifest has come.
 
         `spare` is the `new_regions` of an earlier arrival. With `compares`, the bytes that are
-        overwritten are looked at first, to fill `changed` and `repairs`.
+        overwritten are looked at first, to fill `changed` and `repairs`. Without `must_fit`, tensors
+        of other shapes count as new: a group's own cache may have grown since it entered.
         """
         super().__init__(own, in_place=True)
         self._own.update(spare or {})
         self._roles = roles
         self._choose = choose
+        self._must_fit = must_fit
         self._compares = compares
         self._tensors: list[TensorsOfRegion] = []
         self._landing: dict[int, torch.Tensor] = {}
@@ -155,14 +156,16 @@ class Pieces(Arrival):
     # ---- what a transport calls
 
     def begin(self, manifest: bytes | bytearray | Manifest) -> None:
-        if not isinstance(manifest, Manifest):
-            manifest = decode(manifest, Limits())
-        theirs = build(manifest)
+        super().begin(manifest)
+        assert self._manifest is not None
+        self._tensors = tensors_by_region(self._manifest)
+
+    def _check(self, theirs: Mapping[str, object]) -> None:
         if REFUSAL in theirs:
             raise NotLent(str(theirs[REFUSAL])[:WHY_CHARS_MAX])
         self.unknown_parts = [name for name in theirs if name not in (self.expected or {})]
-        self._tensors = tensors_by_region(manifest)
-        super().begin(manifest)
+        if self._must_fit:
+            super()._check(theirs)
 
     def wanted(self) -> Sequence[int]:
         return self._choose(self)
@@ -257,7 +260,9 @@ class Pieces(Arrival):
         if not is_new and torch.equal(own, theirs):
             return
         self.changed.add(self._regions[region].untyped_storage().data_ptr())
-        if not is_new and self._role_of(region).is_weight:
+        # If the script shows no module or optimizer, any large tensor may be a weight.
+        may_be_weight = not self._roles and len(self._regions[region]) > SMALL_BYTES
+        if not is_new and (may_be_weight or self._role_of(region).is_weight):
             node = self._tensors[region][0]
             self.repairs.append(Repair(node.path, _roundings(own, theirs, DTYPES[node.dtype])))
 

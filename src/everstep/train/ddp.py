@@ -143,17 +143,27 @@ class DistributedDataParallel(torch.nn.Module):
 
     def _load(self, state: dict[str, Any]) -> None:
         """Take over the job's state of the module, if it has the names that this module has."""
-        self._reducer.differing = sorted(state.keys() ^ self._save_state().keys())
+        own = self._save_state()
+        self._reducer.differing = sorted(state.keys() ^ own.keys()) if own.keys() - state else []
         if self._reducer.differing:
             # The script may be about to change the module, such as by pruning. The next forward
             # pass loads the state again.
             return
         # The copy keeps the `_metadata` that torch hangs on a state.
         state = copy.copy(state)
+        self._reducer.late_entries.expect({it: state.pop(it) for it in state.keys() - own})
         state.update(self._own_initial_values())
+        state.update(self._own_caches(own, state))
         self._load_state(state)
         self._reducer.buffers.state_replaced()
         self._reducer.is_used = False
+
+    def _own_caches(self, own: dict[str, Any], theirs: dict[str, Any]) -> dict[str, Any]:
+        """Return the buffers that have another size here, such as a mask for longer sequences."""
+        if not self._engine.runs_along_now:
+            return {}
+        buffers = dict(self.module.named_buffers()).keys() & own.keys()
+        return {name: own[name] for name in buffers if own[name].shape != theirs[name].shape}
 
     def _own_initial_values(self) -> dict[str, Any]:
         """Return what this group keeps of its own, if the job is about to make its first step."""

@@ -86,6 +86,8 @@ class DiLoCo:
                 "Everstep's own wrappers average in every step: pass torch's module and optimizer"
             )
         engine.holdings.add(name, module, ranks)
+        # Each group has weights of its own between two averages, so none could follow another's.
+        engine.runs_along = False
         self._engine = engine
         self._name = name
         self._optimizer = optimizer

@@ -71,6 +71,8 @@ class Manager(FormerMethods):
       group's reductions at once. That is the default. Without it they must fail by themselves.
     - `recovery_transport`: how live state reaches a group that joins: "http", "process_group", or
       an object of your own. All groups need the same.
+    - `join`: how a group joins a job that trains. With "run_along" it follows the steps, and takes
+      the state over while the others train. With "wait" they keep still until it has the state.
     - `compare_within`: within so many steps, every byte of the weights is compared between the
       groups. 0 compares nothing.
     - `on_difference`: what happens when weights differ and no majority agrees. "stop" raises
@@ -101,6 +103,7 @@ class Manager(FormerMethods):
         proactive_recovery: bool | None = None,
         backend: str = "gloo",
         recovery_transport: str | RecoveryTransport = "http",
+        join: str = "wait",
         compare_within: int = WITHIN_STEPS,
         on_difference: str = "stop",
         drain_on_sigterm: bool = True,
@@ -114,6 +117,8 @@ class Manager(FormerMethods):
             check_flag("proactive_recovery", proactive_recovery)
         if on_difference not in ("stop", "level"):
             raise ConfigError(f"on_difference={on_difference!r} is unknown; use 'stop' or 'level'")
+        if join not in ("run_along", "wait"):
+            raise ConfigError(f"join={join!r} is unknown; use 'run_along' or 'wait'")
         check_count("compare_within", compare_within, 0, 1 << 31)
         # These are checked at the start, together with the variables.
         settings = {
@@ -139,6 +144,7 @@ class Manager(FormerMethods):
             init_sync=init_sync,
             host=host,
             drain_on_sigterm=drain_on_sigterm,
+            runs_along=join == "run_along",
         )
         self._process_group: MembersGroup | None = None
 
@@ -148,7 +154,7 @@ class Manager(FormerMethods):
         return self.start()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._engine.end(error)
+        self._engine.end_block(error)
 
     def start(self) -> "Manager":
         """Connect to the lighthouse, as `with` does, and wait until it accepts this process.
@@ -192,7 +198,8 @@ class Manager(FormerMethods):
     def start_step(self) -> None:
         """Begin a step: join the job, take over its state and wait for other groups, as needed.
 
-        The sampler, `zero_grad()` and the forward pass call this. Within a step it returns at once.
+        The sampler, `zero_grad()` and the forward pass do this, too. Within a step it returns at
+        once. A script that calls it at the top of its loop has returning groups enter there.
         """
         self._engine.start_step()
 
@@ -340,16 +347,16 @@ class Manager(FormerMethods):
         """Return how many steps the job has committed, as far as this group knows.
 
         If the script has made an optimizer, this joins the job. So a group that comes back learns
-        where the others are.
+        where the others are. It enters at this call if that is the condition of the loop.
         """
-        return self._engine.current_step()
+        return self._engine.step_for_script()
 
     def batches_committed(self) -> int:
         """Return the sum of the participating groups over all committed steps."""
         return self._engine.batches_committed
 
     def num_participants(self) -> int:
-        """Return how many replica groups train now."""
+        """Return how many replica groups train now. One that still runs along does not count."""
         return self._engine.num_participants()
 
     def participating_rank(self) -> int | None:

@@ -126,10 +126,10 @@ class Optimizer(torch.optim.Optimizer):
         return decision if loss is None else dataclasses.replace(decision, loss=loss)
 
     def _check_kind(self) -> None:
-        """Raise ConfigError if the other groups step another kind of optimizer here."""
+        """Tell the engine if the other groups step another kind of optimizer here."""
         self._engine.live_state.check_place(self._name, self._load_as_joiner)
         if self._their_kind:
-            raise ConfigError(
+            self._engine.script_differs(
                 f"{self._name!r} is {self._kind} in this group, and {self._their_kind} in the "
                 "others: make optimizers and schedulers alike in every group, those of a later "
                 "phase when manager.current_step() says so"

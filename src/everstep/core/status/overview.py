@@ -154,7 +154,8 @@ def _row(peer: Peer, standing: str, now: float) -> dict[str, object]:
         "activity_s": round(beat.activity_s, 3),
         "section": beat.section,
         "releases": list(peer.hello.releases),
-        "kept_out_for": peer.kept_out_for,
+        "kept_out_for": peer.kept_out_for or beat.stays_out_for,
+        "runs_along": beat.is_partial,
         "spent_ms": msgspec.structs.asdict(beat.spent),
     }
 

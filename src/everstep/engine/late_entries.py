@@ -1,0 +1,51 @@
+"""Entries of the job's module that a joiner's module does not have yet.
+
+A forward pass may register a buffer, such as a causal mask, and a script may add a submodule, such
+as a target network. The joiner's own code has to make them, since it may set other attributes in
+the same breath. So their values wait here, and are copied once the entries exist.
+"""
+
+from collections.abc import Mapping
+
+import torch
+
+
+class LateEntries:
+    """Belongs to one wrapped module."""
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        self._module = module
+        self._values: dict[str, object] = {}
+        # These entries belong to submodules that are still missing. A missing buffer of a submodule
+        # that is there does no harm: each group has buffers of its own.
+        self.lacking: list[str] = []
+
+    @property
+    def are_awaited(self) -> bool:
+        return bool(self._values or self.lacking)
+
+    def expect(self, values: Mapping[str, object]) -> None:
+        self._values = dict(values)
+        self.lacking = [name for name in values if not self._has_owner(name)]
+
+    def take(self) -> None:
+        """Give their values to the entries that exist by now."""
+        own = self._module.state_dict()
+        for name in self._values.keys() & own.keys():
+            value = self._values.pop(name)
+            if isinstance(value, torch.Tensor) and value.shape == own[name].shape:
+                # Through `.data`, a graph that has saved the tensor stays valid.
+                own[name].data.copy_(value)
+        self.lacking = [name for name in self.lacking if not self._has_owner(name)]
+
+    def end_step(self) -> None:
+        """Take the values for the last time. They are those of the step that ends now."""
+        self.take()
+        self._values = {}
+
+    def _has_owner(self, name: str) -> bool:
+        try:
+            self._module.get_submodule(name.rpartition(".")[0])
+        except AttributeError:
+            return False
+        return True

@@ -1,0 +1,133 @@
+"""What a step involves while a group runs along, on the partial member and on the whole ones.
+
+The Stepper calls this at the beginning of a step, before its vote, and at its end. A whole member
+then lends (lending.py), and a partial one catches up (catching_up.py). The rules are P1 to P7 of
+docs/protocol.md.
+"""
+
+from typing import NoReturn
+
+import torch
+
+from everstep.collectives.votes import ProcessGroupWithVotes
+from everstep.core.member.partial import Setback, Standing
+from everstep.core.member.replica_events import Beginning, Outcome, StepAside
+from everstep.core.types import Quorum
+from everstep.engine.comparison import TEXT_BYTES
+from everstep.engine.own_count import script_line
+from everstep.engine.presence import Presence
+from everstep.engine.recovering import Recovery
+from everstep.engine.vote import END_OF_STEP
+from everstep.engine.whole_members import WholeMembers
+from everstep.errors import StepInterrupted
+
+_ELSEWHERE = (
+    "its script is at another place than the others' after step {step}: {line} begins {own}, "
+    "where they have {theirs}. Call backward() and manager.allreduce in all groups at the same step: let "
+    "manager.current_step() decide, not a count of the script's own. Begin each iteration with "
+    "manager.start_step()"
+)
+
+
+class RunningAlong:
+    """Follows the steps of one rank. Only the training thread calls it."""
+
+    def __init__(self, presence: Presence, recovery: Recovery) -> None:
+        self._presence = presence
+        self._recovery = recovery
+        self._lender = recovery.lender
+        self._catch_up = recovery.catch_up
+        # The step at hand, while its quorum has partial members.
+        self._begun: Beginning | None = None
+        self._has_met = False
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether this group runs along in the step at hand."""
+        return self._begun is not None and self._begun.is_partial
+
+    def has_partial_members(self, quorum: Quorum) -> bool:
+        """The quorum that follows a failure has none, whatever the step was begun with."""
+        return self._begun is not None and self._begun.quorum_id == quorum.id
+
+    def whole_part(self, quorum: Quorum) -> tuple[ProcessGroupWithVotes, Quorum]:
+        """Return the process group and the quorum as the step's reductions are to see them."""
+        if self._begun is None or not self.has_partial_members(quorum):
+            return self._presence.group, quorum
+        partial = self._begun.partial
+        return WholeMembers(self._presence.group, partial), quorum.without(partial)
+
+    def step_begun(self, begun: Beginning) -> None:
+        self._begun = begun if begun.partial else None
+        self._has_met = False
+        if begun.is_partial:
+            self._catch_up.step_begun(begun, self._donor_address(begun))
+        else:
+            self._lender.step_begun(begun)
+
+    def before_vote(self, quorum: Quorum) -> Standing:
+        """Have the partial members check their states, and return this rank's standing.
+
+        Raises as a collective does.
+        """
+        begun = self._begun
+        if begun is None or not self.has_partial_members(quorum):
+            return Standing.WHOLE
+        if not self._has_met:
+            self._has_met = True
+            self._meet(begun)
+        return self._catch_up.standing if begun.is_partial else Standing.WHOLE
+
+    def _meet(self, begun: Beginning) -> None:
+        if begun.is_partial:
+            self._catch_up.end_pass()
+        else:
+            self._lender.at_vote(begun)
+        if Standing.CHECKING not in begun.partial.values():
+            return
+        # A donor whose script is elsewhere would never lend. This comparison tells that at once.
+        self._presence.group.least(END_OF_STEP, ())
+        if begun.partial.get(begun.rank) is Standing.CHECKING:
+            self._catch_up.check(begun, self._donor_address(begun))
+
+    def step_ended(self, outcome: Outcome) -> None:
+        """Call this before the optimizer steps."""
+        self._lender.step_ended(is_asked=outcome.is_asked)
+        if self.is_partial:
+            with self._presence.changed:
+                is_whole = outcome.committed and self._presence.replica.holds_state
+            self._catch_up.step_ended(outcome, is_whole=is_whole)
+            if is_whole:
+                self._recovery.note_whole()
+        self._begun = None
+
+    def step_aside(self, detail: str) -> None:
+        """Give up this partial member's place, because its script differs from the others'."""
+        assert self._begun is not None
+        assert self._begun.quorum_id is not None
+        self._presence.feed(StepAside(self._begun.quorum_id, Setback.ELSEWHERE, detail))
+
+    def blame(self, operation: str) -> NoReturn:
+        """Have the partial members step aside that are about to do something else than the rest.
+
+        Raises StepInterrupted. If whole members differ, they find that out in the next quorum.
+        """
+        begun = self._begun
+        assert begun is not None
+        group = self._presence.group
+        text = bytearray(operation.encode()[:TEXT_BYTES].ljust(TEXT_BYTES))
+        rows = group.allgather(torch.frombuffer(text, dtype=torch.uint8)).tolist()
+        operations = [bytes(row).decode(errors="ignore").strip() for row in rows]
+        if begun.is_partial:
+            theirs = operations[begun.donors[begun.rank]]
+            if theirs != operations[begun.rank]:
+                place = {"step": begun.batch.step, "line": script_line()}
+                self.step_aside(_ELSEWHERE.format(**place, own=operation, theirs=theirs))
+                raise StepInterrupted("this group steps aside")
+        # The round that a partial member asks for ends this wait. So it has counted its setback by
+        # then, and the round names the true cause.
+        group.meet(is_patient=False)
+        raise StepInterrupted("the scripts of the replica groups differ")
+
+    def _donor_address(self, begun: Beginning) -> str:
+        return self._recovery.address_of(begun.donors[begun.rank])
