@@ -18,7 +18,7 @@ from everstep import __version__
 from everstep.compat.releases import NO_CRASH_LOOPS, say_outdated
 from everstep.core.commands import everstep_command, option_words
 from everstep.errors import ConfigError, EverstepError
-from everstep.settings import addresses, spelling
+from everstep.settings import addresses, receiver, spelling
 
 if TYPE_CHECKING:
     from everstep.link.dial import LinkTarget
@@ -268,6 +268,17 @@ FORCE = option(
         help="Serve only this job. Repeat the option for several jobs.",
     ),
     option(
+        "--notify",
+        metavar="URL|COMMAND",
+        help="Notify of all jobs, as `everstep run` does of one. Default: EVERSTEP_NOTIFY.",
+    ),
+    option(
+        "--notify-goodput",
+        kind=receiver.SHARE,
+        metavar="SHARE",
+        help="Notify when an hour's goodput falls below this. Default: 0.8.",
+    ),
+    option(
         "--log-format",
         kind=spelling.WORD,
         choices=("text", "json"),
@@ -285,6 +296,8 @@ def lighthouse(said: Said) -> None:
     given = {name: value for name, value in vars(said).items() if value is not None}
     given["jobs"] = tuple(given.get("jobs", ()))
     given |= _where_to_listen(said.bind, said.port)
+    where = receiver.VARIABLE if said.notify is None else "--notify"
+    given["notify"] = receiver.receiver(given.get("notify", os.environ.get(where, "")), where)
     known = {
         name: value
         for name, value in given.items()

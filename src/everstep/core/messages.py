@@ -225,6 +225,10 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     saved_s_ago: Seconds = 0.0
     # A step, and the loss after it. This is the last loss that the script has reported.
     loss: tuple[int, float] | None = None
+    # The script's loop ends after this step. It is 0 if that is not known.
+    last_step: int = 0
+    # The script has been at this line for a while, such as "train.py:48". Otherwise it is "".
+    place: str = ""
     # The member runs along, and does not hold the state of `step` yet.
     is_partial: bool = False
     # The group has stepped aside, and must not be proposed.

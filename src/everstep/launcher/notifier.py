@@ -103,12 +103,15 @@ class Notifier:
             is_beside_lighthouse=self._is_beside_lighthouse,
             is_last=is_last,
         )
+        turn_before = self._answer.turn if self._answer is not None else None
         try:
             self._answer = due_alarms(self._target, ask)
         except EverstepError as error:
             self._note_failure(error)
             return False
         self._gone_since = None
+        if turn_before != self._answer.turn:
+            log.debug("if the lighthouse goes, this agent's turn to tell is %d", self._answer.turn)
         for alarm in self._answer.alarms:
             self._send(alarm, explained(self._answer.summary, self._target))
         return True

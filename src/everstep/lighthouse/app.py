@@ -9,6 +9,9 @@
                           end of what its workers have written until now
     /api/v1/drain         POST ?job=&group=: let a group leave at a step boundary
     /api/v1/stop          POST ?job=: let every group leave at one step boundary
+    /api/v1/restart       POST ?job=&group=: have its agent start a group again
+    /api/v1/kill          POST ?job=&group=: have its agent kill a worker of a group
+    /api/v1/alarms        POST ?job=&ask=: take the notifications that are due, for an agent to send
     /api/v1/keep          POST ?job=&group=: among rival states, keep that group's
     /api/v1/admit-node    POST ?job=&node=: let an excluded node join again
     /api/v1/new-history   POST ?job=: give up the state that the job's members hold
@@ -47,7 +50,9 @@ from everstep import __version__
 from everstep.compat.releases import NO_CRASH_LOOPS
 from everstep.core.lighthouse.successor import Successor
 from everstep.core.messages import PROTOCOL_VERSION
+from everstep.core.status.alarms import Ask
 from everstep.errors import ConfigError
+from everstep.lighthouse.announcer import announce
 from everstep.lighthouse.etcd import EtcdState
 from everstep.lighthouse.job import make_machine
 from everstep.lighthouse.jobs import Jobs, NewMachine, NotDurable
@@ -181,6 +186,10 @@ class Lighthouse:
         )
         new_machine = functools.partial(make_machine, address=self._address_for_people(listener))
         runner = await self._assemble(self._state, new_machine, doors=tuple)
+        if self._settings.notify is not None:
+            assert self._jobs is not None
+            announcing = announce(self._settings, self._jobs, self._address_for_people(listener))
+            closing.callback(asyncio.create_task(announcing).cancel)
         try:
             closing.callback((await listen(runner, listener, tls)).close)
         except OSError as error:
@@ -253,8 +262,9 @@ class _Pages:
         app.router.add_get("/api/v1/log", self._log)
         app.router.add_get("/api/v1/report", self._report)
         app.router.add_post(
-            "/api/v1/{request:drain|stop|keep|admit-node|new-history}", self._operate
+            "/api/v1/{request:drain|stop|restart|kill|keep|admit-node|new-history}", self._operate
         )
+        app.router.add_post("/api/v1/alarms", self._alarms)
         app.router.add_post("/api/v1/admit", self._admit_group)
         app.router.add_get("/metrics", self._metrics)
         app.router.add_get("/healthz", self._healthz)
@@ -316,8 +326,23 @@ class _Pages:
         self._check(request, "operate")
         name = request.query.get("group", "") or request.query.get("node", "")
         with _errors_told():
-            said = await self._jobs.operate(request.match_info["request"], _job(request), name)
+            said = await self._jobs.operate(
+                request.match_info["request"],
+                _job(request),
+                name,
+                is_forced=request.query.get("force") == "1",
+            )
         return web.Response(text=said + "\n")
+
+    async def _alarms(self, request: web.Request) -> web.Response:
+        self._check(request, "operate")
+        try:
+            ask = msgspec.json.decode(request.query.get("ask", ""), type=Ask)
+        except msgspec.MsgspecError as error:
+            raise web.HTTPBadRequest(text=f"`ask` is no request for alarms: {error}\n") from error
+        with _errors_told():
+            answer = self._jobs.alarms(_job(request), ask)
+        return web.Response(body=msgspec.json.encode(answer), content_type="application/json")
 
     def _check(self, request: web.Request, scope: str) -> None:
         if not self._is_admitted(request, scope):
