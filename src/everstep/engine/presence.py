@@ -62,6 +62,7 @@ from everstep.core.messages import (
     Effect,
     Exit,
     Goodbye,
+    Heartbeat,
     Log,
     Notice,
     Send,
@@ -73,6 +74,7 @@ from everstep.core.types import Quorum, QuorumId, RefusalCode, host_and_port
 from everstep.engine.siblings import Siblings
 from everstep.engine.timekeeper import Timekeeper
 from everstep.engine.transports import open_transport, transport_for
+from everstep.engine.whereabouts import with_whereabouts
 from everstep.errors import (
     ConfigError,
     EverstepError,
@@ -180,6 +182,8 @@ class Presence:
         self._error: Exception | None = None
         # The process was asked to leave, and has no lighthouse to tell.
         self.leaves_alone = False
+        # The script's loop ends after this step, as far as it has said. People are shown that.
+        self.last_step = 0
         # The script has come to the end of its training. Its Goodbye says so.
         self.has_finished = False
 
@@ -322,6 +326,8 @@ class Presence:
         for effect in effects:
             match effect:
                 case Send(message, _):
+                    if isinstance(message, Heartbeat):
+                        message = with_whereabouts(message, self.last_step)
                     if self._client is not None:
                         self._client.send(message)
                 case Sever(up_to):

@@ -253,6 +253,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         state.epoch = self._loader.epoch
         state.stateful_callbacks[SAMPLES] = self._loader.position()
         state.max_steps = self._max_steps()
+        engine_of(self.manager).presence.last_step = state.max_steps
         if self.is_first != state.is_world_process_zero:
             self._show_who_is_first(self.is_first)
         control = own(args, state, control)

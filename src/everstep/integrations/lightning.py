@@ -229,6 +229,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         assert self._module is not None
         with self._accumulating():
             reducer_of(self._module).before_wrapper_is_called()
+        # Lightning's -1 says that the epochs decide.
+        engine_of(self._manager).presence.last_step = max(0, self._trainer.max_steps)
         output = super().training_step(*args, **more)
         loss = output.get("loss") if isinstance(output, Mapping) else output
         if loss is not None and self._manager.current_step() % self._trainer.log_every_n_steps == 0:

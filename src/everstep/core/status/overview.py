@@ -153,6 +153,8 @@ def _row(peer: Peer, standing: str, now: float) -> dict[str, object]:
         "activity": beat.activity.name.lower(),
         "activity_s": round(beat.activity_s, 3),
         "section": beat.section,
+        "place": beat.place[:DETAIL_CHARS_MAX],
+        "last_step": beat.last_step,
         "releases": list(peer.hello.releases),
         "kept_out_for": peer.kept_out_for or beat.stays_out_for,
         "runs_along": beat.is_partial,

@@ -1,0 +1,28 @@
+"""Adds to a member's heartbeats what only people need: where its script is, and where it ends."""
+
+import sys
+import threading
+
+import msgspec
+
+from everstep.core.hangs.stacks import own_line
+from everstep.core.messages import OF_THE_SCRIPT, Heartbeat
+
+# The line is looked up once the script has not moved on for so long. So usual steps pay nothing.
+PLACE_AFTER_S = 2.0
+
+
+def with_whereabouts(beat: Heartbeat, last_step: int) -> Heartbeat:
+    """Return the heartbeat with these two added. Any thread may call this."""
+    stands = beat.activity in OF_THE_SCRIPT and beat.activity_s >= PLACE_AFTER_S
+    return msgspec.structs.replace(beat, last_step=last_step, place=_own_line() if stands else "")
+
+
+def _own_line() -> str:
+    """Return the script's line at which the main thread is, as "train.py:48", or ""."""
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    places = []
+    while frame is not None:
+        places.append((frame.f_code.co_filename, str(frame.f_lineno)))
+        frame = frame.f_back
+    return own_line(places)
