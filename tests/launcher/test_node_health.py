@@ -77,6 +77,14 @@ def test_quick_checks_leave_a_node_out_for_what_is_new_and_stays() -> None:
     )
 
 
+def test_a_fault_that_grows_between_two_checks_is_a_lasting_one() -> None:
+    looks = [
+        [Finding("shared memory", f"{free} MiB free", "more", is_fatal=True)] for free in (9, 0)
+    ]
+    health = NodeHealth("", 0, None, lambda: looks.pop(0), pause_s=0.0)
+    assert health.verdict() == "health check: shared memory: 0 MiB free"
+
+
 @pytest.mark.parametrize("is_alone", [False, True])
 def test_an_ill_node_does_not_join_where_another_can_take_its_place(is_alone: bool) -> None:
     full = Finding("shared memory", "0 MiB free", "more", is_fatal=True)

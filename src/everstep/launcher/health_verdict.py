@@ -126,12 +126,15 @@ class NodeHealth:
 
     def _find_lasting(self) -> str:
         """Describe the faults that the quick checks find twice, with a pause in between."""
-        if found := self._find_ill():
-            time.sleep(self._pause_s)
-            found &= self._find_ill()
-        return f"health check: {'; '.join(sorted(found))}" if found else ""
+        faulty = {finding.what for finding in self._find_ill()}
+        if not faulty:
+            return ""
+        time.sleep(self._pause_s)
+        # The texts may differ between the checks, as when a GPU's count of errors rises.
+        lasting = [f"{it.what}: {it.said}" for it in self._find_ill() if it.what in faulty]
+        return f"health check: {'; '.join(sorted(lasting))}" if lasting else ""
 
-    def _find_ill(self) -> set[str]:
+    def _find_ill(self) -> set[Finding]:
         """Make the quick checks once, and return the faults that count against this node."""
         fatal = {finding for finding in self._find() if finding.is_fatal}
         if self._tolerated is None:
@@ -140,11 +143,8 @@ class NodeHealth:
             }
             for finding in self._tolerated:
                 log.warning("%s: %s; %s", finding.what, finding.said, finding.remedy)
-        return {
-            f"{finding.what}: {finding.said}"
-            for finding in fatal - self._tolerated
-            if finding.subject is not Subject.CLOCK
-        }
+        counted = fatal - self._tolerated
+        return {finding for finding in counted if finding.subject is not Subject.CLOCK}
 
 
 def _run(command: str, environment: Mapping[str, str] | None) -> str:

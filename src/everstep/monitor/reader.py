@@ -122,10 +122,10 @@ class Monitor:
         not block for long. If the rank hangs, its stacks go where `stderr` leads. The caller may
         close `stderr` after this call.
         """
-        log_fd = _own_writer(stderr) if stderr is not None else None
         with self._lock:
             if rank not in self._pages:
                 return
+            log_fd = _own_writer(stderr) if stderr is not None else None
             fd, words = self._pages[rank]
             name = name or f"rank {rank}"
             self._ranks[rank] = WatchedRank(process, fd, PageReader(words), log_fd, name, tell)
