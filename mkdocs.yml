@@ -37,6 +37,7 @@ nav:
       - docs/slurm.md
       - docs/kubernetes.md
       - docs/gpu.md
+      - docs/failover.md
       - docs/lighthouse.md
       - docs/observability.md
   - When something fails:

@@ -12,13 +12,19 @@ from typing import NamedTuple
 
 import pytest
 
+from everstep.core.types import host_and_port
+from everstep.errors import EverstepError
+from everstep.link.auth import Credentials
+from everstep.link.dial import LinkTarget
+from everstep.link.operate import job_status
 from tests.failover.model import replay
 from tests.launcher.agents import QUIET, ROOT, stderr_of
 from tests.support import proc
 from tests.support.waiting import wait_until
-from tests.train.namespaces import Hosts
+from tests.train.namespaces import Hosts, inside
 
 DEADLINE_S = 400.0
+TOKEN = "the token of this test"
 EXEC = "import os, sys; os.execvp(sys.argv[1], sys.argv[1:])"
 MEETING = "--rdzv-backend c10d --rdzv-endpoint node0:29400"
 
@@ -48,6 +54,7 @@ class Nodes:
         self._machines = [f"node{number}" for number in range(count + spare)]
         self.hosts = Hosts(self._machines)
         self.agents = {}
+        self.lost_power_at = 0.0
         self._logs = {}
 
     def __enter__(self):
@@ -77,15 +84,15 @@ class Nodes:
             f"hostname {name} && mount --bind {hosts} /etc/hosts && "
             f'mount --bind /dev/null /etc/resolv.conf && exec "$PYTHON" -m everstep.cli {words}'
         )
-        inside = ["nsenter", f"--net={self.hosts.file(name)}", "unshare", "--mount", "--uts"]
+        enter = ["nsenter", f"--net={self.hosts.file(name)}", "unshare", "--mount", "--uts"]
         own = {
             "TMPDIR": str(disk),
-            "EVERSTEP_TOKEN": "the token of this test",
+            "EVERSTEP_TOKEN": TOKEN,
             "PYTHON": sys.executable,
             "PYTHONPATH": f"{ROOT / 'src'}:{ROOT}",
         }
         variables = QUIET | own | self._environment | environment
-        return self._spawn(["-c", EXEC, *inside, "sh", "-c", shell], env=variables)
+        return self._spawn(["-c", EXEC, *enter, "sh", "-c", shell], env=variables)
 
     def ask(self, name, words):
         """Return the exit code and the output of a command."""
@@ -106,14 +113,13 @@ class Nodes:
         self.until_all_train()
 
     def lose_power(self, *names):
-        """Nothing leaves these machines any more, not even the end of a connection. Return when."""
+        """Nothing leaves these machines any more, not even the end of a connection."""
         for name in names:
             self.hosts.unplug(name)
-        at = time.monotonic()
+        self.lost_power_at = time.monotonic()
         for name in names:
             _kill_family(self.agents.pop(name))
         self.go_on(*names)
-        return at
 
     def power_on(self, name, *, has_disk=True):
         if not has_disk:
@@ -131,11 +137,23 @@ class Nodes:
     def until_logged(self, name, text):
         wait_until(lambda: text in self.log(name), DEADLINE_S, what=f"{name} logs {text!r}")
 
+    def voters(self, asked):
+        """Return the voters' machines as the machine `asked` knows them, the leader's first."""
+        port = 19500 if "--master-addr" in self.options else 29400
+        credentials = Credentials(job_id="default", token=TOKEN.encode())
+        target = LinkTarget(url=f"http://127.0.0.1:{port}", credentials=credentials)
+        try:
+            with inside(self.hosts.file(asked)):
+                doors = job_status(target)["doors"]
+        except EverstepError:
+            return []
+        names = {self.hosts.address(name): name for name in self._machines}
+        return [names.get(host, host) for host, _ in map(host_and_port, doors)]
+
     def leader(self, asked):
-        """Return the name of the machine that runs the lighthouse, as the machine `asked` says."""
-        _, said = self.ask(asked, "status --json")
-        host = json.loads(said)["doors"][0].rpartition(":")[0]
-        return next(name for name in self._machines if host in (name, self.hosts.address(name)))
+        found = []
+        wait_until(lambda: found.extend(self.voters(asked)) or found, DEADLINE_S)
+        return found[0]
 
     # ---- the script
 
@@ -183,14 +201,10 @@ class Nodes:
     def until_any_may_fail(self):
         """Wait until the voters are as many as the running agents allow, and all are among them."""
         count = min(5, len(self.agents) - 1 + len(self.agents) % 2)
-        living = {*self.agents, *map(self.hosts.address, self.agents)}
 
         def is_settled():
-            code, said = self.ask(next(iter(self.agents)), "status --json")
-            hosts = (
-                [door.rpartition(":")[0] for door in json.loads(said)["doors"]] if not code else []
-            )
-            return len(hosts) == count and set(hosts) <= living
+            voters = self.voters(next(iter(self.agents)))
+            return len(voters) == count and set(voters) <= set(self.agents)
 
         wait_until(is_settled, DEADLINE_S, what=f"{count} living voters")
 

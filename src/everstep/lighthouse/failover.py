@@ -285,10 +285,11 @@ class FailoverNode:
                 f"here until they answer, or more nodes come. If they are off for good, run `{command}`"
             )
         missing = [voter.address for voter in council.missing_voters]
+        voters = ", ".join(voter.address for voter in council.voters)
         if 2 * len(missing) < len(council.voters):
             return "the nodes are electing the next one"
         return (
-            f"of the job's {len(council.voters)} voting nodes, too few can be reached "
+            f"too few of the job's voting nodes {voters} can be reached "
             f"(missing: {', '.join(missing)}). This node waits, since the others may be training on. "
             f"Start them again, or if they are off for good, run this once: `{command}`"
         )

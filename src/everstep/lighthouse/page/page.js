@@ -8,6 +8,8 @@ const main = document.getElementById("main");
 const dialog = document.getElementById("dialog");
 let mayOperate = false;
 let newsAt = 0;
+// Under failover, these addresses lead to the job's lighthouse too.
+let doors = [];
 
 // ---- building what is shown. Every text becomes a text node: names and errors are never read as HTML.
 
@@ -337,6 +339,7 @@ function hear(message) {
   if (data === undefined) return;
   const value = JSON.parse(data);
   newsAt = Date.now();
+  doors = value?.doors ?? doors;
   if (kind === "access") mayOperate = value.may_operate;
   else if (job) showJob(value);
   else showJobs(value);
@@ -367,6 +370,11 @@ function sayHowFresh() {
   const link = document.getElementById("link");
   link.className = isAway ? "bad" : "";
   link.textContent = isAway ? `the lighthouse has not answered for ${span(silence)}; what you see is as old` : "";
+  // The key goes along only if the reader follows a link.
+  const key = sessionStorage.getItem("key");
+  const place = location.pathname + (key ? `#key=${encodeURIComponent(key)}` : "");
+  for (const door of isAway ? doors.filter((each) => each !== location.host) : [])
+    link.append("; try ", h("a", { href: `http://${door}${place}` }, door));
 }
 
 const given = /^#key=(.+)$/.exec(location.hash);
