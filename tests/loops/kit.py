@@ -79,26 +79,30 @@ class Kit:
 class EverstepKit(Kit):
     """As one of two replica groups."""
 
+    optimizer_type = es.Optimizer
+
     def __init__(self, rank: int, manager: es.Manager, until: int = 0, dies_at: int = 0) -> None:
         """`until`: the committed step to train to. `dies_at`: the last forward pass, or step of an optimizer."""
         super().__init__(rank)
         self._manager = manager
         self._until = until
         _life.points_left = dies_at
-        self._models: dict[int, str] = {}
+        self._models: dict[int, int] = {}
         self._optimizers = 0
 
     def wrap(self, module: torch.nn.Module, **ddp: Any) -> Any:
         self.keep(module)
         module.register_forward_pre_hook(_pass)
-        name = self._models.setdefault(id(module), f"model {len(self._models)}")
-        return es.DistributedDataParallel(self._manager, module, name=name, **ddp)
+        number = self._models.setdefault(id(module), len(self._models) + 1)
+        return es.DistributedDataParallel(self._manager, module, **_named("model", number), **ddp)
 
     def optimize(self, optimizer: torch.optim.Optimizer) -> Any:
         optimizer.register_step_pre_hook(_pass)
         # one that is made later takes the place of the last
         self._optimizers += not self._manager.has_begun
-        return es.Optimizer(self._manager, optimizer, name=f"optimizer {self._optimizers}")
+        return self.optimizer_type(
+            self._manager, optimizer, **_named("optimizer", self._optimizers)
+        )
 
     def register(self, name: str, thing: Any) -> Any:
         self._manager.register(name, thing)
@@ -119,6 +123,11 @@ class EverstepKit(Kit):
         while self._manager.current_step() < self._until:
             yield self._batch(number, shape)
             number += 1
+
+
+def _named(kind: str, number: int) -> dict[str, str]:
+    """Return the `name` argument. The first of each kind has the default one, as in the README."""
+    return {} if number == 1 else {"name": f"{kind} {number}"}
 
 
 _life = threading.local()  # this thread's script ends when `points_left` more points are passed

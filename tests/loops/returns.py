@@ -15,7 +15,7 @@ from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
 from tests.kit.groups import DEADLINE_S, Crash, Processes, run_groups
 from tests.loops.habits import LOOPS
-from tests.loops.kit import EverstepKit, _pass
+from tests.loops.kit import EverstepKit
 from tests.support.waiting import wait_until
 
 STEPS_ALONE = 3
@@ -48,8 +48,18 @@ class Life:
     last_step: int = 0
 
 
+class _NotingOptimizer(es.Optimizer):
+    @torch.compiler.disable
+    def step(self, closure=None):
+        result = super().step(closure)
+        self.note(result)
+        return result
+
+
 class ReturnKit(EverstepKit):
     """The loop counts by `manager.steps()`, and what it does is noted in `life`."""
+
+    optimizer_type = _NotingOptimizer
 
     def __init__(self, group, manager, dies_at, folder):
         is_first_life = not (folder / f"started {group}").exists()
@@ -60,18 +70,8 @@ class ReturnKit(EverstepKit):
         self._folder = folder
         self.life = Life()
 
-    def wrap(self, module, **ddp):
-        # The first module gets the default name.
-        if not self._models:
-            self._models[id(module)] = "model"
-        return super().wrap(module, **ddp)
-
     def optimize(self, optimizer):
-        optimizer.register_step_pre_hook(_pass)
-        # One that is made later takes the place of the last.
-        self._optimizers += not self._manager.has_begun
-        name = {} if self._optimizers == 1 else {"name": f"optimizer {self._optimizers}"}
-        wrapped = _NotingOptimizer(self._manager, optimizer, **name)
+        wrapped = super().optimize(optimizer)
         wrapped.note = self._note
         return wrapped
 
@@ -79,8 +79,8 @@ class ReturnKit(EverstepKit):
         if not result:
             self.life.aborts.append(result.why)
         elif self._manager.is_participating():
-            modules = [thing for thing in self._kept if isinstance(thing, torch.nn.Module)]
-            parameters = [it.detach().clone() for module in modules for it in module.parameters()]
+            wrapped = {id(it): it for it in self._kept if id(it) in self._models}.values()
+            parameters = [it.detach().clone() for module in wrapped for it in module.parameters()]
             self.life.weights[result.step] = parameters
 
     def batches(self, *shape):
@@ -94,14 +94,6 @@ class ReturnKit(EverstepKit):
                 assert not has_failed(), "the group that was killed has failed again"
             yield self._batch(number, shape)
         raise AssertionError("the group that was killed has never contributed again")
-
-
-class _NotingOptimizer(es.Optimizer):
-    @torch.compiler.disable
-    def step(self, closure=None):
-        result = super().step(closure)
-        self.note(result)
-        return result
 
 
 def _script(manager, group, loop, dies_at, folder):

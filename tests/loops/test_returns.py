@@ -9,6 +9,7 @@ from tests.loops.returns import STEPS_ALONE, kill_and_return
 SAMPLE = ("pruning", "a_gan", "OneCycleLR")
 # A group that returns begins an iteration of several steps while the other is within one.
 OUT_OF_STEP = ("ppo", "truncated_backpropagation_through_time")
+STOP_EARLY = ("the_first_process_stops_all",)
 # This is the reason of a step that is none: torch makes an optimizer's state with it.
 NO_STEP = "this step changed no weight"
 
@@ -20,6 +21,10 @@ def assert_same(one, other):
 def check_return(loop, dies_at, folder):
     stayed, returned = kill_and_return(loop, dies_at, folder / str(dies_at))
     assert [why for why in stayed.aborts if not why.startswith(NO_STEP)] == []
+    if loop in STOP_EARLY:
+        # The killed group may come too late. Then it must not train at all.
+        assert returned.weights.keys() <= stayed.weights.keys()
+        return
     together = sorted(stayed.weights.keys() & returned.weights.keys())
     assert len(together) > 1
     assert together[0] > STEPS_ALONE
@@ -27,7 +32,10 @@ def check_return(loop, dies_at, folder):
         assert_same(returned.weights[step], stayed.weights[step])
     if loop not in OUT_OF_STEP:
         assert returned.last_step == stayed.last_step
-        assert_same(returned.results, stayed.results)
+        # A loop may keep something in each iteration, of which the returned group has fewer.
+        assert_same(returned.results[-1], stayed.results[-1])
+        if len(returned.results) == len(stayed.results):
+            assert_same(returned.results, stayed.results)
 
 
 @pytest.mark.parametrize(
