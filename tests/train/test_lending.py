@@ -5,11 +5,12 @@ import collections
 import numpy as np
 import pytest
 import torch
+from torch.func import functional_call, grad, vmap
 
 import everstep as es
 from everstep.errors import StateMismatch
 from tests.kit.groups import Crash, run_groups
-from tests.kit.loop import make_step, wrap
+from tests.kit.loop import assert_same_weights, make_step, wrap
 from tests.loops.returns import wait_for_joiner
 
 X = torch.ones(2, 4)
@@ -142,3 +143,34 @@ def test_the_state_is_checked_again_before_each_checkpoint(tmp_path):
     with pytest.raises(es.ConfigError, match=said), es.Manager() as manager:
         train(manager)
     assert manager.current_step() == 4
+
+
+def test_a_step_that_begins_within_vmap_lends_and_takes_over_the_real_weights():
+    lives = [0, 0]
+
+    def script(manager, group):
+        lives[group] += 1
+        net = torch.nn.Linear(4, 1)
+        _, optimizer = wrap(manager, net)
+
+        def loss(weights, x):
+            return functional_call(net, weights, (x,)).square().sum()
+
+        # Nothing but the forward pass begins a step here.
+        step = 0
+        while step < 7:
+            weights = {name: parameter.detach() for name, parameter in net.named_parameters()}
+            each = vmap(grad(loss), in_dims=(None, 0))(weights, X)
+            for name, parameter in net.named_parameters():
+                parameter.grad = each[name].mean(0)
+                own = parameter.grad.clone()
+                manager.allreduce(parameter.grad).wait()
+                # The batches are equal, so a gradient at other weights would show.
+                assert torch.equal(parameter.grad, own)
+            step = optimizer.step().step
+            if (group, step, lives[group]) == (1, 3, 1):
+                raise Crash
+        return net.state_dict()
+
+    assert_same_weights(run_groups(2, script, min_replicas=2))
+    assert lives == [1, 2]

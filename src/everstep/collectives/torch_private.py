@@ -496,6 +496,11 @@ def tables_of(module: torch.nn.Module) -> list[Mapping[str, object]]:
     return [table for each in module.modules() for table in (each._parameters, each._modules)]
 
 
+def own_parameters(module: torch.nn.Module) -> dict[str, Any]:
+    """Return the module's own table of its parameters, into which `functional_call` writes."""
+    return module._parameters
+
+
 def is_persistent(owner: torch.nn.Module, buffer: str) -> bool:
     """Return whether this buffer is a part of its module's `state_dict()`."""
     return buffer not in owner._non_persistent_buffers_set
@@ -601,6 +606,20 @@ def writes_to(tensor: Tensor) -> int:
 def is_within_transform() -> bool:
     """Return whether `torch.func` is at work, so that a module may hold its stand-ins."""
     return torch._C._are_functorch_transforms_active()
+
+
+@contextlib.contextmanager
+def outside_of_transforms() -> Iterator[None]:
+    """Within this block tensors are plain ones, though `torch.func` is at work around it."""
+    functorch = torch._C._functorch
+    transforms = []
+    try:
+        while is_within_transform():
+            transforms.append(functorch.pop_dynamic_layer_stack())
+        yield
+    finally:
+        while transforms:
+            functorch.push_dynamic_layer_stack(transforms.pop())
 
 
 def moved_to(

@@ -43,6 +43,7 @@ from everstep.engine.recovering import Recovery
 from everstep.engine.regrouping import start_again_as_groups
 from everstep.engine.stepper import Stepper, StepResult
 from everstep.engine.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS, STEPS_KEPT, Turns
+from everstep.engine.uneven_passes import Announcement, UnevenPasses
 from everstep.engine.wrapped_modules import WrappedModules
 from everstep.errors import ConfigError, GroupDrained
 from everstep.inprocess.interrupt import at_early_end
@@ -147,6 +148,7 @@ class Engine:
         self.step_so_far = StepSoFar()
         self.advice = Advice(self)
         self.own_count = OwnCount()
+        self.uneven_passes = UnevenPasses(self.modules.in_order, self._announce)
         self._turns = Turns()
         self._entrances = Entrances()
         self._first_zero_grad: object = None
@@ -223,8 +225,11 @@ class Engine:
             collective_timeout_s=settings.collective_timeout_s,
         )
 
-    def end(self, error: BaseException | None) -> None:
-        """Leave the job. `error` is the exception that ends the script, if one does."""
+    def end(self, error: BaseException | None, *, has_finished: bool = False) -> None:
+        """Leave the job. `error` is the exception that ends the script, if one does.
+
+        `has_finished` says that the training is at its end. Groups that have returned then end too.
+        """
         self._last_step = self.known_step()
         if self._optimizer_hook is not None:
             self._optimizer_hook.remove()
@@ -236,7 +241,14 @@ class Engine:
                 return
             if self._stepper is not None:
                 self._stepper.recovery.catch_up.close()
-            presence.__exit__(None, error, None)
+            presence.has_finished = has_finished
+            try:
+                if has_finished and self._has_returned_members(presence):
+                    # They keep their state until this group's Goodbye, in case it dies meanwhile.
+                    with presence.timekeeper.section("checkpoint"):
+                        self._write_last_checkpoint(presence)
+            finally:
+                presence.__exit__(None, error, None)
             # A script that has failed may have left its weights half updated.
             if error is None or (isinstance(error, SystemExit) and not error.code):
                 self._end_well(presence)
@@ -244,13 +256,21 @@ class Engine:
             if self._sigterm is not None:
                 self._sigterm.remove()
 
+    def _has_returned_members(self, presence: Presence) -> bool:
+        with presence.changed:
+            quorum = presence.replica.quorum
+        return quorum is not None and any(member.has_returned for member in quorum.members)
+
     def _end_well(self, presence: Presence) -> None:
-        """Write the last checkpoint, unless other groups go on with the job."""
         if self._preparations and not self.has_begun:
             presence.log.warning(
                 "the script ends without a step: its loop got no batch. With drop_last=True a "
                 "dataset that is smaller than a batch has none"
             )
+        self._write_last_checkpoint(presence)
+
+    def _write_last_checkpoint(self, presence: Presence) -> None:
+        """Write it, unless it is written already, or other groups go on with the job."""
         if self._stepper is not None and self._stepper.recovery.is_torn:
             # It has only run along, so the last checkpoint is another group's to write.
             self.live_state.checkpoints.end(None)
@@ -266,7 +286,7 @@ class Engine:
         is_inexact = self._presence is not None and self.stepper.recovery.catch_up.is_inexact
         if is_inexact and error is None:
             self.presence.log.warning(_ENDS_WITHOUT_STATE)
-        self.end(error)
+        self.end(error, has_finished=error is None)
         if is_inexact and error is None:
             raise GroupDrained
 
@@ -450,6 +470,17 @@ class Engine:
         if not self._sits_out and not self._awaits_entrance and self.stepper.makes_optional:
             self.stepper.reduce_optional(reduction)
 
+    def _announce(self, numbers: torch.Tensor, waits: bool) -> None:
+        """Tell the other members of a backward pass (uneven_passes.py)."""
+        self._do_without_entrance()
+        if self._sits_out:
+            return
+        announcement = Announcement(numbers, lambda: self.presence.group)
+        self.stepper.append(announcement)
+        self.stepper.end_unit(is_awaited=False)
+        if waits:
+            self.stepper.wait_for(announcement)
+
     def end_batches(self) -> None:
         """Average now, if the step's last batch had no backward pass."""
         # Without a begun batch, the script has only listed the batches.
@@ -517,6 +548,7 @@ class Engine:
 
         # A script that skips an update, as a GradScaler does, keeps its batch and its buffers.
         is_skipped = bool(objection) and not decision.is_left_out
+        self.uneven_passes.step_decided(is_committed=decision.committed)
         self.modules.step_decided(keeps_buffers=decision.committed or is_skipped)
         if self._samples is not None and not is_skipped:
             self._samples.step_decided(decision)
@@ -548,6 +580,7 @@ class Engine:
         self._first_zero_grad = self._first_zero_grad or _AFTER_A_STEP
         self._turns.take(turn)
         self.own_count.look(self.known_step(), self.presence)
+        self.uneven_passes.close(holds_state=not self.runs_along_now)
         self.modules.average()
         self.modules.flush()
         if self._samples is not None:
@@ -603,7 +636,8 @@ class Engine:
             self.modules.refuse_early_step(optimizer)
 
     def _contribution(self) -> Contribution:
-        return self._samples.contribution() if self._samples is not None else Contribution()
+        drawn = self._samples.contribution() if self._samples is not None else Contribution()
+        return self.uneven_passes.weighed(drawn)
 
     # ---- between steps
 
@@ -673,6 +707,11 @@ class Engine:
     def runs_along_now(self) -> bool:
         """Whether this group is a partial member in the step at hand."""
         return self._stepper is not None and self._stepper.along.is_partial
+
+    @property
+    def is_between_steps(self) -> bool:
+        """Whether the state may be lent, taken over or saved when the script goes on."""
+        return self._stepper is None or not self._stepper.is_in_step
 
     @property
     def has_open_step(self) -> bool:
@@ -778,6 +817,7 @@ class Engine:
             "turns": self._turns.state_dict(),
             "entrances": self._entrances.state_dict(),
             "time": self.times.state_dict(),
+            "announces_passes": self.uneven_passes.are_announced,
             "makes_optional": self._stepper is None or self._stepper.makes_optional,
         }
 
@@ -787,6 +827,7 @@ class Engine:
         self._turns.load_state_dict(state["turns"])
         if not self.live_state.is_from_checkpoint:
             self._entrances.load_state_dict(state.get("entrances", {}))
+        self.uneven_passes.are_announced = state.get("announces_passes", False)
         self.batches_committed = state["batches_committed"]
         self.times.load_state_dict(state["time"])
         # After a checkpoint the script may have been mended.

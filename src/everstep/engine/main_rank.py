@@ -32,7 +32,9 @@ class MainRank:
     def step_begun(self, presence: Presence, begun: Beginning) -> None:
         """A group that has just joined does not know who made the last step, and is not main."""
         first = self.first_among(presence, begun.members)
-        self.is_main = first == begun.member and presence.group_rank == 0
+        # The job has ended for a relieved group, and another one has saved the final model.
+        may_be_main = presence.group_rank == 0 and not presence.replica.is_relieved
+        self.is_main = first == begun.member and may_be_main
 
     def first_among(self, presence: Presence, members: Sequence[MemberId]) -> MemberId | None:
         """Return the first of these members that made the last step, or None if that is unknown."""

@@ -38,6 +38,7 @@ from everstep.engine.late_entries import LateEntries
 from everstep.engine.module_buffers import Broadcast, ModuleBuffers, buffers_of, parameters_of
 from everstep.engine.same_batches import SameBatches
 from everstep.engine.shared_buffers import SharedBuffers
+from everstep.engine.stand_ins import StandIns
 from everstep.errors import ConfigError
 from everstep.recovery.sharded import is_sharded
 
@@ -85,6 +86,7 @@ class Reducer:
         self._is_sharded = any(map(is_sharded, self._parameters))
         self._fsdp2_parts = fsdp2_parts(module)
         self.buffers = SharedBuffers(engine, module)
+        self._stand_ins = StandIns(module)
         self._same_batches = SameBatches(engine.advice.same_batches)
         # The key says for each parameter whether it is trained.
         self._buckets_for: dict[tuple[bool, ...], list[Bucket]] = {}
@@ -111,7 +113,7 @@ class Reducer:
         # These describe the step at hand: whether a forward pass has trained the module, how many
         # backward passes were reduced, and the one that is under way.
         self.is_used = False
-        self._passes = 0
+        self.passes = 0
         self._pass: _BackwardPass | None = None
         # The ids of the backward passes that will call `_pass_ended`.
         self._ends_noted: set[int] = set()
@@ -189,7 +191,11 @@ class Reducer:
                 )
         if self.differing:
             self._engine.live_state.load_again(self._name)
-        self._engine.before_forward()
+        if self._engine.is_between_steps and not torch.compiler.is_compiling():
+            with self._stand_ins.set_aside():
+                self._engine.before_forward()
+        else:
+            self._engine.before_forward()
         differing = self.differing
         if self.late_entries.are_awaited:
             self.late_entries.take()
@@ -290,9 +296,20 @@ class Reducer:
 
         A member without a backward pass must still issue and wait for what the others issue.
         """
-        if self._passes == 0 or self._pass is not None:
-            self._reduce_rest()
-            self._complete()
+        if self.passes == 0 or self._pass is not None:
+            self.make_pass()
+
+    def make_pass(self) -> None:
+        """Average the gradients as they are now, and wait for the result."""
+        self._reduce_rest()
+        self._complete()
+
+    def end_open_pass(self) -> None:
+        if self._pass is not None:
+            self.make_pass()
+
+    def parameters(self) -> list[torch.nn.Parameter]:
+        return self._parameters
 
     def flush(self) -> None:
         """Issue the module's buffers. The engine calls this after `average`, before the vote."""
@@ -303,7 +320,7 @@ class Reducer:
     def step_decided(self, is_committed: bool) -> None:
         self.buffers.step_decided(is_committed)
         self._pass = None
-        self._passes = 0
+        self.passes = 0
         self.is_used = False
 
     # ---- within backward()
@@ -359,7 +376,7 @@ class Reducer:
 
     def _outermost_pass_ended(self) -> None:
         self._ends_noted.clear()
-        if self._passes and self._engine.step_so_far.accumulated:
+        if self.passes and self._engine.step_so_far.accumulated:
             raise ConfigError(
                 "the gradients of this step are averaged already: with steps() call backward() "
                 "once for each batch, before you take the next one; add up a batch's losses first"
@@ -386,13 +403,15 @@ class Reducer:
         self._pass = None
         while here.launched < len(here.buckets):
             self._reduce_next(here)
-        self._passes += 1
-        if self._passes == PASSES_MANY:
-            self._engine.advice.undecided(self._passes)
+        self.passes += 1
+        if self.passes == PASSES_MANY:
+            self._engine.advice.undecided(self.passes)
 
     def _reduce_next(self, here: _BackwardPass) -> None:
         for stream in here.streams:
             torch.cuda.current_stream(stream.device).wait_stream(stream)
+        if here.launched == 0:
+            self._engine.uneven_passes.pass_begins(self)
         bucket = here.buckets[here.launched]
         if self._copied_gradients is not None:
             self._copied_gradients.add(bucket)

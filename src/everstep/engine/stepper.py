@@ -147,6 +147,10 @@ class Stepper:
     # ---- what the Engine calls
 
     @property
+    def is_in_step(self) -> bool:
+        return self._begun is not None
+
+    @property
     def is_open(self) -> bool:
         """Whether something that needs a vote was reduced, or is being reduced, since the last."""
         return self._begun is not None and bool(self._attempt.headers)

@@ -5,10 +5,11 @@ from typing import Protocol
 
 import torch
 
+from everstep.engine.uneven_passes import Passes
 from everstep.errors import ConfigError
 
 
-class Reducer(Protocol):
+class Reducer(Passes, Protocol):
     """Follows one module's passes, and averages its gradients. reducer.py has the only one."""
 
     # A forward pass has trained the module since the last vote.
@@ -55,6 +56,9 @@ class WrappedModules:
     @property
     def is_only_one(self) -> bool:
         return len(self._reducers) == 1
+
+    def in_order(self) -> list[Reducer]:
+        return list(self._reducers.values())
 
     def average(self) -> None:
         for reducer in self._reducers.values():

@@ -1,0 +1,158 @@
+"""Lets the groups make different numbers of backward passes in one step.
+
+Without `no_sync()` each pass is reduced, and some loops make more passes in some steps: at the end
+of an epoch, or for a penalty in every third step. A group that has returned counts its batches from
+the start. So it makes its extra passes in other steps than the others do.
+
+Once a step has had several passes of one module, the members therefore announce each pass, and the
+end of their passes. Loops with one pass in a step never pay for that.
+
+1. A member that is at `step()` while another announces a pass fills in: it takes part with a weight
+   of 0.
+2. Its script has clipped or unscaled its gradients before that pass, and the other's does so after
+   it. So in a last pass all take the gradients of the members that made the most passes.
+"""
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+import torch
+
+from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work
+from everstep.core.types import Quorum
+from everstep.engine.header import Contribution
+from everstep.engine.journal import TensorReduction
+
+# An announcement is reduced by MAX. These are the places of its numbers.
+# The number of the module whose pass comes next, counted from 1, or 0 after the last pass.
+_MODULE = 0
+# How many passes the member's own script has made in this step.
+_OWN_PASSES = 1
+# From here on there is a flag for each module: the member has filled in for a pass of it.
+_FILLED = 2
+
+
+class Passes(Protocol):
+    """The backward passes of one wrapped module. reducer.py has the only implementation."""
+
+    # So many of its passes were reduced in the step at hand.
+    passes: int
+
+    def parameters(self) -> Sequence[torch.Tensor]: ...
+
+    def end_open_pass(self) -> None:
+        """Reduce the rest of a pass that an exception has cut short, if there is one."""
+
+    def make_pass(self) -> None:
+        """Average the gradients as they are now, and wait for the result."""
+
+
+class Announcement(TensorReduction):
+    """It goes over the group of all members, since one that runs along must be heard too."""
+
+    def __init__(
+        self, numbers: torch.Tensor, everybody: Callable[[], ReconfigurableProcessGroup]
+    ) -> None:
+        super().__init__(numbers, ReduceOp.MAX, is_average=False)
+        self._everybody = everybody
+
+    def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:  # noqa: ARG002
+        return super().issue(self._everybody(), quorum)
+
+
+@dataclasses.dataclass
+class _Step:
+    """What has happened since the last vote."""
+
+    own_passes: int = 0
+    # The script is at `step()`, so whatever is reduced now is no pass of its own.
+    is_closed: bool = False
+    # For each module that this member has filled in for, these are the gradients that it had.
+    own_gradients: dict[int, list[torch.Tensor | None]] = dataclasses.field(default_factory=dict)
+    # While this is set, it replaces the weight of this member's batches.
+    weight: int | None = None
+
+
+class UnevenPasses:
+    """Belongs to one engine. Only the training thread and autograd's use it, one at a time."""
+
+    def __init__(
+        self,
+        modules: Callable[[], Sequence[Passes]],
+        announce: Callable[[torch.Tensor, bool], None],
+    ) -> None:
+        """`announce` reduces an Announcement of the numbers. If asked to, it waits for that."""
+        self._modules = modules
+        self._announce = announce
+        # This is the same on all members: it changes with a commit, and joiners take it over.
+        self.are_announced = False
+        self._step = _Step()
+
+    def pass_begins(self, module: Passes) -> None:
+        """Announce the pass before its first bucket is reduced."""
+        if self.are_announced and not self._step.is_closed:
+            self._step.own_passes += 1
+            numbers = self._numbers(own_passes=0)
+            numbers[_MODULE] = self._modules().index(module) + 1
+            self._announce(numbers, False)
+
+    def close(self, *, holds_state: bool) -> None:
+        """Take part in the passes that other members still make. Call this before the vote."""
+        step = self._step
+        if not self.are_announced or step.is_closed:
+            return
+        modules = self._modules()
+        for module in modules:
+            module.end_open_pass()
+        step.is_closed = True
+        # The gradients of a member that runs along are worth nothing.
+        own_passes = step.own_passes if holds_state else -1
+        while True:
+            numbers = self._numbers(own_passes)
+            self._announce(numbers, True)
+            if not numbers[_MODULE]:
+                break
+            self._fill_in(int(numbers[_MODULE]) - 1)
+        has_most_passes = own_passes == int(numbers[_OWN_PASSES])
+        for index, is_uneven in enumerate(numbers[_FILLED:].tolist()):
+            if is_uneven:
+                self._level(index, is_source=has_most_passes)
+
+    def _numbers(self, own_passes: int) -> torch.Tensor:
+        filled = [index in self._step.own_gradients for index in range(len(self._modules()))]
+        return torch.tensor([0, own_passes, *filled], dtype=torch.int64, device="cpu")
+
+    def _fill_in(self, index: int) -> None:
+        module = self._modules()[index]
+        gradients = [parameter.grad for parameter in module.parameters()]
+        self._step.own_gradients.setdefault(index, gradients)
+        for parameter in module.parameters():
+            parameter.grad = None
+        self._make_pass(module, weight=0)
+
+    def _level(self, index: int, *, is_source: bool) -> None:
+        module = self._modules()[index]
+        if index in self._step.own_gradients:
+            own = self._step.own_gradients[index]
+            for parameter, gradient in zip(module.parameters(), own, strict=True):
+                parameter.grad = gradient
+        self._make_pass(module, weight=int(is_source))
+
+    def _make_pass(self, module: Passes, weight: int) -> None:
+        self._step.weight = weight
+        module.make_pass()
+        self._step.weight = None
+
+    def weighed(self, contribution: Contribution) -> Contribution:
+        """Return what this member's row of the header says in the pass at hand."""
+        if self._step.weight is None:
+            return contribution
+        return dataclasses.replace(contribution, weight=self._step.weight)
+
+    def step_decided(self, *, is_committed: bool) -> None:
+        """Call this while the modules still have the step's counts."""
+        if is_committed and not self.are_announced:
+            self.are_announced = any(module.passes > 1 for module in self._modules())
+        if self.are_announced:
+            self._step = _Step()
