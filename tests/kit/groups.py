@@ -6,7 +6,6 @@ import io
 import os
 import signal
 import threading
-import time
 import traceback
 from multiprocessing.connection import wait
 
@@ -173,12 +172,11 @@ class _Start:
 
 
 def _in_processes(job, on):
-    deadline = time.monotonic() + DEADLINE_S
     crashed = set()
     with contextlib.ExitStack() as stack:
         starts = [_Start(job, on, group, stack) for group in range(max(1, job.count))]
         while pipes := [pipe for start in starts for pipe in start.open_pipes]:
-            assert wait(pipes, max(0.0, deadline - time.monotonic())), "a group has not ended"
+            assert wait(pipes, DEADLINE_S), "a group has not ended"
             for group, start in enumerate(starts):
                 start.hear()
                 if start.was_killed and not start.open_pipes:

@@ -153,6 +153,15 @@ def nodes() -> Iterator[list[NodeClient]]:
             yield [one, other]
 
 
+def test_an_exit_code_that_stands_only_in_the_reason_reaches_the_other_node_as_a_value(nodes):
+    """That is how an agent of 0.2.0 closes the rendezvous of a group that it gives up."""
+    with ThreadPoolExecutor(2) as threads:
+        list(threads.map(lambda node: node.next_round(lambda: "127.0.0.1:1"), nodes))
+    assert nodes[0].close(CloseScope.JOB, "exit code 93: local rank 0 failed", DEADLINE_S)
+    assert nodes[1].wait_changed(lambda node: node.closed is not None, DEADLINE_S)
+    assert nodes[1].closed.exit_code == 93
+
+
 def test_nodes_share_a_store_close_their_round_and_meet_again(nodes: list[NodeClient]) -> None:
     timeout = datetime.timedelta(seconds=DEADLINE_S)
     server = TCPStore("127.0.0.1", 0, is_master=True, timeout=timeout, wait_for_workers=False)
