@@ -6,10 +6,10 @@ import pytest
 import torch
 
 import everstep as es
+from tests.kit.groups import run_groups
 from tests.loops.habits import LOOPS, TOLERANCE
 from tests.loops.kit import EverstepKit
 from tests.loops.pair import Pair
-from tests.train.pair import groups_of
 
 RESTARTED = (  # one of each kind; all of them in the soak
     "the_loop_of_most_tutorials",
@@ -73,7 +73,7 @@ def returned(loop: str, dies_at: int) -> None:
         return kit.results()
 
     # so that the survivor is not done before the other is back
-    one, other = groups_of(2, script, min_replicas=2)
+    one, other = run_groups(2, script, min_replicas=2)
     assert lives == [1, 2]
     for of_one, of_other in zip(one, other, strict=True):
         torch.testing.assert_close(of_other, of_one, rtol=0.0, atol=0.0, equal_nan=True)

@@ -1,13 +1,5 @@
-"""Former names of tests/kit/groups.py. New tests import from there."""
+"""tests/loops/kit.py imports this name from here."""
 
-from tests.kit.groups import DEADLINE_S, Crash, run_groups
+from tests.kit.groups import Crash
 
-__all__ = ["DEADLINE_S", "Crash", "groups_of", "pair"]
-
-
-def pair(script):
-    return tuple(groups_of(2, script))
-
-
-def groups_of(count, script, min_replicas=1, **options):
-    return run_groups(count, script, job_id="pair", min_replicas=min_replicas, **options)
+__all__ = ["Crash"]
