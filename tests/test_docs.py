@@ -264,7 +264,7 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
         # lighthouse/test_events
         r'curl -N "localhost:29520/api/v1/events\?job=default&after=oldest"',
         # lighthouse/test_command, test_status
-        r"everstep (top|why 1|page)",
+        r"everstep (top|why|why 1|jobs|page)",
         # launcher/test_launcher_documents
         r"until everstep run .* train\.py; do|case \$\? in [\d |]+\) break ;; esac|sleep \d+|done",
         r"python -m tests\.simulator --seed 7 --trace",  # below

@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import os
+import re
 import signal
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -18,6 +19,7 @@ from everstep.link.node import NodeClient
 from everstep.link.operate import job_report, job_status
 from everstep.settings.config import LighthouseSettings
 from tests.launcher.agents import script, start_agent
+from tests.launcher.plain_scripts import ONE_PROCESS, line_of
 from tests.lighthouse.test_app import expect, lighthouse
 from tests.link.parties import TOKEN, Member
 from tests.support.browser import Page, browser
@@ -36,7 +38,7 @@ with es.Manager() as manager:
     net = torch.nn.Linear(4, 1)
     model = es.DistributedDataParallel(manager, net)
     optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
-    while not (folder / "end").exists():
+    for _ in manager.steps(1_000_000):
         if (folder / f"break {group}").exists():
             raise ValueError("<b>corrupt</b> record 1234")
         optimizer.zero_grad()
@@ -93,6 +95,7 @@ def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: S
             await page.read_until(
                 "TRAINING", "2 of 2", "No group has failed since", "loss 0.125", "goodput"
             )
+            await page.read_until("of 1,000,000", "done in", f"train.py {tmp_path}, started")
             await page.press("log")
             await page.read_until("Group g-0 has written last", "rank 0 of group g-0 on")
             await page.press("close")
@@ -114,9 +117,14 @@ def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: S
             # read as text, not as HTML
             assert "ValueError: <b>corrupt</b> record 1234, train.py:14" in text
             assert "others went on after" in text
+            assert "DEGRADED: 1 of 2 groups" in text
+            assert await page.evaluate("document.querySelector('h1').className") == "busy"  # amber
+            assert f"--lighthouse {running.address} --rdzv-id 'night run'" in text
+            assert f"train.py {tmp_path}" in text.partition("Next:")[2]
+            await page.read_until("Speed", "a failure")
             for number, width in enumerate((360, 800, 1200)):
                 (tmp_path / f"{width}.png").write_bytes(
-                    await page.look(width=width, dark=number == 1)
+                    await page.look(width=width, height=1100, dark=number == 1)
                 )
             await page.press("details")
             await page.read_until(
@@ -127,16 +135,47 @@ def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: S
             await show_report(page, running)
             await page.go(f"{running.url}/jobs/night%20run")
             await page.read_until("1 of 2")
+            (tmp_path / "break g-1").unlink()
+            await page.press("restart")
+            await page.read_until("Restart group g-1?")
+            await page.press("restart")
+            await page.read_until("starting again", "2 of 2")
+            await page.press("close")
             await page.press("stop the job")
             await page.read_until("The job ends.")
             await page.press("stop")
-            await page.read_until("FINISHED")
+            await page.read_until("STOPPED")
             await page.press("close")
             await page.press("details")
             await page.read_until("Traceback (most recent call last)")
+            await page.go(f"{running.url}/")
+            text = await page.read_until("STOPPED", "train.py")
+            assert re.search(r"\d+\.\d%\s+[\d.]+ (s|min)", text)  # its goodput, and the time lost
+            (tmp_path / "jobs.png").write_bytes(await page.look())
 
         in_browser(tmp_path, look)
         agent.wait()
+
+
+def test_the_page_shows_where_a_plain_script_hangs(tmp_path: Path, spawn: Spawner) -> None:
+    with Lighthouse.in_thread(LighthouseSettings(port=0)) as running:
+        path = script(tmp_path, ONE_PROCESS, "train.py")
+        where = ["--lighthouse", running.url, "--rdzv-id", "plain", "--no-standby"]
+        agent = start_agent(spawn, tmp_path, *where, path)
+
+        async def look(page: Page) -> None:
+            await page.go(f"{running.url}/jobs/plain")
+            line = line_of(ONE_PROCESS)
+            await page.read_until(
+                "STALLED", "step 30", f"rank 0 hangs at train.py:{line}", f"line {line} in forward"
+            )
+            (tmp_path / "plain.png").write_bytes(await page.look())
+            await page.press("stop the job")
+            await page.press("stop")
+            await page.read_until("STOPPED")
+
+        in_browser(tmp_path, look)
+        assert agent.wait() == 0
 
 
 def test_the_page_asks_for_a_key_and_shows_buttons_to_operators_alone(tmp_path: Path) -> None:
