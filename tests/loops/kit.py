@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 
 import everstep as es
-from tests.train.pair import Crash
+from tests.kit.groups import Crash
 
 STEPS = 5  # iterations of a loop
 
