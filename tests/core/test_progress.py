@@ -202,3 +202,14 @@ def test_nobody_goes_on_without_others_while_all_begin_or_one_of_the_old_compute
     assert progress.judge_newcomer(A, 200.0, lambda: True) is None, (
         "its script has said that this takes time"
     )
+
+
+def test_one_that_only_groups_with_a_count_of_their_own_wait_for_may_save_the_model() -> None:
+    progress = judge(floor_s=10.0, initial_s=300.0)
+    may_overrun = msgspec.structs.replace(waiting(), may_overrun=True)
+    progress.beat(B, may_overrun, 3.0)
+    progress.beat(C, may_overrun, 3.0)
+    progress.beat(A, computing(2.0), 5.0)
+    assert progress.next_deadline() == 303.0
+    progress.beat(C, waiting(), 6.0)
+    assert progress.next_deadline() == 16.0

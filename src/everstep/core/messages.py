@@ -235,6 +235,8 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     is_away: bool = False
     # If it is away for good, this says why.
     stays_out_for: str = ""
+    # The group has returned, and its loop counts by itself. It may wait in a step past the end.
+    may_overrun: bool = False
 
 
 class Drain(msgspec.Struct, frozen=True, tag="drain"):

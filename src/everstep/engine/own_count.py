@@ -1,8 +1,9 @@
 """Warns of a loop that counts its steps by itself, such as `for step in range(1000)`.
 
-Such a count begins anew when the process does: after a return or a restart the script trains past
-its end. Nothing but the script's source shows such a loop, so this module reads the call stack and
-the source. It only ever writes a line to the log, and says nothing where it cannot read them.
+Such a count begins anew when the process does. A group that has returned ends with the older ones,
+but without those the script trains past its end. Nothing but the script's source shows such a loop,
+so this module reads the call stack and the source. It only writes a line to the log, and gives the
+older groups more time for their final save. It does neither where it cannot read the source.
 """
 
 import ast
@@ -25,9 +26,9 @@ _LIBRARIES = (
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib")),
 )
 _WARNING = (
-    "%s:%d: this loop counts by itself, from the start, and the job is at step %d already: it will "
-    "train past its end. Write `for step in manager.steps(%s):`, or for epochs `for epoch in "
-    "sampler.epochs(%s):`"
+    "%s:%d: this loop counts by itself, from the start, and the job is at step %d already: unless "
+    "an older group ends the job, it will train past its end. Write `for step in "
+    "manager.steps(%s):`, or for epochs `for epoch in sampler.epochs(%s):`"
 )
 
 
@@ -58,6 +59,7 @@ class OwnCount:
                 continue
             if end := _end_of_bare_range(loop):
                 presence.log.warning(_WARNING, file, loop.lineno, step, end, end)
+                presence.replica.counts_by_itself = True
             return
 
 

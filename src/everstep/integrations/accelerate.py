@@ -238,8 +238,9 @@ class _ReplicaGroup(Accelerated):
             self.look_who_is_first()
 
     def end_training(self, own: Callable[[], Any]) -> None:
+        """End the job as a `with` block does, so that a group which has returned ends too."""
         own()
-        self.manager.shutdown()
+        self.manager.__exit__(None, None, None)
 
 
 class _TrainingLoader(SharedLoader):

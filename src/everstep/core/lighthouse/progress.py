@@ -6,8 +6,9 @@ lately computed between two collectives (core/hangs/learning.py). The limit coun
 when the last of the others began to wait.
 
 A member that has made few steps gets a long fixed limit, for imports, compilation and its first
-batches. So does a member that evaluates, from each forward pass in eval mode on. A member with an
-open section is never judged, and neither is a majority.
+batches. So does a member that evaluates, from each forward pass in eval mode on. So does one that
+only returned groups with a count of their own wait for: it may be saving the final model. A member
+with an open section is never judged, and neither is a majority.
 
 When a newcomer compiles for long, groups that have trained for a while go on without it. It joins
 again when it is done.
@@ -73,6 +74,8 @@ class ProgressJudge:
         self._quorum: Quorum | None = None
         self._laggards: dict[MemberId, _Laggard] = {}
         self._waiting: dict[MemberId, None] = {}
+        # These are those of them that cannot be waiting in a step past the job's end.
+        self._waiting_in_earnest: dict[MemberId, None] = {}
         # At this instant the last member began to wait.
         self._waited_since = 0.0
         # Each member's last recovery took this long.
@@ -84,9 +87,12 @@ class ProgressJudge:
         if beat.recovery is not None:
             self._recovery_s[member] = beat.recovery.seconds
         since = now - beat.activity_s
+        self._waiting_in_earnest.pop(member, None)
         if beat.activity is Activity.WAITING:
             self._laggards.pop(member, None)
             self._waiting[member] = None
+            if not beat.may_overrun:
+                self._waiting_in_earnest[member] = None
             self._waited_since = max(self._waited_since, since)
         else:
             self._waiting.pop(member, None)
@@ -107,6 +113,7 @@ class ProgressJudge:
     def forget(self, member: MemberId) -> None:
         self._laggards.pop(member, None)
         self._waiting.pop(member, None)
+        self._waiting_in_earnest.pop(member, None)
         self._recovery_s.pop(member, None)
         self._learned.forget(member)
 
@@ -120,7 +127,7 @@ class ProgressJudge:
             return quorum is not None and quorum.is_member(member)
 
         self._learned.keep_only(is_member)
-        for known in (self._laggards, self._waiting):
+        for known in (self._laggards, self._waiting, self._waiting_in_earnest):
             for member in list(known):
                 if not is_member(member):
                     del known[member]
@@ -198,7 +205,8 @@ class ProgressJudge:
         """Return for how many seconds the member that sent this heartbeat may stand still."""
         usual = self._timeout_s or self._learned.seconds(FACTOR, self._floor_s)
         is_usual = beat.steps >= STEPS_ENOUGH and beat.activity is not Activity.EVALUATING
-        return usual if is_usual else max(self._initial_s, usual)
+        may_be_at_end = bool(self._waiting) and not self._waiting_in_earnest
+        return usual if is_usual and not may_be_at_end else max(self._initial_s, usual)
 
     def _awaited_since(self, laggard: _Laggard) -> float:
         return max(laggard.since, self._waited_since)

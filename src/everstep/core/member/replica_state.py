@@ -230,6 +230,8 @@ class ReplicaState:
         # and the step and value of the last loss that the script has told.
         self.saved_at: float | None = None
         self.loss: tuple[int, float] | None = None
+        # It sets this too, if the script's loop is a bare `range`.
+        self.counts_by_itself = False
 
     # ---- time and heartbeats
 
@@ -286,6 +288,7 @@ class ReplicaState:
             job_time=stopwatch.job_time,
             saved_s_ago=max(0.0, now - self.saved_at) if self.saved_at is not None else 0.0,
             loss=self.loss,
+            may_overrun=self.counts_by_itself and self._has_returned,
             is_partial=self.is_partial,
             is_away=self.is_away,
             stays_out_for=self._setbacks.stays_out_for,
@@ -354,6 +357,13 @@ class ReplicaState:
     def rank(self) -> int | None:
         """This member's rank in its quorum, or None."""
         return self.quorum.rank_of(self.member) if self.quorum is not None else None
+
+    @property
+    def _has_returned(self) -> bool:
+        rank = self.rank
+        return (
+            self.quorum is not None and rank is not None and self.quorum.members[rank].has_returned
+        )
 
     @property
     def awaits_plan(self) -> bool:
