@@ -90,7 +90,9 @@ def train(address: str, group: int, mib: int, pipe: Any) -> None:
     fetched = _Lines(pipe)
     logging.getLogger("everstep").addHandler(fetched)
     logging.getLogger("everstep").setLevel(logging.DEBUG)
-    with es.Manager(lighthouse=address, replica_group_id=group, min_replicas=2) as manager:
+    with es.Manager(
+        lighthouse=address, replica_group_id=group, min_replicas=2, join="wait"
+    ) as manager:
         model = es.DistributedDataParallel(manager, net)
         manager.register("ballast", ballast)
         optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))

@@ -1,6 +1,7 @@
 """How fast does a joiner get the live state, and what does it cost the others?
 
     python bench/live_recovery.py [--mib 1024] [--times 5] [--donors 3] [--with torchft] [--series 0] [--json]
+    python bench/live_recovery.py --only returns [--transfers 1 10 50] [--with torchft]
 
 All in one run, on loopback, each figure the median of --times rounds in which the candidates take turns.
 
@@ -15,6 +16,8 @@ All in one run, on loopback, each figure the median of --times rounds in which t
                  less the joiner's transfer; the slower survivor's (join_pause.py)
     first step   seconds from a process's start to the first step that it contributed to, with 1 MB of state, less those
                  of one that imports torch and ends (first_step.py)
+    returns      the others' longest step while a group returns, in usual ones, for states whose transfer takes so many
+                 steps: running along, with join="wait", and in torchft (return_cost.py)
 
 `--series N` measures nothing but one, one again and --donors, N times each, shuffled, and compares the means.
 
@@ -45,6 +48,7 @@ import torch
 sys.path.insert(0, str(Path(__file__).parent))
 
 import first_step
+import return_cost
 from group_transfer import GroupDonor, GroupJoiner
 from join_pause import pauses, spawn
 from rival_transfer import NAMES as RIVALS
@@ -412,6 +416,10 @@ def main() -> None:
     parser.add_argument(
         "--series", type=int, default=0, help="compare one donor with --donors by so many transfers"
     )
+    parser.add_argument("--only", choices=["returns"], help="measure nothing else")
+    parser.add_argument(
+        "--transfers", type=int, nargs="*", default=[1, 10, 50], help="lengths of returns, in steps"
+    )
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     if options.rival:
@@ -435,11 +443,18 @@ def main() -> None:
         ):
             print(f"{what:>24}  {found[key][0]:.2f}  ({found[key][1]:.2f} to {found[key][2]:.2f})")
         return
-    result |= measure(options)
+    if not options.only:
+        result |= measure(options)
+    if options.transfers:
+        ways = ["run_along", "wait", *filter(None, [options.rival])]
+        result["returns"] = return_cost.measure(ways, options.transfers)
     if options.json:
         print(json.dumps(result))
-    else:
+        return
+    if not options.only:
         tell(result, options)
+    if options.transfers:
+        return_cost.tell(result["returns"])
 
 
 if __name__ == "__main__":

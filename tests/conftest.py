@@ -1,6 +1,7 @@
 """Fixtures for every test, and the check that the whole session leaves nothing behind."""
 
 import faulthandler
+import os
 import signal
 from collections.abc import Generator, Iterator
 from pathlib import Path
@@ -19,6 +20,11 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # under nohup, which is for the tests as a whole
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
+
+# Most tests of failures hold the members still until a joiner is in, and count rounds and steps. A
+# group that runs along needs their steps, and steps aside if the machine is slow. So the tests of
+# running along ask for it by name. `EVERSTEP_JOIN=run_along pytest ...` tries any other test so.
+os.environ.setdefault("EVERSTEP_JOIN", "wait")
 
 # Deadlines per example measure the machine, not the code. And the examples are the same each time, but for the soak's:
 # a failure must not depend on the day.

@@ -147,8 +147,18 @@ def test_recovery_sweeps_over_the_phases_of_a_step(run: Run) -> None:
 @pytest.mark.soak
 def test_live_recovery_measures_transfers_beside_a_bare_socket(run: Run) -> None:
     found = run(
-        "bench/live_recovery.py", "--mib", "64", "--job-mib", "16", "--times", "1", deadline_s=300.0
+        "bench/live_recovery.py",
+        "--mib",
+        "64",
+        "--job-mib",
+        "16",
+        "--times",
+        "1",
+        "--transfers",
+        "2",
+        deadline_s=600.0,
     )
+    assert found["returns"]["run_along"]["2"]["aborted"] == 0
     ways = {"bare", "bare_tuned", "one", "donors", "one_again", "group"}
     assert set(found["gb_s"]) == set(found["of_bare"]) == ways
     assert found["growth_mib"] < 64

@@ -78,6 +78,10 @@ class Job:
 
         self.until(is_enough)
 
+    @property
+    def has_run_along(self) -> bool:
+        return "runs along" in self._agent.output()
+
     def order(self, group: int, rank: int, order: str) -> None:
         draft = self._folder / "order"
         draft.write_text(order)

@@ -40,6 +40,17 @@ def test_no_step_is_lost_wherever_in_it_a_group_is_killed(spawn: Spawner, tmp_pa
             job.until_whole()
 
 
+@pytest.mark.parametrize(("model", "ranks"), [("buffers", 1), ("fsdp", 2)])
+def test_a_group_that_returns_runs_along(
+    spawn: Spawner, tmp_path: Path, model: str, ranks: int
+) -> None:
+    with Job(spawn, tmp_path, model, groups=2, ranks=ranks, EVERSTEP_JOIN="run_along") as job:
+        job.until_whole()
+        job.kill(group=1)
+        job.until_whole()
+    assert job.has_run_along
+
+
 @pytest.mark.parametrize("model", ["plain", "fsdp"])
 def test_groups_of_two_ranks_train_through_the_death_and_the_return_of_each(
     spawn: Spawner, tmp_path: Path, model: str

@@ -124,7 +124,9 @@ def main() -> None:
                     "connections": fakegpu.algorithms_connected() - connected,
                     "waits": [wait.place for wait in waits],
                 }
-                sys.stdout.write(json.dumps(report) + "\n")
+                # A group that runs along has neither the others' weights nor a part in their steps.
+                line = "runs along" if result.ran_along else json.dumps(report)
+                sys.stdout.write(line + "\n")
                 # A group that starts again needs the cores more than these steps do.
                 if result.participants < GROUPS:
                     threading.Event().wait(PAUSE_S)

@@ -42,7 +42,7 @@ class Run:
         self.life = Life()
         self._groups = groups
         self._folder = pathlib.Path(folder)
-        self._death = self._folder / f"died {group} {manager._engine.group_place()[0]}"
+        self._death = self._folder / f"died {group}"
         self.has_returned = self._death.exists()
         self._dies = group in victims and not self.has_returned
         # This is registered, so a group that returns knows it too.

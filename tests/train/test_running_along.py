@@ -7,6 +7,7 @@ import threading
 import pytest
 import torch
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 from torch.nn.utils import prune
 from torch.utils.data import DataLoader
 
@@ -14,6 +15,7 @@ import everstep as es
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
+from tests.kit.groups import Processes
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
 from tests.train.returns import DIES_AFTER, said, with_a_return
 
@@ -86,6 +88,30 @@ def test_all_state_is_equal_to_the_bit_and_each_sample_counts_once(width):
     assert len(set(COUNTED)) == len(COUNTED)
 
 
+def test_a_scheduler_that_nobody_has_named_is_taken_over_in_the_loop_of_the_readme():
+    """It is made after an evaluation, for which the weights are fetched before the first step."""
+
+    def script(run):
+        net = mlp()
+        model, optimizer = wrap(run.manager, net)
+        with torch.no_grad():
+            model(run.batch(4, 8))
+        scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=1000)
+        dataset = torch.linspace(-1, 1, 8 * 64).view(-1, 8)
+        sampler = es.DistributedSampler(run.manager, dataset, batch_size=4)
+        loader = DataLoader(dataset, batch_sampler=sampler)
+        for _ in sampler.epochs(1 << 20):
+            for x in sampler.batches(loader):
+                result = run.note(make_step(model, optimizer, x))
+                scheduler.step()
+                if result.step >= run.end:
+                    assert scheduler.last_epoch == result.step
+                    return weights(net)
+        return None
+
+    assert_ran_along(with_a_return(script))
+
+
 def plain(run, width=8, **settings):
     net = mlp(width)
     model, optimizer = wrap(run.manager, net, sgd(net, lr=0.01, **settings))
@@ -119,6 +145,14 @@ def test_nobody_runs_along_if_the_others_are_to_wait_or_must_anyway(options):
     lives = with_a_return(script, **options)
     assert not lives[1].steps_along
     assert_same_weights([life.seen for life in lives])
+
+
+def test_groups_run_along_unless_the_script_or_the_environment_says_otherwise(monkeypatch):
+    monkeypatch.delenv("EVERSTEP_JOIN")
+    assert_ran_along(with_a_return(plain, join=None))
+    monkeypatch.setenv("EVERSTEP_JOIN", "later")
+    with pytest.raises(es.ConfigError, match="EVERSTEP_JOIN='later' is unknown"):
+        es.Manager()
 
 
 def test_another_way_to_join_is_refused():
@@ -172,6 +206,26 @@ def test_the_others_train_on_while_the_first_pass_is_cold():
         return weights(net)
 
     assert_ran_along(with_a_return(script))
+
+
+def on_ranks(run, is_sharded):
+    net = mlp(2 * WIDE)
+    if is_sharded:
+        for part in (net[0], net[2], net):
+            fully_shard(part)
+    model, optimizer = wrap(run.manager, net, torch.optim.AdamW(net.parameters()))
+    while run.manager.current_step() < run.end:
+        run.note(make_step(model, optimizer, run.batch(4, 8)))
+    return [it.full_tensor() if is_sharded else it for it in weights(net)]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("is_sharded", [False, True], ids=["copies", "fsdp2"])
+def test_a_group_of_several_ranks_runs_along(is_sharded):
+    on = Processes(ranks=2, has_process_group=is_sharded)
+    lives = with_a_return(on_ranks, is_sharded, on=on)
+    assert len(lives) == 4
+    assert_ran_along(lives)
 
 
 # ---- where a group enters

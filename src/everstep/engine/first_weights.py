@@ -46,6 +46,9 @@ class FirstWeights:
         self._comparison = comparison
         self._hook: RemovableHandle | None = None
         self._thread = threading.current_thread()
+        # The registered modules as the hook has seen them last, and all their submodules.
+        self._modules: dict[str, torch.nn.Module] = {}
+        self._parts: set[torch.nn.Module] = set()
         self._has_tried = False
         # All of the job's state has come, though in pieces of different steps.
         self.have_come = False
@@ -70,20 +73,24 @@ class FirstWeights:
         self.stop_watching()
         if self._has_tried or not self._ask().addresses:
             return
-        if _bytes_in(self._state.save()) > AT_ONCE_BYTES:
-            self._fetch()
+        own = self._state.save()
+        if _bytes_in(own) > AT_ONCE_BYTES:
+            self._fetch(own)
 
     @untraced
     def _before_forward(self, module: torch.nn.Module, _: object) -> None:
         if threading.current_thread() is not self._thread:
             return
-        first = next(module.parameters(), None)
-        modules = self._comparison.modules().values()
-        if any(first is it for registered in modules for it in registered.parameters()):
+        modules = self._comparison.modules()
+        if modules != self._modules:
+            self._modules = modules
+            self._parts = {part for registered in modules.values() for part in registered.modules()}
+        if module in self._parts:
             self.stop_watching()
-            self._fetch()
+            # An optimizer looks for its schedulers when it is first saved, which would be too early.
+            self._fetch(self._state.save_parts(modules))
 
-    def _fetch(self) -> None:
+    def _fetch(self, own: dict[str, object]) -> None:
         """Read from the members that the lighthouse names, until all has come or none trains."""
         self._has_tried = True
         timekeeper = self._presence.timekeeper
@@ -91,17 +98,17 @@ class FirstWeights:
         with timekeeper.section("state"):
             for _ in range(TRIES_MAX):
                 donor = self._ask()
-                if not donor.addresses or self._fetch_from(donor):
+                if not donor.addresses or self._fetch_from(donor, own):
                     break
         timekeeper.mark(Activity.STARTING)
 
-    def _fetch_from(self, donor: Donor) -> bool:
+    def _fetch_from(self, donor: Donor, own: dict[str, object]) -> bool:
         """Return False if another try may go better."""
         presence = self._presence
         assert isinstance(presence.transport, HttpTransport)
         started_at = time.monotonic()
         pieces = Pieces(
-            self._state.save(),
+            own,
             roles_of(self._comparison),
             lambda it: range(it.chunk_count),
             spare=self.spare,

@@ -5,7 +5,7 @@ job's state on disk. recovering.py lends this state, and loads that of others in
 """
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Protocol
 
 from everstep.core.types import Lineage
@@ -205,6 +205,14 @@ class LiveState:
         self._recovered = state
         self._late = dict.fromkeys(self._parts)
         self.load_late()
+
+    def save_parts(self, names: Collection[str]) -> dict[str, object]:
+        """Return these parts, with those that belong to them, such as "model.buffers"."""
+        return {
+            name: dict(save())
+            for name, (save, _) in self._parts.items()
+            if name in names or name.rpartition(".")[0] in names
+        }
 
     def load_parts(self, state: Mapping[str, object], names: Iterable[str]) -> None:
         """Apply these parts of another group's state, and leave the others as they are."""

@@ -315,6 +315,19 @@ def manager_settings(
     )
 
 
+def runs_along(join: str | None) -> bool:
+    """Return whether groups join by running along. Without `join`, the environment says.
+
+    Raises ConfigError.
+    """
+    name = "join" if join is not None else "EVERSTEP_JOIN"
+    if join is None:
+        join = spelling.variable(os.environ, "EVERSTEP_JOIN") or "run_along"
+    if join not in ("run_along", "wait"):
+        raise ConfigError(f"{name}={join!r} is unknown; use 'run_along' or 'wait'")
+    return join == "run_along"
+
+
 def own_group(
     rank: int | None = None, size: int | None = None, environ: Mapping[str, str] | None = None
 ) -> GroupSettings:

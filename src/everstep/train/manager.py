@@ -24,7 +24,7 @@ from everstep.engine.live_state import Stateful
 from everstep.engine.stepper import StepResult as StepResult
 from everstep.errors import ConfigError
 from everstep.recovery import RecoveryTransport
-from everstep.settings.config import check_count, check_flag
+from everstep.settings.config import check_count, check_flag, runs_along
 from everstep.train import formats
 from everstep.train.members_group import MembersGroup
 from everstep.train.optimizer_state import load_exactly
@@ -71,8 +71,9 @@ class Manager(FormerMethods):
       group's reductions at once. That is the default. Without it they must fail by themselves.
     - `recovery_transport`: how live state reaches a group that joins: "http", "process_group", or
       an object of your own. All groups need the same.
-    - `join`: how a group joins a job that trains. With "run_along" it follows the steps, and takes
-      the state over while the others train. With "wait" they keep still until it has the state.
+    - `join` (EVERSTEP_JOIN): how a group joins a job that trains. With "run_along", the default, it
+      follows the steps, and takes the state over while the others train. With "wait" they keep
+      still until it has the state.
     - `compare_within`: within so many steps, every byte of the weights is compared between the
       groups. 0 compares nothing.
     - `on_difference`: what happens when weights differ and no majority agrees. "stop" raises
@@ -103,7 +104,7 @@ class Manager(FormerMethods):
         proactive_recovery: bool | None = None,
         backend: str = "gloo",
         recovery_transport: str | RecoveryTransport = "http",
-        join: str = "wait",
+        join: str | None = None,
         compare_within: int = WITHIN_STEPS,
         on_difference: str = "stop",
         drain_on_sigterm: bool = True,
@@ -117,8 +118,6 @@ class Manager(FormerMethods):
             check_flag("proactive_recovery", proactive_recovery)
         if on_difference not in ("stop", "level"):
             raise ConfigError(f"on_difference={on_difference!r} is unknown; use 'stop' or 'level'")
-        if join not in ("run_along", "wait"):
-            raise ConfigError(f"join={join!r} is unknown; use 'run_along' or 'wait'")
         check_count("compare_within", compare_within, 0, 1 << 31)
         # These are checked at the start, together with the variables.
         settings = {
@@ -144,7 +143,7 @@ class Manager(FormerMethods):
             init_sync=init_sync,
             host=host,
             drain_on_sigterm=drain_on_sigterm,
-            runs_along=join == "run_along",
+            runs_along=runs_along(join),
         )
         self._process_group: MembersGroup | None = None
 
