@@ -1,10 +1,17 @@
 """What people read when a job limps, hangs or has ended, and what they are told to do."""
 
+import time
+
+import pytest
+
+from everstep.core.member.stopwatch import Stopwatch
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.status import explanation
 from everstep.core.status.events import EventKind, JobEvent
+from everstep.core.status.ledger import Account
 from everstep.core.status.node_book import NodeBook
 from everstep.core.status.node_news import Launched, NodeNews, Stall
+from everstep.engine.job_time import JobTimes
 from tests.core import test_summary
 from tests.core.test_summary import died, member, seen
 
@@ -123,3 +130,30 @@ def test_no_error_text_passes_for_a_line_of_ours():
     text = explanation.of_job(seen(job(member("0")), died("1"), failed), HERE)
     assert "a =1+1 [2J" in text
     assert "\x1b" not in text
+
+
+def test_the_next_run_under_the_same_name_is_not_stopped_though_the_last_agent_was_lost():
+    book = book_of("0")
+    book.is_stopped = True
+    book.gone(0)
+    book.came(1, "0", NodeSpec(node_id="gpu00", nonce="n", launched=LAUNCHED))
+    assert book.is_stopped
+    book.gone(1)
+    later = Launched(script="other.py", command=("everstep run other.py",), started_at=90.0)
+    book.came(2, "0", NodeSpec(node_id="gpu00", nonce="m", launched=later))
+    assert (book.is_stopped, book.status(0.0)["script"]) == (False, "other.py")
+
+
+def test_starting_up_is_no_loss_in_the_goodput():
+    stopwatch = Stopwatch()
+    stopwatch.ledger.begin(time.monotonic() - 1000)
+    times = JobTimes()
+    times.begin(stopwatch)
+    # The first group lends its state before the first step.
+    times.load_state_dict(times.state_dict())
+    stopwatch.ledger.begin(time.monotonic() - 2000)
+    stopwatch.ledger.enter(Account.TRAINING, time.monotonic() - 500)
+    times.step_committed(1.0)
+    job_time = stopwatch.job_time
+    assert job_time.goodput(job_time.until) == pytest.approx(1.0)
+    assert job_time.disturbed_s == 0

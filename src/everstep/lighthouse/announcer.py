@@ -5,7 +5,7 @@ each alarm is still sent once.
 """
 
 import asyncio
-import dataclasses
+import logging
 from typing import NoReturn
 
 from everstep.core.status.alarms import ASK_S, Ask
@@ -18,17 +18,13 @@ from everstep.settings.config import LighthouseSettings
 # The summaries take at most this share of the server's time.
 BUILD_SHARE = 0.01
 
+log = logging.getLogger("everstep.notify")
+
 
 async def announce(settings: LighthouseSettings, jobs: Jobs, address: str) -> NoReturn:
     """Notify until cancelled. People reach this lighthouse at `address`."""
     assert settings.notify is not None
-    ask = Ask(
-        receiver=settings.notify.digest,
-        goodput_min=settings.notify_goodput,
-        is_beside_lighthouse=True,
-    )
     url = address if "://" in address else f"http://{address}"
-    target = LinkTarget(url=url, credentials=Credentials(job_id="", token=settings.token))
     loop = asyncio.get_running_loop()
     sender = Sender(settings.notify)
     sender.start()
@@ -36,15 +32,29 @@ async def announce(settings: LighthouseSettings, jobs: Jobs, address: str) -> No
         while True:
             await asyncio.sleep(ASK_S)
             for job_id in jobs.names():
-                # The job may have been dropped during the last pause.
-                if job_id not in jobs.names():
-                    continue
                 began_at = loop.time()
-                answer = jobs.alarms(job_id, ask)
-                credentials = dataclasses.replace(target.credentials, job_id=job_id)
-                of_job = dataclasses.replace(target, credentials=credentials)
-                for alarm in answer.alarms:
-                    sender.send(Notification(alarm, explained(answer.summary, of_job)))
+                try:
+                    _announce_job(settings, jobs, job_id, url, sender)
+                except Exception:
+                    # Nobody would see this task's error, and all other jobs would go untold.
+                    log.exception("--notify has met a bug in job %r", job_id)
                 await asyncio.sleep(min(ASK_S, (loop.time() - began_at) / BUILD_SHARE))
     finally:
         sender.end()
+
+
+def _announce_job(
+    settings: LighthouseSettings, jobs: Jobs, job_id: str, url: str, sender: Sender
+) -> None:
+    # The job may have been dropped during the last pause.
+    if settings.notify is None or job_id not in jobs.names():
+        return
+    ask = Ask(
+        receiver=settings.notify.digest,
+        goodput_min=settings.notify_goodput,
+        is_beside_lighthouse=True,
+    )
+    answer = jobs.alarms(job_id, ask)
+    target = LinkTarget(url=url, credentials=Credentials(job_id=job_id, token=settings.token))
+    for alarm in answer.alarms:
+        sender.send(Notification(alarm, explained(answer.summary, target)))

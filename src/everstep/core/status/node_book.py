@@ -54,6 +54,7 @@ class NodeBook:
         self._groups: dict[str, _Group] = Newest(GROUPS_MAX)
         # This agent has begun the current run of the job.
         self._first: Launched | None = None
+        self._newest_start = 0.0
         # The agent that went last has ended this group. It is None if that agent was lost.
         self._ended_last: str | None = None
         # The operator has stopped the current run.
@@ -75,8 +76,10 @@ class NodeBook:
             script=spec.launched.script[:TEXT_CHARS_MAX],
             command=tuple(piece[:COMMAND_CHARS_MAX] for piece in spec.launched.command),
         )
-        if self._first is None or (self._is_over and launched != self._first):
+        # An agent that has only lost its link for a while began before the newest known one.
+        if self._first is None or (not self._nodes and launched.started_at > self._newest_start):
             self._begin_run(launched)
+        self._newest_start = max(self._newest_start, launched.started_at)
         self._nodes[link] = _Node(group, spec)
         known = self._groups.get(group)
         self._groups[group] = _Group(launched, known.links if known is not None else {})
@@ -85,6 +88,7 @@ class NodeBook:
     def _begin_run(self, launched: Launched) -> None:
         self._first = launched
         self._groups.clear()
+        self._ended_last = None
         self.is_stopped = False
         self._pace = Pace()
         self._paced_group = None
