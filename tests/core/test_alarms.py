@@ -1,5 +1,9 @@
 """A person is notified when they can do something, once, and otherwise sleeps."""
 
+import re
+
+import pytest
+
 from everstep.core.status.alarms import HOUR_S, AlarmCause, Alarms, Ask
 
 WELL = {
@@ -8,6 +12,8 @@ WELL = {
     "step_s_ago": 0.1,
     "steps_per_s": 4.0,
     "usual_steps_per_s": 4.0,
+    "training": 4,
+    "wanted": 4,
     "is_busy": False,
     "ending": None,
     "resumed": None,
@@ -83,16 +89,20 @@ def test_a_long_validation_is_told_only_after_half_an_hour():
     assert causes(night.passes(200, state="stalled", is_busy=True)) == [AlarmCause.STANDS_STILL]
 
 
-def test_a_bad_hour_is_told_however_good_the_days_before_were():
-    for bad, title in [
-        ({"goodput": 0.5}, "the goodput was 79 %"),
-        ({"speed": 0.3}, "the job made 5"),
-    ]:
-        night = Night()
-        assert night.passes(3 * HOUR_S) == []
-        (alarm,) = night.passes(HOUR_S, **bad)
-        assert alarm.cause is AlarmCause.LOW_GOODPUT
-        assert alarm.title.replace("80 %", "79 %").startswith(title)
+@pytest.mark.parametrize(
+    ("bad", "title"),
+    [
+        ({"goodput": 0.5}, r"the goodput was (79|80) % in the last 1 h"),
+        ({"training": 2}, r"the goodput was (79|80) % in the last 1 h"),
+        ({"speed": 0.3}, r"the job made 5[45] % of its usual speed in the last 1 h"),
+    ],
+)
+def test_a_bad_hour_is_told_however_good_the_hours_before_were(bad, title):
+    night = Night()
+    assert night.passes(2 * HOUR_S) == []
+    (alarm,) = night.passes(HOUR_S, **bad)
+    assert alarm.cause is AlarmCause.LOW_GOODPUT
+    assert re.fullmatch(title, alarm.title)
 
 
 def test_a_resume_and_the_end_are_told_once():

@@ -192,6 +192,8 @@ class Manager(FormerMethods):
         """
         check_count("steps", count, 0, STEPS_MAX)
         self._engine.own_count.follows_job()
+        if self.is_running:
+            self._engine.presence.last_step = count
         return Steps(count, self._engine.step_to_make, self._engine.current_step)
 
     def start_step(self) -> None:

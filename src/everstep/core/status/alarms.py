@@ -9,6 +9,7 @@ Everything is judged from the job's summary, and times are the Unix times in it.
 
 import collections
 import enum
+import statistics
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -84,6 +85,8 @@ class _Sample(NamedTuple):
     training_s: float | None
     # It has made so many steps, also those that a restart has lost.
     steps: int
+    # This is the share of its groups that train now.
+    share: float
 
 
 class _Receiver:
@@ -155,7 +158,8 @@ class Alarms:
             training_s = summary["wall_s"] - summary["lost_s"] if summary["wall_s"] else None
             # A job that has not committed a step of this run yet is still starting up.
             if samples or summary["steps_per_s"]:
-                samples.append(_Sample(at, training_s, self._steps))
+                share = summary["training"] / summary["wanted"] if summary["wanted"] else 1.0
+                samples.append(_Sample(at, training_s, self._steps, share))
         while len(samples) > 1 and samples[1].at <= at - HOUR_S:
             samples.popleft()
 
@@ -197,6 +201,8 @@ class Alarms:
         when = f"in the last {exact_span(min(wall_s, HOUR_S))}"
         if first.training_s is not None and last.training_s is not None:
             goodput = max(0.0, last.training_s - first.training_s) / wall_s
+            # Members count a group as missing only if the number of groups was announced.
+            goodput = min(goodput, statistics.fmean(sample.share for sample in self._samples))
             if goodput < ask.goodput_min:
                 return f"the goodput was {100 * goodput:.0f} % {when}"
         if usual := summary["usual_steps_per_s"]:

@@ -34,7 +34,7 @@ def of_group(
             "state": "stalled",
             "since": round(at - stall["for_s"], 3),
             "is_well": False,
-            "why": _sentence(stall),
+            "why": stall["where"],
             **as_entries(advice("if that is no long validation or upload, ", remedy)),
             "stacks": stall["stacks"],
         }
