@@ -8,6 +8,7 @@ import argparse
 import ast
 import inspect
 import re
+import runpy
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator
@@ -381,6 +382,14 @@ def _comment(lines: list[str], node: ast.stmt) -> str:
     return " ".join(above)
 
 
+def _loops() -> Iterator[str]:
+    rows = runpy.run_path(str(DOCS.parent / "tests/loops/table.py"))["ROWS"]
+    yield from _table(
+        ("your loop has", "what you have to do", "loops"),
+        ((row.loop_has, row.to_do, str(len(row.loops.split()))) for row in rows),
+    )
+
+
 def _table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> Iterator[str]:
     yield "| " + " | ".join(head) + " |"
     yield "|" + "---|" * len(head)
@@ -397,6 +406,7 @@ DOCUMENTS: dict[str, dict[str, Callable[[], Iterator[str]]]] = {
         "ft_launcher_options": lambda: _options_of("ft_launcher"),
         "commands": _commands,
     },
+    "training-loop.md": {"loops": _loops},
     "protocol.md": {
         "phases": _phases,
         "transitions": _transitions,

@@ -11,7 +11,7 @@ from torch.nn.utils import prune
 
 from tests.loops.collection import loop, net, sgd, within
 from tests.loops.kit import Kit
-from tests.loops.own_buffers import LOOPS, TOLERANCE
+from tests.loops.own_steps import LOOPS, TOLERANCE
 
 __all__ = ["LOOPS", "TOLERANCE"]
 

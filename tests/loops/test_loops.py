@@ -10,6 +10,7 @@ from tests.kit.groups import run_groups
 from tests.loops.habits import LOOPS, TOLERANCE
 from tests.loops.kit import EverstepKit
 from tests.loops.pair import Pair
+from tests.loops.table import ROWS
 
 RESTARTED = (  # one of each kind; all of them in the soak
     "the_loop_of_most_tutorials",
@@ -58,6 +59,10 @@ def test_two_groups_learn_what_torchs_ddp_learns(pair: Pair, loop: str) -> None:
     torch.testing.assert_close(
         [one, other], expected, rtol=tolerance, atol=tolerance, equal_nan=True
     )
+
+
+def test_the_manuals_table_names_only_loops_that_are_there():
+    assert {name for row in ROWS for name in row.loops.split()} <= LOOPS.keys()
 
 
 def returned(loop: str, dies_at: int) -> None:

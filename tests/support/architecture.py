@@ -53,7 +53,10 @@ ALWAYS_IMPORTABLE = (
 TORCH_UNITS = frozenset(
     {"collectives", "inprocess", "recovery", "engine", "train", "integrations", "compat", "demo"}
 )
-TENSOR_MAKERS = ("arange", "empty", "eye", "full", "ones", "rand", "randn", "tensor", "zeros")
+TENSOR_MAKERS = (
+    *("arange", "empty", "empty_strided", "eye", "full", "linspace", "ones", "tensor", "zeros"),
+    *("rand", "randint", "randn", "randperm"),
+)
 TORCH_FILES = frozenset({f"src/{PACKAGE}/launcher/store_host.py"})
 TORCH_PRIVATE_FILE = f"src/{PACKAGE}/collectives/torch_private.py"
 ENVIRONMENT_FILES = frozenset(

@@ -90,3 +90,47 @@ def test_get_rank_tells_members_apart_that_are_each_rank_0_of_a_world_of_their_o
         assert sorted(run_groups(2, rank_and_place)) == [(0, 0, 1), (1, 1, 1)]
     finally:
         dist.destroy_process_group()
+
+
+def test_get_rank_needs_no_default_group():
+    def script(manager, _):
+        manager.start_step()
+        with pytest.raises(ValueError, match="not been initialized"):
+            dist.get_rank()
+        rank = dist.get_rank(manager.process_group)
+        assert manager.should_commit()
+        return rank
+
+    assert run_groups(2, script) == [0, 1]
+
+
+def test_a_scatter_or_an_all_to_all_that_lacks_a_members_part_aborts_the_step():
+    def script(manager, group, operation):
+        manager.start_step()
+        if group == 1:
+            return None
+        members = manager.process_group
+        if operation == "scatter":
+            dist.scatter(torch.zeros(1), None, 1, group=members)
+        else:
+            dist.all_to_all_single(torch.zeros(2), torch.ones(2), group=members)
+        return str(manager.errored()), manager.should_commit()
+
+    for operation in ("scatter", "all to all"):
+        (why, is_committed), _ = run_groups(2, script, operation)
+        assert "has failed" in why
+        assert not is_committed
+
+
+def test_send_and_recv_are_pointed_to_a_broadcast():
+    def script(manager, group):
+        manager.start_step()
+        members = manager.process_group
+        tensor = torch.tensor([7.0 * group])
+        with pytest.raises(es.ConfigError, match=r"dist\.broadcast"):
+            (dist.send if group else dist.recv)(tensor, 1 - group, group=members)
+        dist.broadcast(tensor, 1, group=members)
+        assert manager.should_commit()
+        return tensor.item()
+
+    assert run_groups(2, script) == [7, 7]

@@ -201,3 +201,28 @@ def test_a_checkpoint_has_the_first_groups_buffers(tmp_path):
     with pytest.warns(UserWarning, match="single process"):
         dcp.load({"model": saved.state_dict()}, checkpoint_id=tmp_path / "step-2")
     assert saved.value == 2
+
+
+@pytest.mark.parametrize("size", [1, 120_000], ids=["small", "several pieces"])
+def test_evaluate_uses_the_first_groups_buffers_of_any_module_and_leaves_each_groups_own(size):
+    def script(manager, group):
+        net, average = Summing(size, persistent=False), Summing()
+        model = es.DistributedDataParallel(manager, net, broadcast_buffers=False)
+        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=1e-4))
+        manager.register("average", average)
+        make_step(model, optimizer, batch(group))
+        average.total += 2 * batch(group)[0]
+        seen = manager.evaluate(range(4), lambda _: torch.stack([net.total[-1], average.total[0]]))
+        return (seen / 4).tolist(), net.value, average.value
+
+    assert run_groups(2, script) == [([1, 2], 1, 2), ([1, 2], 10, 20)]
+
+
+def test_if_the_first_group_is_gone_the_others_evaluate_with_the_buffers_of_the_next():
+    def script(manager, group):
+        net = Summing()
+        model, optimizer = wrap_slowly(manager, net)
+        make_step(model, optimizer, batch(group))
+        return manager.evaluate(range(6), lambda _: net.value).item() / 6 if group else None
+
+    assert run_groups(3, script) == [None, 10, 10]

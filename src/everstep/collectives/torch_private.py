@@ -247,6 +247,15 @@ def free_at_last(group: TorchGloo) -> None:
 # `_register_process_group`: functional collectives look a group up by its name.
 #
 # `_world.pg_group_ranks`: `broadcast` and `get_rank` translate ranks with this table.
+#
+# `_world.default_pg`, `pg_map`, `pg_names` and `pg_backend_config`: only `init_process_group` makes
+# a default group, and only from a backend and a fixed number of ranks.
+#
+# `_get_default_group` is replaced: `get_rank(group)` raises without a default group, even though
+# it is given another one.
+#
+# `_rank_not_in_group` is replaced for a while: every collective calls it with its group, and torch
+# has no hook for collectives on the CPU.
 
 
 def name_of_reduction(options: Any) -> str:
@@ -302,6 +311,88 @@ def register_group(group: torch.distributed.ProcessGroup, name: str) -> None:
     _c10d._register_process_group(name, group)  # type: ignore[arg-type]  # a name is text
     world = torch.distributed.distributed_c10d._world
     world.pg_group_ranks[group] = _OwnRanks(group)  # type: ignore[assignment]
+    if not torch.distributed.is_initialized():
+        torch.distributed.distributed_c10d._get_default_group = _default_or_members_group
+
+
+def make_default_group(group: torch.distributed.ProcessGroup) -> Callable[[], None]:
+    """Make a registered group torch's default group. Return what undoes that."""
+    world = torch.distributed.distributed_c10d._world
+    before = world.default_pg
+    # `destroy_process_group`, `get_backend` and the profiler look the default group up in these.
+    tables: list[Any] = [world.pg_map, world.pg_names, world.pg_backend_config]
+    entries = [("everstep", _c10d.HashStore()), group.group_name, "everstep"]
+    for table, entry in zip(tables, entries, strict=True):
+        table[group] = entry
+    world.default_pg = group
+
+    def undo() -> None:
+        for table in tables:
+            table.pop(group, None)
+        if world.default_pg is group:
+            world.default_pg = before
+
+    return undo
+
+
+_torchs_default_group = torch.distributed.distributed_c10d._get_default_group
+
+
+def _default_or_members_group() -> torch.distributed.ProcessGroup:
+    """Return the default group. If there is none, a group of members stands in for `get_rank`."""
+    caller = sys._getframe(1)
+    if not torch.distributed.is_initialized() and _is_get_rank(caller):
+        group: torch.distributed.ProcessGroup = caller.f_locals["group"]
+        ranks: object = torch.distributed.distributed_c10d._world.pg_group_ranks.get(group)
+        if isinstance(ranks, _OwnRanks):
+            return group
+    return _torchs_default_group()
+
+
+class CollectiveWatcher(Protocol):
+    def __call__(self, frame: FrameType, *, is_named: bool) -> None: ...
+
+
+_torchs_membership_test = torch.distributed.distributed_c10d._rank_not_in_group
+_watchers: list[CollectiveWatcher] = []
+# The names of torch's collectives begin with one of these.
+_COLLECTIVES = ("all_", "barrier", "broadcast", "gather", "monitored_barrier", "reduce", "scatter")
+
+
+def watch_default_group(watcher: CollectiveWatcher) -> Callable[[], None]:
+    """Call `watcher` before each collective on the default group. Return what stops that.
+
+    It gets the frame of torch's function, and whether that was passed the group by name.
+    """
+    c10d = torch.distributed.distributed_c10d
+
+    def stop() -> None:
+        if watcher in _watchers:
+            _watchers.remove(watcher)
+        if not _watchers:
+            c10d._rank_not_in_group = _torchs_membership_test
+
+    _watchers.append(watcher)
+    c10d._rank_not_in_group = _watched_membership_test
+    return stop
+
+
+def _watched_membership_test(group: torch.distributed.ProcessGroup | None) -> bool:
+    world: object = torch.distributed.group.WORLD
+    # A script may have made the members its default group.
+    if (group is None or group is world) and type(world) is torch.distributed.ProcessGroup:
+        frame = sys._getframe(1)
+        if frame.f_code.co_name.startswith(_COLLECTIVES):
+            # Some collectives have put the default group in the place of None by now. The decorator
+            # around them still has the arguments as they came.
+            given = [group]
+            around = frame.f_back
+            if around is not None and around.f_globals is vars(torch.distributed.c10d_logger):
+                given = [*around.f_locals["args"], *around.f_locals["kwargs"].values()]
+            is_named = any(argument is world for argument in given)
+            for watcher in tuple(_watchers):
+                watcher(frame, is_named=is_named)
+    return _torchs_membership_test(group)
 
 
 # ---- the script's own process groups and stores, mostly for `restartable`

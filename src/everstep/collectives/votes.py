@@ -152,8 +152,8 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
         This goes over the wires. When operations differ, Gloo is still waiting for one that some
         members never begin.
         """
-        if self.size == 1:
-            return tensor.unsqueeze(0)
+        if self.size == 1 or not tensor.numel():
+            return tensor.expand(self.size, *tensor.shape)
         content = tensor.cpu().contiguous().view(-1).view(torch.uint8)
         pieces = torch.split(content, max(1, CONTENT_MAX // self.size))
         rows = [

@@ -11,9 +11,10 @@ from types import CodeType
 import torch
 
 from everstep.compat.releases import takes_before_step
-from everstep.engine.engine import AllReduce, Engine, Samples
+from everstep.engine.engine import AllReduce, Engine
 from everstep.engine.journal import Reduction
 from everstep.engine.live_state import Checkpoints, LiveState
+from everstep.engine.sample_sources import Samples
 from everstep.engine.stepper import StepResult
 from everstep.engine.turns import BY_SCRIPT
 from everstep.engine.wrapped_modules import Reducer
@@ -71,7 +72,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
         self._engine.modules.add(name, reducer)
 
     def set_samples(self, samples: Samples) -> None:
-        self._engine.set_samples(samples)
+        self._engine.samples.add(self._engine.samples.name_for("samples"), samples)
 
     def set_checkpoints(self, checkpoints: Checkpoints) -> None:
         self._engine.set_checkpoints(checkpoints)

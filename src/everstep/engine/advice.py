@@ -3,6 +3,7 @@
 import weakref
 from typing import TYPE_CHECKING
 
+from everstep.engine.default_group import DefaultGroupWatch
 from everstep.engine.stepper import StepResult
 
 if TYPE_CHECKING:
@@ -23,6 +24,18 @@ _UNDECIDED = (
     "join. Step an es.Optimizer, or call manager.should_commit() before you change the weights; "
     "accumulate with no_sync()"
 )
+_COUNTED_AMONG_MORE = (
+    "step %d has the gradients of %d replica groups, but the script had reduced a tensor over %d "
+    "before a group died. If the loss is divided by that, such as by a count of tokens, the step "
+    "had another size than usual. To have such a step made again, read groups = "
+    "manager.num_participants() before that reduction, and write after backward(): if "
+    "manager.num_participants() != groups: manager.report_error(RuntimeError('a group has left'))"
+)
+_VALIDATES_WITH_SAMPLER = (
+    "an es.DistributedSampler is read without gradients. Its batches count as trained on, and the "
+    "next loop over it gets none. For a validation make a plain DataLoader, and call "
+    "manager.evaluate(loader, measure) (`everstep help training-loop`)"
+)
 _SAME_BATCHES = (
     "all replica groups train on the same batches, so that they learn no more than one would. Draw "
     "them by an es.DistributedSampler, or shuffle with another seed in each group "
@@ -37,6 +50,8 @@ class Advice:
         self._engine: Engine = weakref.proxy(engine)
         # Why the last step did not commit.
         self._last_why = ""
+        # A count that has included a dead group is spoken of only once.
+        self.speaks_of_counts = True
 
     def step_decided(self, decision: StepResult) -> None:
         """Say why a step did not commit, but only once while a loop repeats its mistake."""
@@ -47,6 +62,12 @@ class Advice:
         elif self._last_why != SKIPPED:
             # That reason is kept, since a loop may skip a step in each of its iterations.
             self._last_why = ""
+        has_lost_group = decision.counted_among > decision.participants > 0
+        if has_lost_group and self._engine.step_so_far.reduces_itself and self.speaks_of_counts:
+            self.speaks_of_counts = False
+            if self._engine.is_main():
+                counts = decision.participants, decision.counted_among
+                self._warn(_COUNTED_AMONG_MORE, decision.step, *counts)
 
     def overruled(self, what: str) -> None:
         """Say that the state which was taken over has other settings than this script began with.
@@ -62,10 +83,33 @@ class Advice:
         """Say that the script makes backward passes and no step."""
         self._warn(_UNDECIDED, passes)
 
+    def validates_with_sampler(self) -> None:
+        """Say on the main rank that one of several samplers seems to serve a validation."""
+        if self._engine.is_main():
+            self._warn(_VALIDATES_WITH_SAMPLER)
+
     def same_batches(self) -> None:
         """Say on the main rank that all groups compute the same gradients."""
         if self._engine.is_main():
             self._warn(_SAME_BATCHES)
+
+    def watch_default_group(self) -> DefaultGroupWatch:
+        """Say it if the script uses torch's default group while the job has other groups."""
+        engine = self._engine
+        presence = engine.presence
+
+        def has_other_groups() -> bool:
+            return max(engine.announced_groups, engine.num_participants()) > 1
+
+        def warn(text: str) -> None:
+            # All groups run the same script, so the main rank can speak for them.
+            is_main_unknown = not engine.has_begun and presence.group_rank == 0
+            if engine.is_main() or is_main_unknown:
+                self._warn("%s", text)
+
+        watch = DefaultGroupWatch(presence.group_size, has_other_groups, warn)
+        watch.start()
+        return watch
 
     def _warn(self, text: str, *values: object) -> None:
         self._engine.presence.log.warning(text, *values)

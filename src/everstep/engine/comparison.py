@@ -36,20 +36,25 @@ _SETTINGS_MAX = (1 << 62) - 1
 _NO_STEP = -1
 
 _NO_MAJORITY = (
-    "the replica groups {} train different models: {}. Usually the optimizer steps a parameter "
-    "that no DistributedDataParallel averages: wrap every module that trains. Or each script "
-    "changes gradients or weights by random numbers or data of its own: draw the same ones "
-    "everywhere, from a generator seeded with manager.current_step(). If neither is so, test the "
+    "the replica groups {} train different models: {}. If a group has just returned, the script "
+    "usually has state of its own that changes the weights, such as an average or a counter: call "
+    "manager.register() for it (`everstep help ema`). Or the optimizer steps a parameter that no "
+    "DistributedDataParallel averages: wrap every module that trains. Or each script changes "
+    "gradients or weights by random numbers or data of its own: draw the same ones everywhere, "
+    "from a generator seeded with manager.current_step(). If none of these is so, test the "
     "machines' memory and GPUs."
 )
 _SOME_DIFFER = (
-    "replica group {} has other weights than the majority: {}. Usually memory or a GPU flips bits "
-    "there, or the script takes another branch. If it happens there again, test the machine."
+    "replica group {} has other weights than the majority: {}. If it has just returned, the script "
+    "usually has state of its own that changes the weights: call manager.register() for it. Else "
+    "the script takes another branch there, or memory or a GPU flips bits. If it happens there "
+    "again, test the machine."
 )
 _ROUNDING = (
-    "the replica groups' weights differ by rounding: {}, {}. Their hardware or libraries do not "
-    "compute alike to the last bit. There is nothing to do: now and then all take over the weights "
-    "of {}."
+    "the replica groups' weights differ by rounding: {}, {}. Now and then all take over the "
+    "weights of {}. If one group changes its weights for a while and computes them back, as for a "
+    "validation, keep a clone and copy_() it back instead. Otherwise their hardware or libraries "
+    "do not compute alike to the last bit, and there is nothing to do."
 )
 
 

@@ -13,7 +13,7 @@ import dataclasses
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import CodeType
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -30,8 +30,9 @@ from everstep.engine.copies import Copies
 from everstep.engine.drain_on_sigterm import DrainOnSigterm
 from everstep.engine.entrances import Entrances
 from everstep.engine.evaluation import Evaluation
+from everstep.engine.evaluation_buffers import EvaluationBuffers
 from everstep.engine.group_presence import make_presence
-from everstep.engine.header import Contribution, Contributions
+from everstep.engine.header import Contribution
 from everstep.engine.holdings import Holdings
 from everstep.engine.job_time import JobTimes
 from everstep.engine.journal import Reduction, TensorReduction
@@ -41,6 +42,7 @@ from everstep.engine.own_count import OwnCount
 from everstep.engine.presence import Presence
 from everstep.engine.recovering import Recovery
 from everstep.engine.regrouping import start_again_as_groups
+from everstep.engine.sample_sources import SampleSources
 from everstep.engine.stepper import Stepper, StepResult
 from everstep.engine.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS, STEPS_KEPT, Turns
 from everstep.engine.uneven_passes import Announcement, UnevenPasses
@@ -62,22 +64,6 @@ _ENDS_WITHOUT_STATE = (
     "the script's training has ended before this group had all of the job's state. It ends here, "
     "so that nothing uses its weights"
 )
-
-
-class Samples(Protocol):
-    """What shares the samples out among the groups: a DistributedSampler or a ShardedLoader."""
-
-    def contribution(self) -> Contribution:
-        """Return what this rank has drawn for the step at hand."""
-
-    def before_vote(self) -> None:
-        """Issue the reductions that it needs in this step."""
-
-    def check(self, contributions: Contributions) -> str:
-        """Return why these contributions must not commit together, or ""."""
-
-    def step_decided(self, decision: StepResult) -> None:
-        """Move on past the samples that have committed."""
 
 
 @dataclasses.dataclass
@@ -135,13 +121,15 @@ class Engine:
         self._presence: Presence | None = None
         self._stepper: Stepper | None = None
         self._optimizer_hook: RemovableHandle | None = None
+        # This undoes what the running Manager has changed in torch.
+        self.at_end = contextlib.ExitStack()
 
         # These hold what the script has wrapped and registered.
         self.comparison = comparison
         self.live_state = LiveState()
         self.modules = WrappedModules()
         self.holdings = Holdings(comparison)
-        self._samples: Samples | None = None
+        self.samples = SampleSources()
         self._preparations: list[Callable[[], object]] = []
 
         # These follow the script's loop.
@@ -168,6 +156,8 @@ class Engine:
         self._last_step = 0
         self._has_made_last_step = False
         self._evaluations_since_step = 0
+        # The modules hold the first group's buffers, for `evaluate`.
+        self.is_evaluating = False
         # These groups have run along in the last committed step.
         self._listeners: tuple[MemberId, ...] = ()
 
@@ -196,6 +186,8 @@ class Engine:
             presence, recovery, self.comparison, self._contribution, self._ends_iteration
         )
         self._optimizer_hook = register_optimizer_step_pre_hook(self._before_any_optimizer_steps)
+        if settings.lighthouse is not None:
+            self.at_end.callback(self.advice.watch_default_group().stop)
         if self._sigterm is not None:
             self._sigterm.install()
         self._open_checkpoints()
@@ -233,6 +225,7 @@ class Engine:
         self._last_step = self.known_step()
         if self._optimizer_hook is not None:
             self._optimizer_hook.remove()
+        self.at_end.close()
         presence = self._presence
         self._presence = None
         self.holdings.end()
@@ -313,11 +306,6 @@ class Engine:
         """
         self._preparations.append(prepare)
         return self._turns.add(name)
-
-    def set_samples(self, samples: Samples) -> None:
-        if self._samples is not None:
-            raise ConfigError("this manager has a DistributedSampler or a ShardedLoader already")
-        self._samples = samples
 
     def set_checkpoints(self, checkpoints: Checkpoints) -> None:
         if self._has_checkpointer:
@@ -550,8 +538,7 @@ class Engine:
         is_skipped = bool(objection) and not decision.is_left_out
         self.uneven_passes.step_decided(is_committed=decision.committed)
         self.modules.step_decided(keeps_buffers=decision.committed or is_skipped)
-        if self._samples is not None and not is_skipped:
-            self._samples.step_decided(decision)
+        self.samples.step_decided(decision, is_skipped=is_skipped)
         self.step_so_far = StepSoFar()
         # The ranks of a group that runs along take the state over at different speeds.
         if decision.committed and not decision.ran_along:
@@ -583,8 +570,7 @@ class Engine:
         self.uneven_passes.close(holds_state=not self.runs_along_now)
         self.modules.average()
         self.modules.flush()
-        if self._samples is not None:
-            self._samples.before_vote()
+        self.samples.before_vote()
 
     def _sit_out(self) -> StepResult:
         self._sits_out -= 1
@@ -600,15 +586,18 @@ class Engine:
         error = self.step_so_far.error
         if error is not None:
             return f"{type(error).__name__}: {error}"
-        if self._samples is not None:
-            return self._samples.check(self.stepper.contributions)
-        return ""
+        return self.samples.check(self.stepper.contributions)
 
     def _note_commit(self, decision: StepResult) -> None:
         presence = self.presence
         checkpoints = self.live_state.checkpoints
         self.batches_committed += decision.participants
         self._evaluations_since_step = 0
+        if presence.group_size > 1 and self.uneven_passes.are_announced:
+            # A group that has returned may make more passes than the others. Groups of one rank
+            # find that out when it happens, but several ranks could not agree on it then.
+            has_returned = any(member.incarnation > 1 for member in decision.contributions)
+            self.stepper.makes_optional &= not has_returned
         self._listeners = decision.listeners
         is_first = self._main_rank.step_committed(presence, tuple(decision.contributions))
         checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first)
@@ -635,14 +624,19 @@ class Engine:
         if self.has_open_step or is_within_backward:
             self.modules.refuse_early_step(optimizer)
 
-    def _contribution(self) -> Contribution:
-        drawn = self._samples.contribution() if self._samples is not None else Contribution()
-        return self.uneven_passes.weighed(drawn)
+    def _contribution(self, is_of_backward: bool) -> tuple[Contribution, Reduction | None]:
+        drawn, of_sources = self.samples.contribution(is_of_backward=is_of_backward)
+        return self.uneven_passes.weighed(drawn), of_sources
 
     # ---- between steps
 
-    def evaluate(self, batches: Iterable[Any], measure: Callable[[Any], Any]) -> torch.Tensor:
-        """Return the sum of `measure(batch)`, with the batches shared out over the groups."""
+    def evaluate(
+        self, batches: Iterable[Any], measure: Callable[[Any], Any], *, runs_modules: bool = True
+    ) -> torch.Tensor:
+        """Return the sum of `measure(batch)`, with the batches shared out over the groups.
+
+        If `measure` `runs_modules`, they have the first group's buffers meanwhile.
+        """
         self._evaluations_since_step += 1
         name = f"{self.current_step()}.{self._evaluations_since_step}"
         copies = self.holdings.copies_of_all()
@@ -651,7 +645,15 @@ class Engine:
         evaluation = Evaluation(
             self.presence, members, name, self._settle, siblings, self._listeners
         )
-        return evaluation.run(batches, measure)
+        buffers = EvaluationBuffers(self.comparison.modules() if runs_modules else {})
+        with buffers.restored_afterwards():
+            if copies is not None:
+                buffers.take_first_ranks(copies)
+            self.is_evaluating = runs_modules
+            try:
+                return evaluation.run(batches, measure, buffers)
+            finally:
+                self.is_evaluating = False
 
     def _settle(self) -> None:
         if not self._sits_out:

@@ -11,6 +11,8 @@ in which they are added stay what they were.
 A group that has only run along in the last step has no share. It hears the sums of the others, so
 its script acts on the same number.
 
+Before that, the first group hands out its buffers in the same way (evaluation_buffers.py).
+
 Ranks that hold copies of the model each take a part of the batches. Rank r does all of the above
 for part r, with rank r of the other groups. At the end the ranks of each group add up their parts.
 """
@@ -33,6 +35,7 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler
 from everstep.collectives.store import StoreClient, connect_store
 from everstep.core.messages import Activity
 from everstep.core.types import MemberId, host_and_port
+from everstep.engine.evaluation_buffers import Digests, EvaluationBuffers, differing
 from everstep.engine.presence import Presence
 from everstep.engine.siblings import Siblings
 from everstep.errors import ConfigError, StepInterrupted
@@ -45,6 +48,8 @@ BRING_S = 10.0
 # but at least for SHARE_TIMEOUT_S.
 SHARE_TIMEOUT_FACTOR = 5.0
 SHARE_TIMEOUT_S = 60.0
+# Buffers travel in pieces of this size, which a store accepts.
+PIECE_BYTES = 192 << 10
 # All keys of evaluations begin with this.
 _KEYS = "evaluation "
 # These settings of a DataLoader hold for any batches of its dataset.
@@ -71,6 +76,8 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
     # The shape of the sum, and its numbers. A share without a batch has none.
     shape: tuple[int, ...] = ()
     sums: tuple[float, ...] = ()
+    # The member has evaluated with the buffers that all are to use.
+    has_buffers: bool = True
 
 
 @functools.lru_cache
@@ -113,7 +120,9 @@ class Evaluation:
         self._shares = len(members)
         self._rank = self._members.index(self._me)
 
-    def run(self, loader: Iterable[Any], measure: Callable[[Any], Any]) -> torch.Tensor:
+    def run(
+        self, loader: Iterable[Any], measure: Callable[[Any], Any], buffers: EvaluationBuffers
+    ) -> torch.Tensor:
         """Return the sum over all batches. With n members, a share is every n-th batch."""
         if iter(loader) is loader:
             raise ConfigError(
@@ -141,19 +150,7 @@ class Evaluation:
             )
             return Share(order, *self._sum(batches, measure))
 
-        started_at = time.monotonic()
-        own = evaluate(self._rank) if self._rank < self._shares else Share(order)
-        shares = {self._rank: own}
-        if len(self._members) > 1:
-            timeout_s = max(SHARE_TIMEOUT_S, SHARE_TIMEOUT_FACTOR * (time.monotonic() - started_at))
-            if self._rank >= self._shares:
-                # A listener cannot tell how long a share takes. The members come, or are gone.
-                timeout_s = self._presence.replica.config.collective_timeout_s
-            shares |= self._exchange(own, timeout_s)
-            missing = [number for number in range(self._shares) if number not in shares]
-            if self._copies is None:
-                missing = self._missing_on_a_rank(missing)
-            shares = {number: share for number, share in shares.items() if number not in missing}
+        shares = self._shares_of_living(evaluate, Share(order), buffers)
         for number, member in enumerate(self._members[: self._shares]):
             if number not in shares:
                 _warn_of_missing(member)
@@ -174,6 +171,39 @@ class Evaluation:
             raise ConfigError("there is nothing to evaluate: the loader has no batch")
         return torch.stack(totals).sum(0)
 
+    def _shares_of_living(
+        self, evaluate: Callable[[int], Share], empty: Share, buffers: EvaluationBuffers
+    ) -> dict[int, Share]:
+        """Evaluate this member's share, and return it together with those that come in time."""
+        if len(self._members) == 1:
+            return {self._rank: evaluate(self._rank)}
+        is_listener = self._rank >= self._shares
+        # The ranks of a group that hold parts could not agree on another try.
+        may_try_again = self._copies is not None or self._presence.group_size == 1
+        shares: dict[int, Share] = {}
+        for source in range(self._shares):
+            began_at = time.monotonic()
+            has_buffers = self._share_buffers(source, buffers)
+            waited_s = time.monotonic() - began_at
+            own = empty if is_listener else evaluate(self._rank)
+            own = msgspec.structs.replace(own, has_buffers=has_buffers)
+            took_s = time.monotonic() - began_at - waited_s
+            timeout_s = max(SHARE_TIMEOUT_S - waited_s, SHARE_TIMEOUT_FACTOR * took_s)
+            if is_listener:
+                # A listener cannot tell how long a share takes. The members come, or are gone.
+                timeout_s = self._presence.replica.config.collective_timeout_s
+            shares = {self._rank: own} | self._exchange(own, timeout_s)
+            have_buffers = [it.has_buffers for peer, it in shares.items() if peer < self._shares]
+            are_alike = len(have_buffers) < 2 or all(have_buffers)
+            if are_alike or source in shares or not may_try_again:
+                break
+            # The source has died before all had its buffers. The next member takes its place.
+            self._name += "'"
+        missing = [number for number in range(self._shares) if number not in shares]
+        if self._copies is None:
+            missing = self._missing_on_a_rank(missing)
+        return {number: share for number, share in shares.items() if number not in missing}
+
     def _sum(
         self, batches: Iterable[Any], measure: Callable[[Any], Any]
     ) -> tuple[tuple[int, ...], tuple[float, ...]]:
@@ -182,7 +212,10 @@ class Evaluation:
         with torch.no_grad():
             for batch in batches:
                 self._presence.timekeeper.note_evaluation()
-                found = torch.as_tensor(measure(batch)).double()
+                found = measure(batch)
+                if not isinstance(found, torch.Tensor):
+                    found = torch.as_tensor(found, dtype=torch.float64, device="cpu")
+                found = found.double()
                 total = found if total is None else total + found
         if total is None:
             return (), ()
@@ -190,18 +223,49 @@ class Evaluation:
 
     # ---- with the others
 
+    def _share_buffers(self, source: int, buffers: EvaluationBuffers) -> bool:
+        """Hand out the buffers if this member is the `source`, or take them. False if that fails."""
+        if not len(buffers) or self._rank >= self._shares:
+            return True
+        is_source = self._rank == source
+        peers = range(self._shares) if is_source else [source]
+        own = buffers.digests()
+        answers = self._swap("digests", msgspec.msgpack.encode(own), peers, SHARE_TIMEOUT_S)
+        for peer, answer in answers.items():
+            keys = differing(own, msgspec.msgpack.decode(answer, type=Digests))
+            size = buffers.size_of(keys)
+            content = buffers.content(keys) if is_source else b""
+            pieces = []
+            for start in range(0, size, PIECE_BYTES):
+                piece = content[start : start + PIECE_BYTES]
+                came = self._swap(f"buffers {start}", piece, [peer], SHARE_TIMEOUT_S)
+                if not came:
+                    break
+                pieces.append(came[peer])
+            if not is_source and sum(map(len, pieces)) == size:
+                buffers.take(keys, b"".join(pieces))
+                return True
+        return is_source
+
     def _exchange(self, own: Share, timeout_s: float) -> dict[int, Share]:
         """Return the shares of all other members that are alive and come in time."""
-        value = msgspec.msgpack.encode(own)
-        found: dict[int, Share] = {}
+        everybody = range(len(self._members))
+        answers = self._swap("shares", msgspec.msgpack.encode(own), everybody, timeout_s)
+        return {peer: msgspec.msgpack.decode(it, type=Share) for peer, it in answers.items()}
+
+    def _swap(
+        self, subject: str, value: bytes, peers: Iterable[int], timeout_s: float
+    ) -> dict[int, bytes]:
+        """Give `value` to these members, and return the values of those that come in time."""
+        found: dict[int, bytes] = {}
         with contextlib.ExitStack() as stack:
             meetings = {}
-            for number in range(len(self._members)):
+            for number in peers:
                 has_share = min(number, self._rank) < self._shares
                 if number != self._rank and has_share and not self._is_gone(number):
                     first, second = sorted((number, self._rank))
                     # Each rank of a group has meetings of its own.
-                    name = f"{self._presence.rank_prefix} {first} {second}"
+                    name = f"{subject} {self._presence.rank_prefix} {first} {second}"
                     own_place = 0 if self._rank == first else 1
                     meetings[number] = self._meet(stack, first, name, own_place, 2, value)
             self._presence.timekeeper.mark(Activity.WAITING)
@@ -211,7 +275,7 @@ class Evaluation:
                 # A listener has had all the time of this share to come, and is not waited for.
                 if values := take(number, deadline if number < self._shares else 0.0):
                     their_place = 0 if number < self._rank else 1
-                    found[number] = msgspec.msgpack.decode(values[their_place], type=Share)
+                    found[number] = values[their_place]
         return found
 
     def _of_all_ranks(self, copies: Siblings, own: list[Share]) -> list[Share]:

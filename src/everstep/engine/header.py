@@ -181,7 +181,8 @@ def _contribution(columns: list[list[int]]) -> Contribution:
 class StepHeader:
     """Carries this member's contribution out, and everybody's back. It is a journal's Reduction."""
 
-    def __init__(self, own: Contribution) -> None:
+    def __init__(self, own: Contribution, *, is_of_backward: bool = False) -> None:
+        self.is_of_backward = is_of_backward
         self.is_weightless = own.weight == 0
         self._own = array.array("q", _limbs(*own.columns))
         # This holds the matrix if the header is a reduction of its own.
@@ -230,6 +231,18 @@ class StepHeader:
     def digest(self, made_by: bytes) -> bytes:
         """Return a digest of all rows and of `made_by`, the quorums that made the results."""
         return xxhash.xxh3_128_digest(self._digest + made_by)
+
+
+def gathered(headers: Sequence[StepHeader]) -> Contributions:
+    """Return whose samples have counted in a step with these headers, as far as they are reduced.
+
+    A member that has died after a reduction of the script's own, and before its gradients were
+    reduced, has trained on nothing. So only the headers of backward passes count, if there are any.
+    """
+    found = Contributions()
+    for header in [it for it in headers if it.is_of_backward] or headers:
+        found = header.contributions.after(found)
+    return found
 
 
 def _limbs(*columns: int) -> list[int]:

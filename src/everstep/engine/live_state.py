@@ -146,6 +146,11 @@ class LiveState:
         self._parts[name] = (save, load)
         self.load_again(name)
 
+    @property
+    def expects_more_parts(self) -> bool:
+        """Whether the state that was taken over has parts that the script has not made yet."""
+        return any(name not in self._parts for name in self._recovered)
+
     def check_place(self, name: str, load: Load) -> None:
         """Raise ConfigError if another object has replaced the owner of `load` under this name."""
         _, registered = self._parts[name]

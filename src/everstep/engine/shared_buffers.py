@@ -163,6 +163,8 @@ class SharedBuffers:
                 self._kept.is_taken = True
 
     def _take_kept(self) -> None:
+        if self._engine.is_evaluating:
+            return
         self._remember()
         if self._kept is not None and not self._follows_rollout:
             self._kept.take()

@@ -38,7 +38,7 @@ from everstep.core.messages import Activity, Effect
 from everstep.core.types import MemberId, Quorum
 from everstep.engine.buckets import GradientReduction
 from everstep.engine.comparison import NOTHING, Comparison, Verdict, are_equal, extremes
-from everstep.engine.header import Contribution, Contributions, StepHeader
+from everstep.engine.header import Contribution, Contributions, StepHeader, gathered
 from everstep.engine.journal import Reduction, StepJournal
 from everstep.engine.presence import Presence
 from everstep.engine.recovering import WAIT_SLICE_S, Recovery, reporting
@@ -64,7 +64,6 @@ class StepResult:
     participants: int
     why: str = ""
     loss: Any = None
-    ran_along: bool = dataclasses.field(default=False, repr=False)
     # The remaining fields are for Everstep itself.
     contributions: Contributions = dataclasses.field(
         default_factory=Contributions, repr=False, compare=False
@@ -73,8 +72,12 @@ class StepResult:
     saves: bool = dataclasses.field(default=False, repr=False)
     # This group has lost its place in the quorum, and its state with it.
     is_left_out: bool = dataclasses.field(default=False, repr=False)
+    # This one is for scripts too. It stands here so that earlier fields keep their positions.
+    ran_along: bool = dataclasses.field(default=False, repr=False)
     # The vote has let joiners in, who wait for the beginning of the next step.
     lets_in: bool = dataclasses.field(default=False, repr=False, compare=False)
+    # So many groups took part in the step's first reduction, if that was not of gradients.
+    counted_among: int = dataclasses.field(default=0, repr=False, compare=False)
     # These groups have run along in the step.
     listeners: tuple[MemberId, ...] = dataclasses.field(default=(), repr=False, compare=False)
 
@@ -111,11 +114,12 @@ class Stepper:
         presence: Presence,
         recovery: Recovery,
         comparison: Comparison,
-        contribution: Callable[[], Contribution],
+        contribution: Callable[[bool], tuple[Contribution, Reduction | None]],
         ends_iteration: Callable[[], bool],
     ) -> None:
-        """`contribution` returns the samples that this rank has drawn for the step.
+        """`contribution` returns the samples that this rank has drawn, for a header.
 
+        It is told whether that is a backward pass's, and may return a reduction to go with it.
         `ends_iteration` returns whether the step is the last of an iteration of the script's loop.
         """
         self._presence = presence
@@ -164,10 +168,7 @@ class Stepper:
     @property
     def contributions(self) -> Contributions:
         """What all members contributed to the backward passes whose results the script has."""
-        found = Contributions()
-        for header in self._attempt.headers:
-            found = header.contributions.after(found)
-        return found
+        return gathered(self._attempt.headers)
 
     def drawn_among(self) -> Beginning:
         """Return the batch at hand and its members, or else the batch that would begin now."""
@@ -221,8 +222,7 @@ class Stepper:
         carrier = reduction if isinstance(reduction, GradientReduction) else None
         begins_backward = carrier is not None and self._journal.is_between_units
         if not headers or begins_backward:
-            header = self._new_header()
-            headers.append(header)
+            header = self._add_header(is_of_backward=begins_backward)
             if carrier is None or not carrier.carry(header):
                 self._journal.append(header)
         elif carrier is not None:
@@ -277,9 +277,7 @@ class Stepper:
         attempt = self._attempt
         if not attempt.headers:
             # A step in which nothing was reduced still needs a header, which says who took part.
-            header = self._new_header()
-            attempt.headers.append(header)
-            self._journal.append(header)
+            self._journal.append(self._add_header(is_of_backward=False))
         self.complete()
         with self._presence.changed:
             is_decided = self._is_decided()
@@ -292,10 +290,17 @@ class Stepper:
             self._presence.steps_file.count(decision.step)
         return decision
 
-    def _new_header(self) -> StepHeader:
+    def _add_header(self, *, is_of_backward: bool) -> StepHeader:
+        """Return a new step header, for the caller to have reduced in the current unit."""
         # A partial member's sampler is asked too, since it follows what the script has used.
-        contribution = self._contribution()
-        return StepHeader(Contribution(weight=0) if self.along.is_partial else contribution)
+        contribution, companion = self._contribution(is_of_backward)
+        if self.along.is_partial:
+            contribution = Contribution(weight=0)
+        if companion is not None:
+            self._journal.append(companion)
+        header = StepHeader(contribution, is_of_backward=is_of_backward)
+        self._attempt.headers.append(header)
+        return header
 
     # ---- the loop
 
@@ -567,6 +572,7 @@ class Stepper:
         outcome = self._presence.agree(Outcome(is_committed, step, why, saves, lets_in, is_asked))
         self.along.step_ended(outcome)
         contributions = self.contributions if outcome.committed else Contributions()
+        first = self._attempt.headers[0]
         self._journal.clear()
         self._begun = None
         self._attempt = _Attempt()
@@ -579,6 +585,7 @@ class Stepper:
             contributions=contributions,
             saves=outcome.saves,
             is_left_out=outcome.step < 0,
+            counted_among=0 if first.is_of_backward else len(first.contributions),
             ran_along=begun.is_partial,
             lets_in=outcome.lets_in,
             listeners=begun.partial_members,
@@ -596,7 +603,8 @@ class Stepper:
 
 _DO_ALIKE = (
     "Freeze and unfreeze layers, call backward() and manager.allreduce in all groups at the same "
-    "step: let manager.current_step() decide, not a count of the script's own or this group's data"
+    "step: let manager.current_step() decide, not a count of the script's own or this group's "
+    "data. Run a forward pass of one group alone under torch.no_grad()"
 )
 
 

@@ -1,10 +1,11 @@
 """The modules that a script has wrapped, and checks that its optimizers step only their weights."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Protocol
 
 import torch
 
+from everstep.collectives.torch_private import backward_pass_id
 from everstep.engine.uneven_passes import Passes
 from everstep.errors import ConfigError
 
@@ -36,6 +37,8 @@ class WrappedModules:
 
     def __init__(self) -> None:
         self._reducers: dict[str, Reducer] = {}
+        # The torch optimizers within the script's es.Optimizers, by their names.
+        self._optimizers: dict[str, torch.optim.Optimizer] = {}
         # How many modules were ever wrapped, also those that others have replaced.
         self.wrapped_so_far = 0
         # A module is tensor parallel, so all ranks of the group need the same samples.
@@ -47,6 +50,9 @@ class WrappedModules:
             self._reducers[name].let_go()
         self._reducers[name] = reducer
         self.wrapped_so_far += 1
+
+    def add_optimizer(self, name: str, optimizer: torch.optim.Optimizer) -> None:
+        self._optimizers[name] = optimizer
 
     @property
     def are_used(self) -> bool:
@@ -75,7 +81,7 @@ class WrappedModules:
     def check_averaged(self, parameters: Iterable[torch.Tensor]) -> None:
         """Raise ConfigError for a parameter whose gradient is this group's own."""
         for parameter in parameters:
-            if parameter.grad is None or self._averages(parameter):
+            if parameter.grad is None or self.averages(parameter):
                 continue
             if not self._reducers:
                 raise ConfigError(
@@ -91,14 +97,26 @@ class WrappedModules:
 
     def refuse_early_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise ConfigError if this optimizer, which is about to step, trains a wrapped module."""
-        stepped = (parameter for group in optimizer.param_groups for parameter in group["params"])
-        first = next(stepped, None)
-        if first is not None and self._averages(first):
-            raise ConfigError(
-                f"{type(optimizer).__name__} steps weights that Everstep trains, before the "
-                "replica groups have agreed on the step: wrap it, optimizer = "
-                "es.Optimizer(manager, optimizer), and step it after backward()"
-            )
+        first = next(_parameters_of(optimizer), None)
+        if first is None or not self.averages(first) or self._is_inner(optimizer, first):
+            return
+        raise ConfigError(
+            f"{type(optimizer).__name__} steps weights that Everstep trains, before the "
+            "replica groups have agreed on the step: wrap it, optimizer = "
+            "es.Optimizer(manager, optimizer), and step it after backward(). If these are inner "
+            "steps, as in Reptile, wrap the optimizer of the outer steps instead"
+        )
 
-    def _averages(self, parameter: torch.Tensor) -> bool:
+    def _is_inner(self, optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> bool:
+        """Return whether its steps only prepare those of an es.Optimizer of the same weights."""
+        outer = self._optimizers.values()
+        if backward_pass_id() >= 0 or any(it is optimizer for it in outer):
+            return False
+        return any(it is parameter for each in outer for it in _parameters_of(each))
+
+    def averages(self, parameter: torch.Tensor) -> bool:
         return any(reducer.averages(parameter) for reducer in self._reducers.values())
+
+
+def _parameters_of(optimizer: torch.optim.Optimizer) -> Iterator[torch.Tensor]:
+    return (parameter for group in optimizer.param_groups for parameter in group["params"])

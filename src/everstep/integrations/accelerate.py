@@ -15,6 +15,7 @@ import contextlib
 import functools
 import importlib
 import json
+import logging
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,8 @@ from everstep.train.optimizer import Optimizer
 
 # This file in a checkpoint's folder holds the job's step and its position in the data.
 PLACE_FILE = "everstep.json"
+
+log = logging.getLogger("everstep")
 
 
 def prepare(accelerator: Any, **manager: Any) -> Manager:
@@ -103,7 +106,8 @@ class Accelerated:
         if is_trained and model not in self._averaged:
             name = f"model.{len(self._averaged)}"
             handler = self._accelerator.ddp_handler
-            # This leaves out accelerate's own options, such as its hooks for compression.
+            if handler is not None and handler.comm_hook.value != "no":
+                log.warning("comm_hook has no effect: Everstep sends gradients as they are")
             options = {} if handler is None else handler.to_kwargs()
             wrapper = DistributedDataParallel(
                 self.manager, model, name=name, ranks="copies", **options

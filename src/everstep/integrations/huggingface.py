@@ -184,6 +184,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         batches, items = own(*args)
         if items is not None and self._trainer.args.average_tokens_across_devices:
             items = torch.as_tensor(items, dtype=torch.float32)
+            # An average count suits the survivors of a failure, too, and users cannot change this.
+            engine_of(self.manager).advice.speaks_of_counts = False
             self.manager.allreduce(items).wait()
         return batches, items
 
@@ -200,9 +202,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         }
         if self._trainer.is_in_train and numbers:
             # The first group gets the only batch of this evaluation, so all receive its numbers.
-            shared = self.manager.evaluate(
+            shared = engine_of(self.manager).evaluate(
                 [None],
                 lambda _: torch.tensor([*numbers.values()], dtype=torch.float64, device="cpu"),
+                runs_modules=False,
             )
             for (name, number), first in zip(numbers.items(), shared.tolist(), strict=True):
                 output.metrics[name] = type(number)(first)

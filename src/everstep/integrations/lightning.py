@@ -316,7 +316,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             return decision
         assert self._manager is not None
         # The first group gets the only batch of this evaluation, so all receive its result.
-        return bool(self._manager.evaluate([None], lambda _: float(decision)))
+        engine = engine_of(self._manager)
+        return bool(engine.evaluate([None], lambda _: float(decision), runs_modules=False))
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return the first group's value for a bool, and this group's own for anything else.

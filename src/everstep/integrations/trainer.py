@@ -78,7 +78,7 @@ def let_first_write(
 
     # An evaluation of a single batch does just that: the first living group gets the batch, and
     # all others wait for its result.
-    manager.evaluate([None], write_if_first)
+    engine_of(manager).evaluate([None], write_if_first, runs_modules=False)
 
 
 class SharedLoader:

@@ -131,6 +131,9 @@ class DistributedDataParallel(torch.nn.Module):
         finally:
             self._reducer.is_syncing = before
 
+    def _set_static_graph(self) -> None:
+        """Do nothing. Scripts call this on torch's class, for what works here by itself."""
+
     def join(self, **_: object) -> None:
         """Raises ConfigError, as does `register_comm_hook`."""
         raise ConfigError(

@@ -10,12 +10,12 @@ import datetime
 import itertools
 import weakref
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 from torch import Tensor
 
-from everstep.collectives.torch_private import name_of_reduction, register_group
+from everstep.collectives.torch_private import make_default_group, name_of_reduction, register_group
 from everstep.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -25,15 +25,15 @@ _numbers = itertools.count()
 
 
 class MembersGroup(torch.distributed.ProcessGroup):
-    """All-reduce, broadcast, all-gather, reduce-scatter and barrier, between the replica groups.
+    """All collectives of torch's between the replica groups, but no `send` and `recv`.
 
     `size()` is the number of members that the step was begun with, and `rank()` is this one's place
     among them. Every member must issue the same operations in the same order, on its training
     thread.
 
-    A member may fail within the step. An all-gather then repeats the first member's value in its
-    place, so that the script can read it even if it is a pickled object. A broadcast from that
-    member aborts the step.
+    A member may fail within the step. A gather then repeats the first member's value in its place,
+    so that the script can read it even if it is a pickled object. A broadcast, a scatter or an
+    all-to-all that lacks that member's values aborts the step.
     """
 
     def __init__(self, engine: "Engine") -> None:
@@ -49,6 +49,21 @@ class MembersGroup(torch.distributed.ProcessGroup):
     def rank(self) -> int:
         members, me = self._engine.members()
         return members.index(me) if me in members else 0
+
+    def make_default(self) -> None:
+        """Be torch's default group until the Manager ends, for code that takes no `group`.
+
+        `dist.get_rank()` and `dist.get_world_size()` then follow the quorum from step to step.
+        Raises ConfigError in a replica group of several ranks, of which this spans only one.
+        """
+        _, ranks = self._engine.group_place()
+        if ranks > 1:
+            raise ConfigError(
+                f"manager.process_group spans one of this replica group's {ranks} ranks, so it "
+                "cannot stand for all processes: start each process as a replica group of its own"
+            )
+        if torch.distributed.group.WORLD is not self:
+            self._engine.at_end.callback(make_default_group(self))
 
     # torch's C++ side calls them by these names.
     getSize = size  # noqa: N815
@@ -67,7 +82,14 @@ class MembersGroup(torch.distributed.ProcessGroup):
         op = "sum" if opts is None else name_of_reduction(opts)
         return Ended([self._engine.allreduce(tensor, op=op) for tensor in tensors], tensors)
 
-    allreduce_coalesced = reduce = allreduce  # type: ignore[assignment]
+    allreduce_coalesced = allreduce
+
+    def reduce(self, tensors: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
+        """Only the root's tensors change."""
+        tensors = [tensors] if isinstance(tensors, Tensor) else tensors
+        _, me = self._members()
+        is_root = me == (0 if opts is None else opts.rootRank)
+        return self.allreduce(tensors if is_root else [it.detach().clone() for it in tensors], opts)
 
     def broadcast(self, tensors: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
@@ -77,9 +99,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
         def take() -> None:
             if not all(int(row[0, 0]) for row in rows):
-                self._engine.report_error(
-                    RuntimeError(f"{members[root]}, which was to broadcast, has failed")
-                )
+                self._miss(members[root], "broadcast")
                 return
             for row, tensor in zip(rows, tensors, strict=True):
                 hand_out(row, [tensor])
@@ -100,6 +120,64 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
     def all_gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Ended":
         return self.allgather([_rows(output, self.size())], [source], opts)
+
+    def gather(self, outputs: Any, inputs: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
+        """This is an all-gather whose result only the root keeps."""
+        members, _ = self._members()
+        unseen = [[torch.empty_like(tensor) for _ in members] for tensor in inputs]
+        return self.allgather(outputs if any(map(len, outputs)) else unseen, inputs, opts)
+
+    def scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
+        """This is a broadcast of all parts, of which each member keeps its own."""
+        members, me = self._members()
+        root = 0 if opts is None else opts.rootRank
+        (output,) = outputs
+        parts = inputs[0] if me == root else [output] * len(members)
+        _check_count(len(parts), members)
+        stack = torch.stack([part.detach().reshape(output.shape) for part in parts])
+        broadcast = self.broadcast([stack], opts)
+        return Ended([broadcast], outputs, lambda: output.copy_(stack[me]))
+
+    def alltoall(self, outputs: Any, inputs: Any, opts: Any = None) -> "Ended":  # noqa: ARG002
+        """Every member receives all parts, and keeps its own. The parts may differ in size."""
+        members, me = self._members()
+        _check_count(len(inputs), members)
+        _check_count(len(outputs), members)
+        longest = torch.tensor([max(part.nbytes for part in inputs)], device="cpu")
+        self._engine.allreduce(longest, op="max").wait()
+        # The rows stand in the order of their receivers, and then in that of their senders.
+        rows = torch.stack([_rows_for(len(members), part, me, int(longest)) for part in inputs])
+
+        def take() -> None:
+            for member, row, output in zip(members, rows[me], outputs, strict=True):
+                if int(row[0]):
+                    hand_out(row.unsqueeze(0), [output])
+                else:
+                    output.zero_()
+                    self._miss(member, "send its part")
+
+        return Ended([self._engine.allreduce(rows, op="sum")], outputs, take)
+
+    def all_to_all_single(
+        self,
+        output: Tensor,
+        source: Tensor,
+        output_sizes: list[int],
+        source_sizes: list[int],
+        opts: Any = None,
+    ) -> "Ended":
+        size = len(self._members()[0])
+        outputs = torch.split(output, output_sizes) if output_sizes else _rows(output, size)
+        inputs = torch.split(source, source_sizes) if source_sizes else _rows(source, size)
+        return self.alltoall(outputs, inputs, opts)
+
+    def send(self, *_: object) -> NoReturn:
+        raise ConfigError(
+            "manager.process_group has no send and recv, since every operation is a part of all "
+            "groups' step: let every group call dist.broadcast(tensor, src, group=...) instead"
+        )
+
+    recv = recv_anysource = send  # type: ignore[assignment]
 
     def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
         members, me = self._members()
@@ -127,6 +205,10 @@ class MembersGroup(torch.distributed.ProcessGroup):
     # torch before 2.13 calls them by these names.
     _allgather_base = all_gather_single  # type: ignore[assignment]
     _reduce_scatter_base = reduce_scatter_single  # type: ignore[assignment]
+    alltoall_base = all_to_all_single  # type: ignore[assignment]
+
+    def _miss(self, member: str, task: str) -> None:
+        self._engine.report_error(RuntimeError(f"{member}, which was to {task}, has failed"))
 
     def _members(self) -> tuple[Sequence[str], int]:
         """Begin the step, and return its members and this one's place among them."""
@@ -138,7 +220,7 @@ def _rows(tensor: Tensor, size: int) -> list[Tensor]:
     """Split a tensor along its first dimension into one part for each member."""
     if len(tensor) % size:
         raise ConfigError(f"a tensor with {len(tensor)} rows has no equal parts for {size} members")
-    return list(tensor.chunk(size))
+    return list(tensor.tensor_split(size))
 
 
 def _check_count(count: int, members: Sequence[str]) -> None:
@@ -155,7 +237,7 @@ class Ended(torch.distributed.Work):
 
     def __init__(
         self,
-        handles: "Sequence[AllReduce]",
+        handles: "Sequence[AllReduce | Ended]",
         outputs: Any,
         take: Callable[[], object] = lambda: None,
     ) -> None:
@@ -187,16 +269,17 @@ class Ended(torch.distributed.Work):
 _HEAD_BYTES = 16
 
 
-def _rows_for(count: int, tensor: Tensor, own: int | None) -> Tensor:
+def _rows_for(count: int, tensor: Tensor, own: int | None, room: int = 0) -> Tensor:
     """Return `count` rows of zeros, with the tensor's bytes in row `own`, if there is one.
 
     Each member fills only its own row. So a sum over the members gathers tensors of any dtype.
+    A row has `room` for at least so many bytes.
     """
     content = (
         tensor.detach().clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
     )
-    padding = -len(content) % _HEAD_BYTES
-    rows = content.new_zeros(count, _HEAD_BYTES + len(content) + padding)
+    room = max(room, len(content))
+    rows = content.new_zeros(count, _HEAD_BYTES + room + -room % _HEAD_BYTES)
     if own is not None:
         rows[own, 0] = 1
         rows[own, _HEAD_BYTES : _HEAD_BYTES + len(content)] = content

@@ -15,8 +15,10 @@ from everstep.engine.stepper import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.config import check_flag
 from everstep.train.edited_settings import EditedSettings, settings_of
+from everstep.train.fed_parameters import FedParameters
 from everstep.train.manager import Manager, engine_of
-from everstep.train.optimizer_state import load_exactly
+from everstep.train.optimizer_checks import check_optimizer, check_schedulers
+from everstep.train.optimizer_state import load_state_of, name_of, state_of
 from everstep.train.script_schedulers import ScriptSchedulers
 
 # If the script steps the named schedulers after so many steps in a row, it always does.
@@ -34,7 +36,8 @@ def _of_wrapped(name: str) -> Any:
 class Optimizer(torch.optim.Optimizer):
     """Wraps a torch optimizer. `step()` votes first, and returns a StepResult.
 
-    Clip and unscale between `backward()` and `step()`, as ever.
+    Clip and unscale between `backward()` and `step()`, as ever. The optimizer may also step copies
+    of the weights whose gradients the script sets, such as float32 copies of bfloat16 weights.
 
     - `schedulers` advance when a step commits, and only then. Those that the script steps by itself
       need not be named. Joiners take over both kinds with the optimizer.
@@ -65,11 +68,9 @@ class Optimizer(torch.optim.Optimizer):
         check_flag("skip_nonfinite", skip_nonfinite)
         if not (before_step is None or callable(before_step)):
             raise ConfigError(f"before_step={before_step!r} is no function: pass it uncalled")
-        if isinstance(optimizer, torch.optim.LBFGS):
-            raise ConfigError(
-                "LBFGS computes the loss several times within one step, and each would have to be "
-                "averaged over the replica groups: use another optimizer"
-            )
+        schedulers = list(schedulers)
+        check_optimizer(optimizer)
+        check_schedulers(schedulers)
         self._engine = engine
         self._optimizer = optimizer
         self._before_step = before_step
@@ -78,7 +79,7 @@ class Optimizer(torch.optim.Optimizer):
         self._name = name
         # How many modules had been wrapped when `_check_averaged` last looked.
         self._checked_at = 0
-        self._schedulers = list(schedulers)
+        self._schedulers = schedulers
         # The `last_epoch` of each of these schedulers after the last committed step.
         self._stepped_to: list[int] = []
         # After so many steps in a row the script has stepped them, too.
@@ -86,6 +87,9 @@ class Optimizer(torch.optim.Optimizer):
         # If the state that was to be taken over does not fit, this describes the job's optimizer.
         self._their_kind = ""
         self._edited = EditedSettings()
+        self._fed = FedParameters()
+        self._watch_unaveraged()
+        engine.modules.add_optimizer(name, optimizer)
         self._turn = engine.add_optimizer(name, self._prepare)
         manager.register_state_dict_fn(name, self._load_as_joiner, self._state_for_joiners)
         for index, scheduler in enumerate(self._schedulers):
@@ -140,8 +144,29 @@ class Optimizer(torch.optim.Optimizer):
         # Once is enough, until the script wraps another module.
         wrapped = self._engine.modules.wrapped_so_far
         if wrapped == 0 or wrapped != self._checked_at:
-            self._engine.check_averaged(self._parameters())
+            # Without a wrapped module there are no averaged gradients to derive any from.
+            fed = self._fed.find()
+            if not wrapped:
+                fed.clear()
+            self._engine.check_averaged(it for it in self._parameters() if id(it) not in fed)
             self._checked_at = wrapped
+
+    def _watch_unaveraged(self) -> None:
+        self._fed.watch(it for it in self._parameters() if not self._engine.modules.averages(it))
+
+    def _loose_parameters(self) -> dict[str, torch.Tensor]:
+        """Return the parameters of no module of the job, by their numbers. They travel from here."""
+        engine = self._engine
+        # A script that wraps no module registers all that it trains.
+        if not engine.modules.wrapped_so_far:
+            return {}
+        modules = engine.comparison.modules().values()
+        registered = {id(parameter) for module in modules for parameter in module.parameters()}
+        return {
+            str(number): parameter.detach()
+            for number, parameter in enumerate(self._parameters())
+            if id(parameter) not in registered and not engine.modules.averages(parameter)
+        }
 
     def _check_schedulers(self) -> None:
         """Raise ConfigError if the script steps the schedulers that this optimizer steps, too."""
@@ -175,19 +200,22 @@ class Optimizer(torch.optim.Optimizer):
 
     def _state_for_joiners(self) -> dict[str, Any]:
         schedulers = self._script_schedulers.state_dict()
-        return {
+        state = {
             "kind": self._kind,
             "schedulers": schedulers,
-            "optimizer": self._optimizer.state_dict(),
+            "optimizer": state_of(self._optimizer),
             "began_with": self._edited.state_dict(),
         }
+        if loose := self._loose_parameters():
+            state["parameters"] = loose
+        return state
 
     @property
     def _kind(self) -> str:
         """A description that is equal for optimizers whose states fit each other."""
         sizes = "+".join(str(len(group["params"])) for group in self.param_groups)
         schedulers = "".join(f" with {name}" for name in self._script_schedulers.find())
-        return f"{type(self._optimizer).__name__} of {sizes} parameters{schedulers}"
+        return f"{name_of(self._optimizer)} of {sizes} parameters{schedulers}"
 
     def _load_as_joiner(self, theirs: dict[str, Any]) -> None:
         if theirs["kind"] != self._kind:
@@ -202,11 +230,14 @@ class Optimizer(torch.optim.Optimizer):
         # Loading replaces the groups' dictionaries. The script may hold the old ones, to set the
         # learning rate, so they get the loaded values and stay in use.
         groups = self._optimizer.param_groups
-        load_exactly(self._optimizer, state)
+        load_state_of(self._optimizer, state)
         for own, loaded in zip(groups, self._optimizer.param_groups, strict=True):
             own.update(loaded)
         self._optimizer.param_groups = groups
 
+        parameters = list(self._parameters())
+        for number, values in theirs.get("parameters", {}).items():
+            parameters[int(number)].detach().copy_(values)
         self._edited.load_state_dict(theirs.get("began_with", ()))
         is_from_checkpoint = self._engine.live_state.is_from_checkpoint
         if is_from_checkpoint or self._engine.batches_committed > 0:
@@ -261,6 +292,7 @@ class Optimizer(torch.optim.Optimizer):
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         self._optimizer.add_param_group(param_group)
         self._checked_at = 0
+        self._watch_unaveraged()
         self._engine.live_state.load_again(self._name)
 
     def state_dict(self) -> dict[str, Any]:

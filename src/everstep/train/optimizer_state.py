@@ -1,9 +1,48 @@
-"""Loads an optimizer's state without changing a bit of it."""
+"""Takes an optimizer's state, and loads it without changing a bit of it.
 
+A ZeroRedundancyOptimizer's `state_dict()` wants the state of all ranks gathered first. Here each
+rank keeps its own part instead, as with a sharded model.
+"""
+
+import sys
 from collections.abc import Mapping
 from typing import Any
 
 import torch
+
+
+def is_zero(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether it is a ZeroRedundancyOptimizer, without importing that class."""
+    package = sys.modules.get("torch.distributed.optim")
+    return package is not None and isinstance(optimizer, package.ZeroRedundancyOptimizer)
+
+
+def name_of(optimizer: Any) -> str:
+    """Return the optimizer's type for people, and over how many ranks its state is divided."""
+    name = type(optimizer).__name__
+    return f"{name} over {optimizer.world_size} ranks" if is_zero(optimizer) else name
+
+
+def state_of(optimizer: Any) -> dict[str, Any]:
+    if is_zero(optimizer):
+        _copy_settings(optimizer, optimizer.optim)
+        optimizer = optimizer.optim
+    state: dict[str, Any] = optimizer.state_dict()
+    return state
+
+
+def load_state_of(optimizer: Any, state: dict[str, Any]) -> None:
+    """Load what `state_of` has returned."""
+    if is_zero(optimizer):
+        load_exactly(optimizer.optim, state)
+        _copy_settings(optimizer.optim, optimizer)
+    else:
+        load_exactly(optimizer, state)
+
+
+def _copy_settings(source: torch.optim.Optimizer, target: torch.optim.Optimizer) -> None:
+    for theirs, own in zip(source.param_groups, target.param_groups, strict=True):
+        own.update({name: value for name, value in theirs.items() if name != "params"})
 
 
 def load_exactly(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:

@@ -26,6 +26,7 @@ import xxhash
 
 from everstep.engine.engine import Engine
 from everstep.engine.header import Contribution, Contributions
+from everstep.engine.sample_sources import Samples
 from everstep.engine.stepper import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.config import check_count, check_flag
@@ -84,6 +85,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 loss_of(model(inputs), targets).backward()
             optimizer.step()
 
+    A script may have several samplers and loaders, for one step or for its phases. Each keeps its
+    position under its `name`. By default that follows from the order in which they are made.
+
     Every group needs the same `batch_size`, `seed` and length of the dataset. Use the sampler on
     the training thread only.
     """
@@ -98,6 +102,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         seed: int = 0,
         shuffle: bool = True,
         shard: tuple[int, int] | None = None,
+        name: str | None = None,
     ) -> None:
         engine = engine_of(manager, "DistributedSampler")
         check_flag("shuffle", shuffle)
@@ -135,6 +140,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         # The loader is being read by way of `batches()` or `steps()`.
         self._is_wrapped = False
         self._has_said_longer = False
+        self._has_said_validates = False
 
         # A step has `_blocks` blocks, of which this member takes `_share`. That is 0 if there are
         # fewer blocks than slots. The member then still gets a batch, which does not count.
@@ -150,8 +156,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         # So many of the used blocks are in gradients that have been reduced.
         self._reduced = 0
 
-        engine.set_samples(self)
-        manager.register_state_dict_fn("sampler", self.load_state_dict, self.state_dict)
+        self._name = add_source(manager, self, name, "sampler")
 
     # ---- for the script
 
@@ -167,7 +172,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._find_slot()
         epoch = self._job_epoch
         self._epochs = count
-        if epoch >= count > 0:
+        # A group that returns passes through the phases that are over.
+        if epoch >= count > 0 and not self._has_successor:
             log.warning("nothing is left to train: the job has done its %d epochs", count)
         try:
             while epoch < count:
@@ -181,6 +187,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                     epoch = max(epoch, self._job_epoch)
         finally:
             self._epochs = 0
+
+    @property
+    def _has_successor(self) -> bool:
+        """Whether the script has other sources, or is going to make further parts of the state."""
+        return self._engine.samples.are_several or self._engine.live_state.expects_more_parts
 
     def batches(self, loader: Any, *, endless: bool = False) -> Iterator[Any]:
         """Iterate over the loader's batches that this member trains on, until the epoch ends.
@@ -234,6 +245,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _batches(self, loader: Any) -> Generator[Any, None, None]:
         if getattr(loader, "batch_sampler", None) is not self:
             raise ConfigError("the sampler takes a DataLoader made with batch_sampler=this sampler")
+        check_not_replaced(self._engine, self, self._name)
         self._is_wrapped = True
         self._ahead.clear()
         self._stale = 0
@@ -308,6 +320,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         extra, larger_steps = divmod(self._owed // self._batch_size, steps)
         return (steps - larger_steps) * share(extra) + larger_steps * share(extra + 1)
 
+    def __bool__(self) -> bool:
+        """Return True. Scripts test `if sampler:`, and the length is 0 at the end of an epoch."""
+        return True
+
     @property
     def is_at_end(self) -> bool:
         """Whether the epoch has no more batches. It is over when the step at hand has committed."""
@@ -355,6 +371,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._epoch = epoch
 
     # ---- what the engine calls
+
+    @property
+    def has_drawn(self) -> bool:
+        return bool(self._used)
 
     def contribution(self) -> Contribution:
         """Return what this rank has drawn for the step at hand, for the step's header."""
@@ -496,7 +516,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _accept(self) -> bool:
         """Return whether the batch that the loader has just delivered is still this member's."""
-        if not self._used:
+        if not self._engine.samples.have_drawn:
             # The script may have reduced a tensor of its own after the last step.
             self._engine.skip_open_step()
         ends_here = self._ends_here()
@@ -510,7 +530,14 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._forget_ahead()
             return False
         self._used.append(block)
+        if len(self._used) == 2 and not torch.is_grad_enabled():
+            self._note_draws_without_gradients()
         return True
+
+    def _note_draws_without_gradients(self) -> None:
+        if self._engine.samples.are_several and not self._has_said_validates:
+            self._has_said_validates = True
+            self._engine.advice.validates_with_sampler()
 
     def _ends_here(self) -> bool:
         """Return whether the epoch is over. It ends only between two steps."""
@@ -599,14 +626,37 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if not self._shuffle:
             return offset
         if epoch not in self._orders:
-            generator = torch.Generator().manual_seed(self._seed + epoch)
+            generator = torch.Generator(device="cpu").manual_seed(self._seed + epoch)
             self._orders = {e: order for e, order in self._orders.items() if e >= epoch - 1}
-            self._orders[epoch] = torch.randperm(self._length, generator=generator)
+            self._orders[epoch] = torch.randperm(self._length, generator=generator, device="cpu")
         return int(self._orders[epoch][offset])
 
 
 def _divide_up(dividend: int, divisor: int) -> int:
     return -(-dividend // divisor)
+
+
+def add_source(manager: Manager, source: Any, name: str | None, kind: str) -> str:
+    """Make this sampler or loader a part of the job's state, and return the name that it has there.
+
+    Without a `name`, the first of its `kind` is called so, and later ones get a number.
+    """
+    given: object = name
+    if not isinstance(given, str | None):
+        raise ConfigError(f"name={name!r} must be a text, such as 'unlabelled'")
+    samples = engine_of(manager).samples
+    name = name or samples.name_for(kind)
+    manager.register_state_dict_fn(name, source.load_state_dict, source.state_dict)
+    samples.add(name, source)
+    return name
+
+
+def check_not_replaced(engine: Engine, source: Samples, name: str) -> None:
+    if source not in engine.samples:
+        raise ConfigError(
+            f"a later sampler or loader has taken the name {name!r} from this one: give each a "
+            "name of its own, or none"
+        )
 
 
 def in_steps(

@@ -20,7 +20,7 @@ from everstep.train import formats
 from everstep.train.manager import Manager, engine_of
 from everstep.train.open_shard import LoaderState, OpenShard, pack, unpack
 from everstep.train.sample_stream import find_overlap, slots_of
-from everstep.train.sampler import in_steps
+from everstep.train.sampler import add_source, check_not_replaced, in_steps
 from everstep.train.shard_queue import ShardQueue
 
 _LENGTH_BYTES = 8
@@ -45,8 +45,8 @@ class ShardedLoader(Generic[Shard]):
     batches that do not count.
 
     With `batches_per_step` each step has so many batches, however many groups there are. Iterate
-    over `steps()` then. Joiners and checkpoints take the position over. Use the loader on the
-    training thread only.
+    over `steps()` then. Joiners and checkpoints take the position over, under its `name`, which is
+    as for a DistributedSampler. Use the loader on the training thread only.
 
     The ranks of one group read the same shard, and take its batches in turn. Tensor parallel ranks
     all take the same ones. Where a shard's last batches are too few, several ranks get the same.
@@ -63,6 +63,7 @@ class ShardedLoader(Generic[Shard]):
         open_shard: Callable[[Shard], Iterable[Any]],
         *,
         batches_per_step: int | None = None,
+        name: str | None = None,
     ) -> None:
         engine = engine_of(manager, "ShardedLoader")
         if not len(shards):
@@ -104,8 +105,7 @@ class ShardedLoader(Generic[Shard]):
         # In a step that shares the loaders' states, this has a row for each slot.
         self._exchange: torch.Tensor | None = None
 
-        engine.set_samples(self)
-        manager.register_state_dict_fn("loader", self.load_state_dict, self.state_dict)
+        self._name = add_source(manager, self, name, "loader")
 
     # ---- for the script
 
@@ -153,13 +153,15 @@ class ShardedLoader(Generic[Shard]):
     # ---- drawing
 
     def _batches(self) -> Generator[Any, None, None]:
+        check_not_replaced(self._engine, self, self._name)
         # The script may have left its last loop with a batch that it did not train on.
         if not self._engine.has_begun_batch:
             self._give_back()
         while True:
             if self._path is None:
-                # The script may have reduced a tensor of its own after the last step.
-                self._engine.skip_open_step()
+                if not self._engine.samples.have_drawn:
+                    # The script may have reduced a tensor of its own after the last step.
+                    self._engine.skip_open_step()
                 if self._engine.ends_loop(self._queue.has_ended):
                     return
             self._engine.start_step()
@@ -243,6 +245,10 @@ class ShardedLoader(Generic[Shard]):
         return (0, 1) if self._engine.modules.share_batches else self._engine.group_place()
 
     # ---- what the engine calls
+
+    @property
+    def has_drawn(self) -> bool:
+        return self._path is not None
 
     def contribution(self) -> Contribution:
         """Return what this rank has drawn for the step at hand, for the step's header."""

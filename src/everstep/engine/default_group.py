@@ -1,0 +1,68 @@
+"""Warns of a collective on torch's default group, which reaches only this replica group's ranks.
+
+Under torchrun that group has all processes of the job, and scripts and libraries rely on it.
+torch's own wrappers, such as FSDP, are meant to stay within the replica group, and are passed over.
+"""
+
+from collections.abc import Callable
+from types import FrameType
+
+from everstep.collectives.torch_private import watch_default_group
+
+# Collectives that these packages issue are meant for the ranks of one replica group.
+_KNOW_BETTER = frozenset({"torch", "torchtitan", "everstep"})
+# This part of torch only passes on a call of the script's, to give it a gradient.
+_PASS_ON = ("torch.distributed.nn", "torch.autograd.function")
+_DISTRIBUTED = ("torch.distributed.distributed_c10d", "torch.distributed.c10d_logger")
+
+_ONE_RANK = (
+    "{place}: dist.{call}() on torch's default group reaches this process alone, and not the other "
+    "replica groups. Write dist.{call}(..., group=manager.process_group), and ask that group for "
+    "size() and rank(). For code that you cannot change, call "
+    "manager.process_group.make_default() after init_process_group() (`everstep help sharded`)"
+)
+_SEVERAL_RANKS = (
+    "{place}: dist.{call}() on torch's default group reaches only the {ranks} ranks of this "
+    "replica group. To reach the other groups too, follow it with dist.{call}(..., "
+    "group=manager.process_group). If it is meant for this group alone, pass "
+    "group=dist.group.WORLD, and this warning goes (`everstep help sharded`)"
+)
+
+
+class DefaultGroupWatch:
+    """Says it once, and watches no more after that."""
+
+    def __init__(
+        self, ranks: int, has_other_groups: Callable[[], bool], warn: Callable[[str], None]
+    ) -> None:
+        """`ranks` is the size of this replica group."""
+        self._ranks = ranks
+        self._has_other_groups = has_other_groups
+        self._warn = warn
+        self.stop: Callable[[], None] = lambda: None
+
+    def start(self) -> None:
+        self.stop = watch_default_group(self._note_collective)
+
+    def _note_collective(self, frame: FrameType, *, is_named: bool) -> None:
+        """`frame` is that of torch's function. `is_named` says that it was passed the group."""
+        # To name a group of one process is never meant: libraries do that for "all".
+        if is_named and self._ranks > 1:
+            return
+        call = frame.f_code.co_name
+        while frame.f_back is not None and _module_of(frame).startswith(_DISTRIBUTED + _PASS_ON):
+            if _module_of(frame) == _DISTRIBUTED[0]:
+                # The outermost function is the one that the script has called.
+                call = frame.f_code.co_name
+            frame = frame.f_back
+        is_meant = _module_of(frame).partition(".")[0] in _KNOW_BETTER
+        if is_meant or call.endswith("process_group") or not self._has_other_groups():
+            return
+        self.stop()
+        place = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+        text = _ONE_RANK if self._ranks == 1 else _SEVERAL_RANKS
+        self._warn(text.format(place=place, call=call, ranks=self._ranks))
+
+
+def _module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", ""))

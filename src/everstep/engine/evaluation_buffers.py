@@ -1,0 +1,83 @@
+"""Gives the modules the first group's buffers for an evaluation, and their own again after it.
+
+Otherwise a batch's result would depend on which group gets it. Most buffers are equal in all groups,
+so two members first exchange digests, and then only the bytes that differ (evaluation.py).
+"""
+
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+import torch
+import xxhash
+
+from everstep.engine.buckets import local_part
+from everstep.engine.copies import Copies
+from everstep.engine.header import bytes_of
+from everstep.engine.module_buffers import buffers_of
+
+# A buffer's digests: one of its name, shape and dtype, and one of its values.
+Digests = dict[int, int]
+
+
+class EvaluationBuffers:
+    """The buffers of all registered modules, also those of copies such as an EMA."""
+
+    def __init__(self, modules: Mapping[str, torch.nn.Module]) -> None:
+        self._buffers: dict[int, torch.Tensor] = {}
+        for name, module in modules.items():
+            for place in buffers_of(module):
+                tensor = place.tensor()
+                if tensor is not None and not tensor.is_inference() and not tensor.is_meta:
+                    values = local_part(tensor.data)
+                    text = f"{name} {place.name} {values.shape} {values.dtype}"
+                    self._buffers[xxhash.xxh3_64_intdigest(text.encode())] = values
+        # The values that this rank had, for each buffer that may have been overwritten.
+        self._own: dict[int, torch.Tensor] = {}
+
+    def __len__(self) -> int:
+        return len(self._buffers)
+
+    @contextlib.contextmanager
+    def restored_afterwards(self) -> Iterator[None]:
+        try:
+            yield
+        finally:
+            # Two names may stand for one tensor, whose own values were noted first.
+            for key, own in reversed(self._own.items()):
+                self._buffers[key].copy_(own)
+
+    def take_first_ranks(self, copies: Copies) -> None:
+        """Take the buffers of rank 0 of this group. All its ranks call this."""
+        self._keep_own(self._buffers)
+        copies.share(list(self._buffers.values()))
+
+    def digests(self) -> Digests:
+        return {key: xxhash.xxh3_64_intdigest(self.content([key])) for key in self._buffers}
+
+    def size_of(self, keys: Iterable[int]) -> int:
+        return sum(self._buffers[key].nbytes for key in keys)
+
+    def content(self, keys: Iterable[int]) -> bytes:
+        on_host = (self._buffers[key].cpu().contiguous() for key in keys)
+        return b"".join(bytes_of(values) for values in on_host)
+
+    def take(self, keys: Sequence[int], content: bytes) -> None:
+        """Write what `content` has returned on another member."""
+        self._keep_own(keys)
+        start = 0
+        for buffer in (self._buffers[key] for key in keys):
+            part = bytearray(content[start : start + buffer.nbytes])
+            start += buffer.nbytes
+            if part:
+                values = torch.frombuffer(part, dtype=torch.uint8)
+                buffer.copy_(values.view(buffer.dtype).view(buffer.shape))
+
+    def _keep_own(self, keys: Iterable[int]) -> None:
+        for key in keys:
+            if key not in self._own:
+                self._own[key] = self._buffers[key].clone()
+
+
+def differing(one: Digests, other: Digests) -> list[int]:
+    """Return the buffers that both members have with other values, in the same order for both."""
+    return sorted(key for key in one.keys() & other.keys() if one[key] != other[key])

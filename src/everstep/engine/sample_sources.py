@@ -1,0 +1,147 @@
+"""The samplers and loaders of a script, and how each of them learns what the members have drawn.
+
+The step header (header.py) has one row for each member. That is enough for one source of samples.
+With several, each gets a header of its own. These travel together in one more reduction, in the same
+unit as the step header, so a batch counts for its source exactly if its gradients count.
+"""
+
+import collections
+import dataclasses
+import functools
+import operator
+from typing import Protocol
+
+import torch
+
+from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work
+from everstep.core.types import Quorum
+from everstep.engine.header import ROW_NUMBERS, Contribution, Contributions, StepHeader, gathered
+from everstep.engine.stepper import StepResult
+
+
+class Samples(Protocol):
+    """What shares the samples out among the groups: a DistributedSampler or a ShardedLoader."""
+
+    @property
+    def has_drawn(self) -> bool:
+        """Whether the script has been given a batch for the step at hand."""
+
+    def contribution(self) -> Contribution:
+        """Return what this rank has drawn for the step at hand."""
+
+    def before_vote(self) -> None:
+        """Issue the reductions that it needs in this step."""
+
+    def check(self, contributions: Contributions) -> str:
+        """Return why these contributions must not commit together, or ""."""
+
+    def step_decided(self, decision: StepResult) -> None:
+        """Move on past the samples that have committed."""
+
+
+class SourceHeaders:
+    """A header for each source, by its name. It is a Reduction of journal.py."""
+
+    def __init__(self, own: dict[str, Contribution], *, is_of_backward: bool) -> None:
+        self.headers = {
+            name: StepHeader(contribution, is_of_backward=is_of_backward)
+            for name, contribution in own.items()
+        }
+        self._rows: torch.Tensor
+
+    def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:
+        shape = len(self.headers), len(quorum.members) * ROW_NUMBERS
+        self._rows = torch.empty(shape, dtype=torch.int64, device="cpu")
+        for header, room in zip(self.headers.values(), self._rows, strict=True):
+            header.write(room, quorum, group.rank)
+        return group.allreduce(self._rows, ReduceOp.SUM, f"the samples of {list(self.headers)}")
+
+    def result(self) -> torch.Tensor:
+        return self._rows
+
+    def clear(self) -> torch.Tensor:
+        self._rows = torch.zeros_like(self._rows)
+        return self._rows
+
+    def hand_over(self) -> None:
+        for header, room in zip(self.headers.values(), self._rows, strict=True):
+            header.read(room)
+
+    def release(self) -> None:
+        pass
+
+
+class SampleSources:
+    """All sources of one script, by their names. The engine treats them as one."""
+
+    def __init__(self) -> None:
+        self._sources: dict[str, Samples] = {}
+        # So many sources were made without a name, by the name that the first of their kind gets.
+        self._unnamed: collections.Counter[str] = collections.Counter()
+        # The weight of the last batches. The step of a second optimizer is on the same ones.
+        self._weight = 1
+        # These are the sources' headers in the step at hand.
+        self._headers: list[SourceHeaders] = []
+
+    def name_for(self, kind: str) -> str:
+        """Return a name for a source that has none, by its place: "sampler", "sampler.1", ..."""
+        number = self._unnamed[kind]
+        self._unnamed[kind] += 1
+        return f"{kind}.{number}" if number else kind
+
+    def add(self, name: str, source: Samples) -> None:
+        """A source of the same name is replaced."""
+        self._sources = dict(sorted({**self._sources, name: source}.items()))
+
+    def __contains__(self, source: Samples) -> bool:
+        return any(it is source for it in self._sources.values())
+
+    @property
+    def are_several(self) -> bool:
+        return len(self._sources) > 1
+
+    @property
+    def have_drawn(self) -> bool:
+        """Whether the script has been given any batch for the step at hand."""
+        return any(source.has_drawn for source in self._sources.values())
+
+    def contribution(self, *, is_of_backward: bool) -> tuple[Contribution, SourceHeaders | None]:
+        """Return this rank's row of a step header, and what must be reduced together with that."""
+        own = {name: source.contribution() for name, source in self._sources.items()}
+        if len(own) < 2:
+            return next(iter(own.values()), Contribution()), None
+        self._headers.append(SourceHeaders(own, is_of_backward=is_of_backward))
+        drawing = [contribution for contribution in own.values() if contribution.slots]
+        self._weight = max((it.weight for it in drawing), default=min(self._weight, 1))
+        # The lineage depends on the samples by this digest, and ranks compare their draws.
+        of_all = Contribution(
+            digest=functools.reduce(operator.xor, (it.digest for it in drawing), 0),
+            draws=sum(it.draws for it in drawing),
+            weight=self._weight,
+        )
+        return of_all, self._headers[-1]
+
+    def before_vote(self) -> None:
+        for source in self._sources.values():
+            source.before_vote()
+
+    def check(self, contributions: Contributions) -> str:
+        """Return why the members' samples must not commit together, or ""."""
+        reasons = (it.check(self._of(name, contributions)) for name, it in self._sources.items())
+        return next(filter(None, reasons), "")
+
+    def step_decided(self, decision: StepResult, *, is_skipped: bool) -> None:
+        """The batches of a step that the script has skipped count with its next one."""
+        for name, source in () if is_skipped else self._sources.items():
+            if self._headers and decision.committed:
+                own = self._of(name, decision.contributions)
+                source.step_decided(dataclasses.replace(decision, contributions=own))
+            else:
+                source.step_decided(decision)
+        self._headers.clear()
+
+    def _of(self, name: str, of_step: Contributions) -> Contributions:
+        """Return what the members have drawn from this source. `of_step` is the step header's."""
+        if not self._headers:
+            return of_step
+        return gathered([it.headers[name] for it in self._headers if name in it.headers])

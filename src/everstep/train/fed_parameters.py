@@ -1,0 +1,42 @@
+"""Parameters that the script gives their gradients itself, such as float32 copies of bfloat16 ones.
+
+No wrapper averages these gradients, and none has to: the script derives them from averaged ones.
+What tells them from the parameters of a module that somebody forgot to wrap is that autograd never
+reaches them.
+"""
+
+from collections.abc import Iterable
+
+import torch
+from torch.utils.hooks import RemovableHandle
+
+
+class FedParameters:
+    """Finds such parameters among those of one optimizer."""
+
+    def __init__(self) -> None:
+        self._hooks: list[RemovableHandle] = []
+        # The ids of the parameters that are watched, and of those that autograd has reached.
+        self._watched: set[int] = set()
+        self._reached: set[int] = set()
+
+    def watch(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Note from now on whether a backward pass gives these parameters a gradient."""
+        reached = self._reached
+        for parameter in parameters:
+            # A gradient that is there already may have come from anywhere.
+            if parameter.grad is not None or id(parameter) in self._watched:
+                continue
+            self._watched.add(id(parameter))
+            if parameter.requires_grad and parameter.is_leaf:
+                hook = parameter.register_post_accumulate_grad_hook(  # type: ignore[no-untyped-call]
+                    lambda tensor: reached.add(id(tensor))
+                )
+                self._hooks.append(hook)
+
+    def find(self) -> set[int]:
+        """Stop watching, and return the ids of the parameters that autograd has not reached."""
+        for hook in self._hooks:
+            hook.remove()
+        self._hooks.clear()
+        return self._watched - self._reached

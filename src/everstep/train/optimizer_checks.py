@@ -1,0 +1,57 @@
+"""Refuses the optimizers and schedulers that es.Optimizer cannot step, and says what to write."""
+
+import inspect
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+
+from everstep.errors import ConfigError
+from everstep.train.members_group import MembersGroup
+from everstep.train.optimizer_state import is_zero
+
+
+def check_optimizer(optimizer: Any) -> None:
+    if isinstance(optimizer, torch.optim.LBFGS):
+        raise ConfigError(
+            "LBFGS computes the loss several times within one step, and each would have to be "
+            "averaged over the replica groups: use another optimizer"
+        )
+    if not is_zero(optimizer):
+        return
+    if isinstance(optimizer.process_group, MembersGroup):
+        raise ConfigError(
+            "this ZeroRedundancyOptimizer divides its state among the replica groups, so a part "
+            "would be lost with each of them: give it the ranks of one group, which is torch's "
+            "default group after init_process_group(), or use the plain optimizer"
+        )
+    if not hasattr(optimizer, "optim"):
+        raise ConfigError(
+            "this ZeroRedundancyOptimizer would step within backward(), before the replica groups "
+            "have agreed on the step: leave overlap_with_ddp out"
+        )
+
+
+def check_schedulers(schedulers: Iterable[Any]) -> None:
+    """Raise ConfigError for one that cannot be stepped without an argument."""
+    for scheduler in schedulers:
+        kind = type(scheduler).__name__
+        if not callable(getattr(scheduler, "step", None)):
+            raise ConfigError(
+                f"schedulers=[...] has a {kind}, which has no step(): pass the scheduler itself"
+            )
+        needed = [
+            parameter.name
+            for parameter in inspect.signature(scheduler.step).parameters.values()
+            if parameter.default is parameter.empty
+            and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        ]
+        if not needed:
+            continue
+        is_found = isinstance(scheduler, torch.optim.lr_scheduler.LRScheduler)
+        register = "" if is_found else 'call manager.register("scheduler", scheduler), '
+        raise ConfigError(
+            f"{kind}.step() needs `{needed[0]}`, so es.Optimizer cannot call it: leave it out of "
+            f"schedulers=[...], {register}and call scheduler.step({needed[0]}) yourself. Give it "
+            "the same value in all groups, such as a loss from manager.evaluate()"
+        )
