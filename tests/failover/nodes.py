@@ -1,4 +1,4 @@
-"""A job on machines that can lose power: network namespaces with their own names and disks (root)."""
+"""A job on machines that can lose power: network namespaces with own names and disks (root)."""
 
 import contextlib
 import json
@@ -188,6 +188,7 @@ class Nodes:
         since = time.monotonic() if since is None else since
 
         def first_of(name):
+            assert self.agents[name].is_alive(), f"the agent of {name} has ended"
             times = (c.at for c in self.commits(name) if c.at > since and c.groups == groups)
             return min(times, default=0.0)
 

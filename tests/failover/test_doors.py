@@ -16,7 +16,7 @@ from everstep.launcher.embedded import target_of
 from everstep.launcher.failover import access_to_lighthouse
 from everstep.lighthouse.app import Lighthouse
 from everstep.link import local_lighthouses, subscribe
-from everstep.link.operate import ask, job_status
+from everstep.link.operate import ask, connect, job_status, request
 from everstep.settings.config import LighthouseSettings
 from tests.launcher.typed import TOKEN, settings
 from tests.link.parties import Party
@@ -150,6 +150,19 @@ def test_a_relay_does_not_lend_its_users_right_to_read_without_the_token(agents)
 
     wait_until(lambda: status_at(first) == 200, DEADLINE_S)
     wait_until(lambda: status_at(second) == 401, DEADLINE_S)
+
+
+def test_the_metrics_and_the_status_name_the_voters_at_any_door(agents):
+    first, second = agents.start(), agents.start()
+    target = target_of(agents.settings(), second.url)
+
+    def metrics():
+        with contextlib.closing(connect(target, second.url, DEADLINE_S)) as connection:
+            return request(connection, target, "GET", "/metrics", "read").read().decode()
+
+    with party(first.url):
+        agents.until_voters(second, [first])
+        wait_until(lambda: f'address="{agents.endpoint}"}} 1' in metrics(), DEADLINE_S)
 
 
 def test_bytes_that_are_no_request_disturb_no_door(agents):

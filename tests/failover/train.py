@@ -1,4 +1,4 @@
-"""The README's loop on one node. `train.py FOLDER NODE` logs each commit, and halts where it is told.
+"""The README's loop. `train.py FOLDER NODE` logs each commit, and halts where it is told to.
 
 It ends after the file FOLDER/enough has appeared. While FOLDER/halt-NODE-PLACE exists, it does not
 pass that place of the step, and says so with a file halted-NODE-PLACE.
@@ -41,7 +41,8 @@ def main(folder, node):
         data = make_data()
         sampler = es.DistributedSampler(manager, data, batch_size=BATCH_SIZE)
         ranks = int(os.environ["WORLD_SIZE"])
-        place = int(os.environ["REPLICA_GROUP_ID"]) * ranks + int(os.environ["RANK"])
+        # A world has no group's name until it is started again as replica groups.
+        place = int(os.environ.get("REPLICA_GROUP_ID", "0")) * ranks + int(os.environ["RANK"])
         for x, ids in sampler.batches(DataLoader(data, batch_sampler=sampler)):
             optimizer.zero_grad()
             loss = model(x, ids, place)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from everstep.core.failover.council import ForceLead
-from everstep.core.failover.letters import JobPhase
+from everstep.core.failover.council import Council, CouncilConfig, ForceLead
+from everstep.core.failover.letters import JobPhase, Letter, Peer, View
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from tests.simulator import sabotaged_councils as sabotaged
 from tests.simulator.checkers import Violation
@@ -306,6 +306,17 @@ def test_the_same_command_begins_anew_though_one_remembered_node_stays_off():
     world.nodes["n0"].start()
     assert world.run_until(lambda: world.nodes["n0"].leads, 3.0)
     assert world.nodes["n0"].council.phase is JobPhase.NEW
+
+
+@pytest.mark.parametrize(("finished_with", "joins"), [("", "old"), ("old", "")])
+def test_a_node_that_has_finished_does_not_join_the_agents_that_are_still_ending(
+    finished_with, joins
+):
+    me, leader = Peer("me", "n1:1"), Peer("leader", "n0:1")
+    council = Council(CouncilConfig(me=me, endpoints=("n0:1",), finished_with=finished_with), 0.0)
+    view = View(asked_at="n0:1", is_answer=True, term=1, leader=leader, phase=JobPhase.ENDED)
+    council.receive(Letter(leader, "old", "", view), 0.1)
+    assert council.id == joins
 
 
 def test_a_node_without_memory_is_invited_while_the_first_one_is_gone():

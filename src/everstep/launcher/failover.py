@@ -61,7 +61,11 @@ class Access:
     @property
     def meeting(self) -> Meeting:
         """The meeting, with the part that this node has really got in it."""
-        meeting = dataclasses.replace(self._settings.meeting, hosts_lighthouse=self.is_at_endpoint)
+        meeting = dataclasses.replace(
+            self._settings.meeting,
+            hosts_lighthouse=self.is_at_endpoint,
+            reached_at=lambda: self.hosted.own_hosts if self.hosted is not None else [],
+        )
         store = meeting.store
         if meeting.failover is Failover.ON and store is not None and not is_this_host(store[0]):
             # This node has replaced node 0, whose name must not become the workers' MASTER_ADDR.
@@ -241,6 +245,6 @@ def _warn_of_waiting(settings: JobSettings, why: str, deadline: float) -> None:
 def _unreachable(settings: JobSettings, why: str) -> LighthouseUnreachable:
     return LighthouseUnreachable(
         f"no lighthouse at {','.join(settings.meeting.endpoints)} ({why}): start the job's node "
-        "there, or correct --rdzv-endpoint. If that node is dead and the job runs on, name a living "
-        "node too, after a comma"
+        "there, or correct --rdzv-endpoint. If that node is dead and the job runs on, name a "
+        "living node too, after a comma"
     )

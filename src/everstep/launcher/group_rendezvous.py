@@ -165,8 +165,12 @@ class GroupRendezvous(NodeClient):
         own = self.link_address
         if own and not is_loopback(own):
             return own
-        # The link's own address is a loopback one if the lighthouse is on this very host.
-        return socket.getfqdn()
+        # The link's own address is a loopback one if the lighthouse is on this very host. On
+        # Debian and Ubuntu, so is the host's name, and workers would listen on loopback only.
+        arrivals = (
+            host for host in settings.meeting.reached_at() if host and not is_loopback(host)
+        )
+        return next(arrivals, None) or socket.getfqdn()
 
     def _stay_out(self, why: str) -> None:
         """Exclude this node from the job, instead of joining a round."""

@@ -10,7 +10,8 @@ With failover, that node only begins: any other agent may run the lighthouse lat
 """
 
 import enum
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 
 from everstep.core.types import host_and_port, joined
 from everstep.errors import ConfigError
@@ -60,6 +61,8 @@ class Meeting:
     # This agent may listen at these of them.
     own_endpoints: tuple[str, ...] = ()
     failover: Failover = Failover.OFF
+    # This returns the addresses of this machine at which other nodes have reached its agent.
+    reached_at: Callable[[], list[str]] = field(default=list, compare=False, repr=False)
 
 
 ALONE = Meeting(hosts_lighthouse=True, is_alone=True)

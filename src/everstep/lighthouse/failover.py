@@ -162,7 +162,9 @@ class FailoverNode:
     async def _leave(self) -> None:
         self._receive(Leave())
         deadline = time.monotonic() + LEAVE_S
-        while not self._council.is_released(now := time.monotonic()) and now < deadline:  # noqa: ASYNC110
+        while (now := time.monotonic()) < deadline:
+            if self._council.is_released(now):
+                return
             await asyncio.sleep(LOOK_S)
 
     # ---- the council
@@ -204,18 +206,15 @@ class FailoverNode:
             self._letters.send(post.address, post.letter)
         raft = self._council.raft
         state = self._state
-        if state is not None and not self._serves(state):
-            state.close()
-        if state is not None:
+        if state is not None and raft.leads:
             state.look()
+        elif state is not None:
+            # The state itself would not notice if this agent had left its council for another.
+            state.close()
         if not raft.leads:
             self._door.lead_to(raft.leader)
         if (state is not None and not state.leads) or (state is None and raft.leads):
             self._is_changed.set()
-
-    def _serves(self, state: CouncilState) -> bool:
-        """Say whether the state is still that of this agent's council, which it may have left."""
-        return state.leads and self._council.raft.leads
 
     # ---- the lighthouse
 
@@ -252,7 +251,7 @@ class FailoverNode:
         await asyncio.wait({leading})
 
     def _addresses(self) -> tuple[str, ...]:
-        """Return where the job can be found: at this agent, which leads, and at the other voters."""
+        """Return where the job can be found: at this agent, which leads, and at the voters."""
         peers = (self._council.me, *self._council.voters)
         return tuple(dict.fromkeys(peer.address for peer in peers))
 
@@ -282,7 +281,8 @@ class FailoverNode:
                 return ""
             return (
                 f"this job has run at {', '.join(silent)}, and may still run there. Nothing begins "
-                f"here until they answer, or more nodes come. If they are off for good, run `{command}`"
+                f"here until they answer, or more nodes come. If they are off for good, run "
+                f"`{command}`"
             )
         missing = [voter.address for voter in council.missing_voters]
         voters = ", ".join(voter.address for voter in council.voters)
@@ -290,8 +290,8 @@ class FailoverNode:
             return "the nodes are electing the next one"
         return (
             f"too few of the job's voting nodes {voters} can be reached "
-            f"(missing: {', '.join(missing)}). This node waits, since the others may be training on. "
-            f"Start them again, or if they are off for good, run this once: `{command}`"
+            f"(missing: {', '.join(missing)}). This node waits, since the others may be training "
+            f"on. Start them again, or if they are off for good, run this once: `{command}`"
         )
 
     def _own_pages(self) -> web.Application:
