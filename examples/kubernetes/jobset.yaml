@@ -43,6 +43,7 @@ spec:
                     - --nproc-per-node=gpu
                     - --max-restarts=auto # within the pod: a new pod would come after pauses that keep growing
                     - --term-timeout=110
+                    - --rdzv-conf=connect_timeout=600 # the lighthouse's node may still be pulling the image
                     - --local-addr=$(POD_IP)
                     - /app/train.py
                   env:

@@ -123,8 +123,12 @@ def test_an_excluded_node_is_tainted_and_its_group_moves_to_another(cluster: Kub
     assert list(job_status(job)["excluded_nodes"]) == ["n1"]
 
     (undo,) = re.findall(r"`(kubectl taint .*)`", "".join(pod.log for pod in cluster.pods("")))
-    cluster.plane.run("sh", "-c", undo)
-    assert "everstep/excluded" not in cluster.kubectl("get", "node/n1", "--output=jsonpath={.spec}")
+    manual = (EXAMPLES.parent / "docs/kubernetes.md").read_text()
+    (unset,) = re.findall(r"^kubectl patch node .*", manual, flags=re.MULTILINE)
+    cluster.plane.run("sh", "-c", f"{undo} && {unset.replace('NODE', 'n1')}")
+    node = cluster.plane.request("GET", "/api/v1/nodes/n1")
+    assert [taint["key"] for taint in node["spec"]["taints"]] == ["of-the-admin"]
+    assert [each["type"] for each in node["status"]["conditions"]] == ["Ready"]
 
 
 def test_the_values_reach_the_pods_and_a_wrong_one_is_refused(cluster: Kubernetes) -> None:

@@ -51,6 +51,8 @@ spec:
             - --max-restarts=auto
             - --term-timeout={{ sub .Values.terminationSeconds 10 }}
             - --cordon-nodes={{ int .Values.cordonNodes }}
+            # The lighthouse's node may still be pulling the image.
+            - --rdzv-conf=connect_timeout=600
             - --local-addr=$(POD_IP)
             {{- range concat .Values.options .Values.command }}
             - {{ include "everstep.word" . }}
