@@ -14,7 +14,7 @@ STAMP := $(VENV)/.installed
 SOAK_SEEDS ?= 0:60000
 SOAK_TESTS ?=
 # `make compat COMPAT_PYTHONS=3.13 COMPAT_TORCH=2.6.0` runs one corner; without COMPAT_TORCH constraints.txt says which.
-COMPAT_PYTHONS ?= 3.10 3.11 3.12 3.13
+COMPAT_PYTHONS ?= 3.10 3.11 3.12 3.13 3.14
 COMPAT_TORCH ?=
 COMPAT_TESTS ?=
 GPU_PYTHON ?= python3
