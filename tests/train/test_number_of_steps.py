@@ -1,13 +1,14 @@
 """The number of steps that the documentation promises does not depend on failures."""
 
 import math
+import os
 
 import pytest
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import everstep as es
-from tests.kit.groups import run_groups
+from tests.kit.groups import Processes, run_groups
 from tests.train.counting import Counting
 
 EPOCHS = 2
@@ -64,6 +65,23 @@ def test_with_a_global_batch_size_each_epoch_ends_at_its_step_and_no_sample_is_l
 def test_what_a_step_lacked_is_spread_over_the_last_steps_of_its_epoch():
     _, sizes, _ = run_job(60, {1: 1})
     assert sizes == [12, 8, 12, 14, 14] + [12] * 5
+
+
+def train_one_epoch(manager, group):
+    """Group 1 is killed in its second step. Return the sizes of the steps, and the counts."""
+    script = Counting(manager, 96, [1] if (group, os.environ["RANK"]) == (1, "1") else None)
+    script.die = lambda: os._exit(1)
+    sampler = es.DistributedSampler(manager, range(96), batch_size=2, global_batch_size=16)
+    loader = DataLoader(range(96), batch_sampler=sampler)
+    for _ in sampler.epochs(1):
+        for batches in sampler.steps(loader):
+            assert script.step(batches)
+    return script.sizes, script.counts
+
+
+def test_the_ranks_of_a_group_make_up_for_a_death_in_equal_shares():
+    one, other, *_ = run_groups(2, train_one_epoch, on=Processes(ranks=2, may_fail=True))
+    assert one == other == ([16, 8, 16, 16, 20, 20], [1.0] * 96)
 
 
 @pytest.mark.soak

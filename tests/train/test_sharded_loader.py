@@ -350,7 +350,4 @@ def test_every_sample_counts_once_on_one_rank_of_a_group(
     assert agent.wait(90.0) == 0, agent.output()
     lines = [json.loads(line) for line in agent.stdout_path.read_text().splitlines()]
     one, other = (line["counts"] for line in lines if line["group"] == "0")
-    counts = [a + b for a, b in zip(one, other, strict=True)]
-    # what the death held up ends the epoch in the middle of a step
-    beyond = 8 if source == "sampler" else 0
-    assert sorted(counts) == [1.0] * (160 - beyond) + [2.0] * beyond, agent.output()
+    assert one == other == [1.0] * 160, agent.output()

@@ -314,10 +314,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             return 0
 
         def share(extra: int) -> int:
-            return max(1, len(range(slot, blocks + extra, slots)))
+            return max(1, len(range(slot, blocks + extra * self._shard[1], slots)))
 
-        # The owed blocks are spread over the steps, so some take one block more than the others.
-        extra, larger_steps = divmod(self._owed // self._batch_size, steps)
+        # The owed blocks are spread over the steps, so some steps are larger than the others.
+        extra, larger_steps = divmod(self._owed_to_each_rank, steps)
         return (steps - larger_steps) * share(extra) + larger_steps * share(extra + 1)
 
     def __bool__(self) -> bool:
@@ -503,8 +503,18 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     @property
     def _extra_blocks(self) -> int:
-        """Return how many of the owed blocks the step at hand takes."""
-        return self._owed // self._batch_size // self._steps_left if self._owed else 0
+        """Return how many of the owed blocks the step at hand takes.
+
+        It is a multiple of a group's ranks, since all ranks of a group must draw equally often.
+        """
+        if not self._owed:
+            return 0
+        return self._owed_to_each_rank // self._steps_left * self._shard[1]
+
+    @property
+    def _owed_to_each_rank(self) -> int:
+        """Return the number of owed blocks, divided by the number of a group's ranks."""
+        return self._owed // self._batch_size // self._shard[1]
 
     def _skip_to(self, epoch: int) -> None:
         """Give up what is left of the epochs before this one."""
