@@ -33,7 +33,9 @@ STATE_BYTES = LAYERS * WIDTH * WIDTH * 4 * 4
 DEVICE_S = 0.4
 BLOCK_BYTES = 64 << 10
 STEPS_CALM = 5
-DEADLINE_S = 300.0
+# On a busy machine a return takes long. So these limits are for a job that has stopped, or never heals.
+SILENCE_MAX_S = 300.0
+STEPS_MAX = 1000
 TORCHFT = "torchft"
 
 _forks = multiprocessing.get_context("forkserver")
@@ -147,11 +149,10 @@ class Job:
             last = steps[-count:]
             return sum(it.committed and it.participants == participants for it in last) == count
 
-        deadline = time.monotonic() + DEADLINE_S
         while not all(is_calm(self._steps[group]) for group in self._groups):
             pipes = {pipe: group for group, (_, pipe) in self._groups.items()}
-            ready = wait(list(pipes), deadline - time.monotonic())
-            if not ready:
+            ready = wait(list(pipes), SILENCE_MAX_S)
+            if not ready or len(self._steps[0]) > STEPS_MAX:
                 raise TimeoutError("the job does not get on")
             for pipe in ready:
                 self._steps[pipes[pipe]].append(Step(*pipe.recv()))  # type: ignore[union-attr]

@@ -17,6 +17,7 @@ from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
 from tests.kit.groups import Processes
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
+from tests.support.waiting import wait_until
 from tests.train.returns import DIES_AFTER, said, with_a_return
 
 # A net of this width is too large to come at the entry. One of the default width is not.
@@ -290,6 +291,32 @@ def test_a_group_enters_where_an_iteration_begins(iteration, iterations):
 @pytest.mark.parametrize("width", [8, WIDE])
 def test_weights_that_were_there_for_a_moment_are_repaired_before_they_count(iteration, width):
     assert_ran_along(with_a_return(iterated, iteration, by_own_count, width))
+
+
+def test_a_group_that_is_let_in_before_an_extra_backward_pass_tries_another_step(caplog):
+    """Group 0 makes sure that it lets the other in at the worst step."""
+    caplog.set_level(logging.INFO, "everstep")
+
+    def script(run):
+        manager = run.manager
+        net = mlp()
+        model, optimizer = wrap(manager, net)
+        if run.has_returned:
+            assert is_time.wait(60)
+        while manager.current_step() < run.end:
+            is_first_try = not is_time.is_set()
+            if manager.current_step() % 3 == 2 and manager.num_participants() == 1 and is_first_try:
+                is_time.set()
+                wait_until(lambda: manager._engine.presence.replica._proposals, 60)
+            result = run.note(make_step(model, optimizer, run.batch(4, 8)))
+            if result and result.step % 3 == 0:
+                model(run.batch(4, 8)).sum().backward()
+        return weights(net)
+
+    is_time = threading.Event()
+    assert_ran_along(with_a_return(script))
+    assert said(caplog, "let it in before the end of an iteration")
+    assert not said(caplog, "stays out")
 
 
 def test_the_first_rollout_has_trained_weights_and_a_group_enters_between_two_rollouts():

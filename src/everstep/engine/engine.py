@@ -22,6 +22,7 @@ from torch.utils.hooks import RemovableHandle
 
 from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.torch_private import backward_pass_id
+from everstep.core.member.partial import Setback
 from everstep.core.member.replica_events import ReplicaConfig
 from everstep.core.types import MemberId, Quorum
 from everstep.engine.advice import BETWEEN_STEPS, SKIPPED, Advice
@@ -60,6 +61,7 @@ _REDUCE_OPS = {"avg": ReduceOp.SUM, "sum": ReduceOp.SUM, "min": ReduceOp.MIN, "m
 _AFTER_A_STEP = "after a step"
 _NOT_STARTED = "the Manager is not started: use `with es.Manager() as manager:`, or call start()"
 _SITS_OUT = "this group joins the others when its next iteration begins"
+_BETWEEN_ENTRANCES = "the others have let it in before the end of an iteration"
 _ENDS_WITHOUT_STATE = (
     "the script's training has ended before this group had all of the job's state. It ends here, "
     "so that nothing uses its weights"
@@ -395,8 +397,11 @@ class Engine:
             return
         self._lets_in = False
         self._was_left_out = False
+        self._entrances.step_begins()
         if self.stepper.begin():
             self._main_rank.step_begun(self.presence, self.stepper.drawn_among())
+            if self._entrances.declines_entry() and self.runs_along_now:
+                self.stepper.along.step_aside(_BETWEEN_ENTRANCES, Setback.LATE)
         self.live_state.load_late()
 
     def _is_left_out_within_iteration(self) -> bool:

@@ -22,6 +22,8 @@ from everstep.core.member.replica import HELD_BACK_MAX
 # So many of the last iterations must have had equally many steps.
 LENGTHS_KEPT = 3
 PLACES_MAX = 16
+# A joiner steps aside this often at most because the members have let it in between two entrances.
+DECLINES_MAX = 3
 
 _Place = tuple[tuple[CodeType, int], ...]
 
@@ -51,6 +53,11 @@ class Entrances:
         # The steps of the last iterations, and those since the last entrance.
         self._lengths: list[int] = []
         self._since = 0
+        # This script has begun the step at hand without the entrance that its other steps have.
+        self._is_between = False
+        # The script whose state was taken over last had done so.
+        self._were_others_between = False
+        self._declines = 0
 
     def is_condition(self) -> bool:
         """Return whether this call of `current_step()` is an entrance that is yet to be passed."""
@@ -77,11 +84,30 @@ class Entrances:
         elif self._passage is _Passage.FORWARD_THEN_ENTRANCE:
             self._passage = _Passage.ENTERED
 
+    def step_begins(self) -> None:
+        """Note that the step begins here. The state may be lent now."""
+        is_passed = self._passage in (_Passage.ENTERED, _Passage.FORWARD_THEN_ENTRANCE)
+        self._is_between = bool(self._has_entrance and self._lengths) and not is_passed
+
+    def declines_entry(self) -> bool:
+        """Return whether this joiner should step aside, and enter at another step.
+
+        The members may have let it in before an extra backward pass that only some steps have. Its
+        own script would then stay one pass behind theirs.
+        """
+        were_between = self._were_others_between
+        self._were_others_between = False
+        if not were_between or self._declines >= DECLINES_MAX:
+            return False
+        self._declines += 1
+        return True
+
     def step_made(self) -> None:
         """Count the step that is about to be voted on."""
         has_entered = self._passage is _Passage.ENTERED
         self._passage = _Passage.NOTHING
         self._is_at_top = False
+        self._is_between = False
         if self._has_entrance is None:
             self._has_entrance = has_entered
         if not has_entered:
@@ -114,12 +140,13 @@ class Entrances:
         return self._steps_to_entrance == 0 and not is_passed
 
     def state_dict(self) -> dict[str, object]:
-        return {"lengths": self._lengths, "since": self._since}
+        return {"lengths": self._lengths, "since": self._since, "is_between": self._is_between}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Take over the counts of a group that is at the same place. Release 0.2.0 has none."""
         self._lengths = list(state.get("lengths", ()))
         self._since = state.get("since", 0)
+        self._were_others_between = state.get("is_between", False)
 
 
 def _place_of_call() -> _Place:

@@ -101,11 +101,11 @@ class RunningAlong:
                 self._recovery.note_whole()
         self._begun = None
 
-    def step_aside(self, detail: str) -> None:
-        """Give up this partial member's place, because its script differs from the others'."""
+    def step_aside(self, detail: str, setback: Setback = Setback.ELSEWHERE) -> None:
+        """Give up this partial member's place. As a rule its script differs from the others'."""
         assert self._begun is not None
         assert self._begun.quorum_id is not None
-        self._presence.feed(StepAside(self._begun.quorum_id, Setback.ELSEWHERE, detail))
+        self._presence.feed(StepAside(self._begun.quorum_id, setback, detail))
 
     def blame(self, operation: str) -> NoReturn:
         """Have the partial members step aside that are about to do something else than the rest.
