@@ -157,7 +157,8 @@ class StepWatch:
         if self._is_excused or any(map(self._is_member, running.values())):
             return
         stepped = {name: rank.probe.stepped() for name, rank in running.items()}
-        stepped = {name: made for name, made in stepped.items() if made.steps}
+        # A rank has no time of its last step once its script has ended.
+        stepped = {name: made for name, made in stepped.items() if made.steps and made.at}
         if not stepped:
             return
         stall = None

@@ -7,6 +7,7 @@ The stacks come from a thread that holds the GIL while it writes them. A signal 
 the GIL, which may crash a process whose threads are running, and nothing here may end a script.
 """
 
+import atexit
 import contextlib
 import faulthandler
 import importlib.machinery
@@ -20,6 +21,7 @@ from everstep.monitor.page import W_STEP_AT, W_STEPS, Words
 from everstep.settings.worker_environment import monitor_paths
 
 _OPTIMIZERS = "torch.optim.optimizer"
+_NEVER_COMPILED = "_disable_dynamo"
 _REGISTER = "register_optimizer_step_post_hook"
 # A script that makes a new optimizer for each step must not fill the memory.
 OPTIMIZERS_MAX = 10_000
@@ -46,6 +48,8 @@ def count_steps() -> None:
     words[page.W_STEP_PID] = os.getpid()
     counter = _Counter(words, page_path)
     os.register_at_fork(after_in_child=counter.leave_page)
+    # This runs after the script's own exit handlers, which may upload for long.
+    atexit.register(counter.end)
     if not counter.register():
         sys.meta_path.insert(0, _AwaitOptimizers(counter))
 
@@ -67,7 +71,11 @@ class _Counter:
         register = getattr(sys.modules.get(_OPTIMIZERS), _REGISTER, None)
         if register is None:
             return False
-        register(self.after_step)
+        # torch.compile must not trace the hook. `torch.compiler.disable` would import the whole
+        # compiler in the middle of `import torch`, so this takes the lazy form that optimizers use.
+        # It is private, and cannot be in collectives/torch_private.py, which imports torch.
+        never_compiled = getattr(sys.modules["torch"], _NEVER_COMPILED, lambda hook: hook)
+        register(never_compiled(lambda *arguments: self.after_step(*arguments)))
         return True
 
     def after_step(self, optimizer: object, _args: object, _kwargs: object) -> None:
@@ -80,6 +88,10 @@ class _Counter:
             self._start_thread()
         self._words[W_STEP_AT] = clock()
         self._words[W_STEPS] = self._steps
+
+    def end(self) -> None:
+        """Say that no more steps are to be expected. The interpreter may take long to end."""
+        self._words[W_STEP_AT] = 0
 
     def leave_page(self) -> None:
         """Count into a page that nobody reads, since this is a forked child of the worker."""
