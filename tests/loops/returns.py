@@ -118,6 +118,7 @@ def kill_and_return(loop: str, dies_at: int, folder: Path) -> tuple[Life, Life]:
     `dies_at` counts the forward passes and the steps of optimizers.
     """
     folder.mkdir()
-    on = Processes(has_process_group=loop == "torchs_ddp_inside")
+    # Other tests have this variable set. Here the groups join as they do by default.
+    on = Processes(environment={"EVERSTEP_JOIN": ""}, has_process_group=loop == "torchs_ddp_inside")
     stayed, returned = run_groups(2, _script, loop, dies_at, folder, on=on)
     return stayed, returned

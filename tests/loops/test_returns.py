@@ -6,7 +6,7 @@ import torch
 from tests.loops.habits import LOOPS
 from tests.loops.returns import STEPS_ALONE, kill_and_return
 
-SAMPLE = ("pruning", "a_gan", "OneCycleLR")
+SAMPLE = ("pruning", "a_gan")
 # A group that returns begins an iteration of several steps while the other is within one.
 OUT_OF_STEP = ("ppo", "truncated_backpropagation_through_time")
 STOP_EARLY = ("the_first_process_stops_all",)

@@ -20,6 +20,12 @@ ALONE = 3
 ENDLESS = range(100_000)
 
 
+@pytest.fixture(params=["wait", pytest.param("run_along", marks=pytest.mark.soak)], autouse=True)
+def join(request, monkeypatch):
+    monkeypatch.setenv("EVERSTEP_JOIN", request.param)
+    return request.param
+
+
 def is_first_life(folder, group, rank=0):
     marker = folder / f"started {group} {rank}"
     was_there = marker.exists()
@@ -86,8 +92,8 @@ def test_it_ends_after_the_last_checkpoint_and_leaves_the_final_model_to_another
 
 
 @pytest.mark.soak
-def test_so_do_all_its_ranks(tmp_path):
-    results = run_groups(2, counts_by_itself, 0, tmp_path, on=Processes(ranks=2))
+def test_so_do_all_its_ranks(join, tmp_path):
+    results = run_groups(2, counts_by_itself, 0, tmp_path, on=Processes(ranks=2), join=join)
     last_step = results[2][0]
     assert results == [
         *[(last_step, False, [last_step])] * 2,

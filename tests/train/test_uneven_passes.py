@@ -10,6 +10,12 @@ from tests.loops.returns import wait_for_joiner
 LIMIT = 5.0
 
 
+@pytest.fixture(params=["wait", pytest.param("run_along", marks=pytest.mark.soak)], autouse=True)
+def join(request, monkeypatch):
+    monkeypatch.setenv("EVERSTEP_JOIN", request.param)
+    return request.param
+
+
 def test_an_extra_pass_counts_and_all_step_with_its_groups_clipped_gradient():
     # Each pass adds its number to the gradient. Only the first step has equally many.
     passes = [[[1, 1], [1, 1, 2], [1], [], [1, 1, 9]], [[1, 1], [1, 1], [1, 2, 1], [2], [1, 1]]]
@@ -59,8 +65,8 @@ def leftover(manager, group, folder):
 
 
 @pytest.mark.parametrize("on", [None, pytest.param(Processes(ranks=2), marks=pytest.mark.soak)])
-def test_a_group_that_returns_to_another_place_in_the_epoch_trains_on(on, tmp_path):
-    stayed, *_, returned = run_groups(2, leftover, tmp_path, on=on)
+def test_a_group_that_returns_to_another_place_in_the_epoch_trains_on(on, join, tmp_path):
+    stayed, *_, returned = run_groups(2, leftover, tmp_path, on=on, join=join)
     assert len(returned) == 8
     for step, weights in returned.items():
         assert_same_weights([stayed[step], weights])
