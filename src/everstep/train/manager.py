@@ -168,7 +168,10 @@ class Manager(FormerMethods):
         self._engine.end(None)
 
     def leave_with_script(self) -> None:
-        """Leave the job when the script ends, well or by an error. It replaces the `with` block."""
+        """Leave the job when the script ends, well or by an error. It replaces the `with` block.
+
+        The other groups train on in either case, as after `shutdown()`.
+        """
         atexit.register(lambda: self._engine.end(getattr(sys, "last_value", None)))
 
     def drain(self) -> None:
@@ -332,8 +335,9 @@ class Manager(FormerMethods):
         """True on one rank of the whole job: the one that logs, shows progress and saves.
 
         Before the first step that is rank 0 of group 0. From then on it is rank 0 of the first
-        group that trains, so another rank takes over when that group dies. Reading it never joins
-        or waits, and it may be stored: `is_main = manager.is_main` follows a failover, too.
+        group that trains, so another rank takes over when that group dies. A group that returns
+        comes last. Reading it never joins or waits, and it may be stored: `is_main =
+        manager.is_main` follows a failover, too.
 
         It changes only where a step begins or ends, and keeps its last value after the job's end.
         """
@@ -363,8 +367,8 @@ class Manager(FormerMethods):
     def participating_rank(self) -> int | None:
         """Return this group's rank among the training groups that made the last step, or None.
 
-        Before the job's first step it is the rank among all groups that have joined. To log or to
-        save on one rank, use `is_main`.
+        Before the job's first step it is the rank among all groups that have joined. Groups that
+        have returned after a failure come last. To log or to save on one rank, use `is_main`.
         """
         return self._engine.participating_rank()
 
