@@ -331,6 +331,12 @@ def test_a_node_without_memory_is_invited_while_the_first_one_is_gone():
     world.settle()
 
 
+def test_a_former_voter_finds_another_that_has_forced_the_lead():
+    """In this schedule the only voter dies, and the other two nodes know of no other."""
+    outcome = FailoverWorld(363, groups=3, skew=2.0).run()
+    assert outcome.is_ok, outcome
+
+
 def test_with_several_endpoints_a_job_begins_without_the_first():
     world = CouncilWorld(0, nodes=4, endpoints=3, skew=1.0)
     world.cluster.cut_off("n0")

@@ -95,6 +95,8 @@ class Council:
         self._invite_at = now
         # Other agents have written from these addresses, or have named them as a leader's.
         self._hints: dict[str, None] = Newest(HINTS_MAX)
+        # Voters have been at these addresses. One of them may force the lead when all others die.
+        self._former: tuple[str, ...] = ()
         known = dict.fromkeys((*config.endpoints, *config.remembered, *config.listed))
         self._contacts = [address for address in known if address != config.me.address]
         remembered = [address for address in config.remembered if address in self._contacts]
@@ -177,15 +179,19 @@ class Council:
         """Draw the consequences of what Raft has just done."""
         raft = self.raft
         if raft.entry.position > self._position:
-            self._position = raft.entry.position
-            self.voters = raft.entry.voters
-            self.phase = _phase_of(raft.entry)
+            self._note_voters(raft.entry.position, raft.entry.voters, _phase_of(raft.entry))
         if raft.leader is not None:
             self.led_at = now
             self._is_dead.clear()
         if raft.leads and self._led_in != raft.term:
             self._led_in = raft.term
             self._attendance = Attendance([v for v in self.voters if v != self.me], now)
+
+    def _note_voters(self, position: Position, voters: tuple[Peer, ...], phase: JobPhase) -> None:
+        self._position = position
+        self.voters = voters
+        self.phase = phase
+        self._former = self._with_absent(self._former, tuple(voter.address for voter in voters))
 
     # ---- letters
 
@@ -241,9 +247,7 @@ class Council:
         """Learn what another agent of this council knows better."""
         self.raft.see_term(view.term, now)
         if view.position > self._position and not self.raft.leads:
-            self._position = view.position
-            self.voters = view.voters
-            self.phase = view.phase
+            self._note_voters(view.position, view.voters, view.phase)
         if view.leader == sender:
             self.raft.hear_leader(sender, view.term, now)
         elif view.leader is not None:
@@ -297,7 +301,7 @@ class Council:
             return [self._question(leader.address, leader.id)]
         self._ask_at = now + ASK_S / 2
         # A voter is asked by its id, so that another agent at its address can prove it dead.
-        whom = dict.fromkeys((*self._contacts, *self._hints), "")
+        whom = dict.fromkeys((*self._contacts, *self._former, *self._hints), "")
         whom.pop(self.me.address, None)
         whom |= {voter.address: voter.id for voter in self.voters if voter != self.me}
         return [self._question(address, to) for address, to in whom.items()]
