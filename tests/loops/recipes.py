@@ -546,9 +546,8 @@ def clip_with_the_features_of_all(kit: Kit) -> None:
         for features in own:
             gathered = [torch.zeros_like(features) for _ in range(dist.get_world_size(kit.group))]
             dist.all_gather(gathered, features.detach(), group=kit.group)
-            all_.append(
-                torch.cat([features if torch.equal(it, features) else it for it in gathered])
-            )
+            gathered[dist.get_rank(kit.group)] = features
+            all_.append(torch.cat(gathered))
         logits = all_[0] @ all_[1].T
         labels = torch.arange(len(logits))
         loss: torch.Tensor = (

@@ -120,5 +120,6 @@ def kill_and_return(loop: str, dies_at: int, folder: Path) -> tuple[Life, Life]:
     folder.mkdir()
     # Other tests have this variable set. Here the groups join as they do by default.
     on = Processes(environment={"EVERSTEP_JOIN": ""}, has_process_group=loop == "torchs_ddp_inside")
-    stayed, returned = run_groups(2, _script, loop, dies_at, folder, on=on)
-    return stayed, returned
+    stayed, *returned = run_groups(2, _script, loop, dies_at, folder, on=on)
+    # A group has no result if the job ends while it still runs along.
+    return stayed, returned[0] if returned else Life()
