@@ -132,19 +132,22 @@ def test_inner_steps_are_refused_until_the_optimizer_of_the_outer_ones_is_wrappe
         assert outer.step()
 
 
-def test_local_sgd_by_hand_needs_no_optimizer_of_everstep():
+def test_local_sgd_by_hand_keeps_the_steps_that_come_before_the_first_average():
     def script(manager, group):
-        net = torch.nn.Linear(4, 1)
+        net = torch.nn.Linear(1, 1, bias=False)
+        net.weight.data.zero_()
         manager.register("model", net)
-        local = sgd(net)
-        for step in manager.steps(3):
-            make_step(net, local, batch(step, group))
+        local = sgd(net, lr=1.0)
+        for _ in range(3):
+            local.zero_grad()
+            net(torch.tensor([1.0 + 2 * group])).backward()
+            local.step()
             for weight in net.parameters():
                 dist.all_reduce(weight.data, dist.ReduceOp.AVG, manager.process_group)
             assert manager.should_commit()
-        return weights_of(net)
+        return net.weight.item()
 
-    assert_same_weights(run_groups(2, script))
+    assert run_groups(2, script) == [3 * -2.0] * 2
 
 
 def with_zero(manager, group, kind, folder):

@@ -203,8 +203,10 @@ def test_gradients_that_begin_to_come_in_parts_cost_one_step_and_never_a_wrong_o
 
 def test_options_of_torchs_ddp_are_accepted_where_they_change_nothing(manager: es.Manager) -> None:
     net = make_net()
-    with pytest.raises(es.ConfigError, match="has nothing like process_group: leave it out"):
-        es.DistributedDataParallel(manager, net, process_group=None)
+    with pytest.raises(es.ConfigError, match="has nothing like buckets: leave it out"):
+        es.DistributedDataParallel(manager, net, buckets=2)
+    with pytest.raises(es.ConfigError, match="cannot take this process_group: leave it out"):
+        es.DistributedDataParallel(manager, net, process_group=object())
     model = es.DistributedDataParallel(
         manager, net, device_ids=None, find_unused_parameters=True, broadcast_buffers=False
     )

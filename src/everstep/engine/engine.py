@@ -628,6 +628,19 @@ class Engine:
         is_within_backward = backward_pass_id() >= 0
         if self.has_open_step or is_within_backward:
             self.modules.refuse_early_step(optimizer)
+        elif not self.has_begun and self._is_first_local_step(optimizer):
+            # To join later would replace what this group has learned by the first group's weights.
+            self.be_in_step()
+
+    def _is_first_local_step(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Return whether a script that wraps nothing is about to train a registered module."""
+        if self._presence is None or self._preparations or self.holdings.has_modules:
+            return False
+        # torch.distributed.checkpoint makes a step without a learning rate, to create the state.
+        groups = [group for group in optimizer.param_groups if float(group.get("lr", 1.0))]
+        stepped = {id(parameter) for group in groups for parameter in group["params"]}
+        modules = self.comparison.modules().values()
+        return any(id(it) in stepped for module in modules for it in module.parameters())
 
     def _contribution(self, is_of_backward: bool) -> tuple[Contribution, Reduction | None]:
         drawn, of_sources = self.samples.contribution(is_of_backward=is_of_backward)

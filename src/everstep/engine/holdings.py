@@ -122,6 +122,11 @@ class Holdings:
         if held.said is not None or grouping() is Grouping.AUTOMATIC:
             self.copies_of(name)
 
+    @property
+    def has_modules(self) -> bool:
+        """Whether the script has handed a module to a wrapper, or to DiLoCo."""
+        return bool(self._held)
+
     def copies_of(self, name: str) -> Copies | None:
         """Return the Copies if the ranks hold copies of this module. The first call decides it."""
         held = self._held[name]
