@@ -201,8 +201,9 @@ class CatchUp:
         assert run is not None
         assert run.sweep is not None
         sweep = run.sweep
+        if pieces.fetched:
+            sweep.fetched.update(map(pieces.name_of, pieces.lasting()))
         sweep.equal.update(map(pieces.name_of, pieces.equal))
-        sweep.fetched.update(map(pieces.name_of, pieces.fetched))
         sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1
         self._count(run, pieces)
         if fetch.state is not None or sweep.idle_steps >= IDLE_STEPS_MAX:

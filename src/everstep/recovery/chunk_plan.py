@@ -58,6 +58,7 @@ class ChunkPlan:
         `held` are those of them that the joiner seems to have already.
         """
         chunks = range(wanted) if isinstance(wanted, int) else wanted
+        self._position = {chunk: position for position, chunk in enumerate(chunks)}
         # This is -1 until a primary is appointed.
         self.primary = -1
         # These are the digests of the chunks that are here. A held chunk has None until its check.
@@ -81,7 +82,8 @@ class ChunkPlan:
             if donor.work.is_check:
                 donor.work = NOTHING
         self._unchecked = deque(sorted(self.digests))
-        self._free = deque(sorted((*self._free, *self._only_from_primary)))
+        left = (*self._free, *self._only_from_primary)
+        self._free = deque(sorted(left, key=self._position.__getitem__))
         self._only_from_primary.clear()
 
     def give_back(self, donor: int) -> None:

@@ -235,13 +235,22 @@ class Pieces(Arrival):
 
         With weight decay each is computed from the other, so they must come in the same step.
         """
+        return sorted(filter(self.is_bulk, range(self.chunk_count)), key=self._bundle_of)
 
-        def position(index: int) -> tuple[float, int, int]:
-            region, low, _ = next(self.chunks.pieces(index))
-            parameter = self._role_of(region).parameter
-            return parameter, 0 if math.isinf(parameter) else low, index
+    def lasting(self) -> set[int]:
+        """Return the chunks that have come, without those whose bundle was cut off.
 
-        return sorted(filter(self.is_bulk, range(self.chunk_count)), key=position)
+        If not even one bundle fits into a step, all count. Without weight decay that is right.
+        """
+        done = self.fetched | self.equal
+        cut_off = {self._bundle_of(index) for index in self.wanted() if index not in done}
+        return {it for it in self.fetched if self._bundle_of(it) not in cut_off} or self.fetched
+
+    def _bundle_of(self, index: int) -> tuple[float, int]:
+        """Return what the chunks have in common that hold the same elements of one parameter."""
+        region, low, _ = next(self.chunks.pieces(index))
+        parameter = self._role_of(region).parameter
+        return parameter, index if math.isinf(parameter) else low
 
     def new_regions(self) -> dict[TensorsOfRegion, torch.Tensor]:
         """Return what has arrived for tensors that this member does not have yet."""
