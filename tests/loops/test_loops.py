@@ -35,7 +35,12 @@ RESTARTED = (  # one of each kind; all of them in the soak
     "gradients_are_zeroed_before_the_iteration_ends",
 )
 # Their groups are done at different steps afterwards; the last one's may be done before the other is back.
-OUT_OF_STEP = ("ppo", "truncated_backpropagation_through_time", "the_first_process_stops_all")
+OUT_OF_STEP = (
+    "the_last_batch_of_an_epoch_counts_in_the_next",
+    "ppo",
+    "truncated_backpropagation_through_time",
+    "the_first_process_stops_all",
+)
 IN_PROCESSES = ("torchs_ddp_inside",)  # of their own: those who die and return here are threads
 # before its first reduction nobody knows that some follow a step
 LEARNED_AT = {"means_for_the_log": 5}

@@ -8,7 +8,11 @@ from tests.loops.returns import STEPS_ALONE, kill_and_return
 
 SAMPLE = ("pruning", "a_gan")
 # A group that returns begins an iteration of several steps while the other is within one.
-OUT_OF_STEP = ("ppo", "truncated_backpropagation_through_time")
+OUT_OF_STEP = (
+    "the_last_batch_of_an_epoch_counts_in_the_next",
+    "ppo",
+    "truncated_backpropagation_through_time",
+)
 STOP_EARLY = ("the_first_process_stops_all",)
 # This is the reason of a step that is none: torch makes an optimizer's state with it.
 NO_STEP = "this step changed no weight"
