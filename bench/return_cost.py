@@ -11,6 +11,7 @@ import dataclasses
 import itertools
 import logging
 import multiprocessing
+import os
 import socketserver
 import statistics
 import time
@@ -76,8 +77,8 @@ def tell(found: dict[str, dict[int, Any]]) -> None:
 @contextlib.contextmanager
 def _lighthouse(way: str) -> Iterator[str]:
     if way == TORCHFT:
-        options = {"min_replicas": 1, "heartbeat_timeout_ms": 1000, "join_timeout_ms": 200}
-        with rival.lighthouse(**options) as address:
+        # Its timeouts are the defaults. With a short join timeout, late groups drop out of steps.
+        with rival.lighthouse(min_replicas=1) as address:
             yield address
     else:
         with es.Lighthouse.in_thread(es.LighthouseSettings(port=0)) as lighthouse:
@@ -166,6 +167,7 @@ _Stepping = Callable[[Callable[[], None]], tuple[bool, int]]
 def train(way: str, address: str, group: int, rate: Any, pipe: Any) -> None:
     torch.set_num_threads(1)
     logging.disable(logging.WARNING)
+    os.environ.setdefault("RUST_LOG", "error")
     _throttle(rate)
     torch.manual_seed(0)
     layers = [(torch.nn.Linear(WIDTH, WIDTH), torch.nn.ReLU()) for _ in range(LAYERS)]
