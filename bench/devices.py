@@ -33,6 +33,15 @@ def backend(device: str) -> str:
     return "nccl"
 
 
+def take_own(device: str, rank: int) -> None:
+    """Make this rank's GPU the current one. From torch 2.16 on, its NCCL group expects that one."""
+    import torch
+
+    if device == "cuda":
+        backend(device)
+        torch.cuda.set_device(rank % torch.cuda.device_count())
+
+
 if __name__ == "__main__":
     backend("cuda")
     sys.argv = sys.argv[1:]

@@ -115,6 +115,7 @@ def run_rival(times: int, took_ms: list[float], **intervals: Any) -> None:
 
 def work(name: str, times: int, device: str) -> None:
     """A rank's whole life."""
+    devices.take_own(device, int(os.environ["RANK"]))
     took_ms: list[float] = []
     if name == EVERSTEP:
         run_everstep(times, took_ms, device)

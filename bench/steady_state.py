@@ -220,6 +220,7 @@ def figures(own: list[Block], of_ddp: list[Block]) -> dict[str, Any]:
 
 def worker(place: Place, options: argparse.Namespace, results: Any) -> None:
     torch.set_num_threads(1)
+    devices.take_own(options.device, place.rank)
     processes = GROUPS * options.ranks
     store = dist.TCPStore("127.0.0.1", place.store_port, processes, place.rank == 0)
     backend = devices.backend(options.device)
