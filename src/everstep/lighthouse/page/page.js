@@ -374,7 +374,7 @@ function sayHowFresh() {
   const key = sessionStorage.getItem("key");
   const place = location.pathname + (key ? `#key=${encodeURIComponent(key)}` : "");
   for (const door of isAway ? doors.filter((each) => each !== location.host) : [])
-    link.append("; try ", h("a", { href: `http://${door}${place}` }, door));
+    link.append("; try ", h("a", { href: `//${door}${place}` }, door));
 }
 
 const given = /^#key=(.+)$/.exec(location.hash);
