@@ -95,7 +95,7 @@ def __getattr__(name: str) -> object:
 def _load(home: str) -> ModuleType:
     """Import the module `home` while the garbage collector is off.
 
-    Imports make no garbage, and each collection would look through all of torch's objects.
+    Imports create no garbage, and each collection would traverse all of torch's objects.
     """
     was_enabled = gc.isenabled()
     gc.disable()

@@ -48,6 +48,7 @@ FOREIGN_PREFIXES = (
     "JOB_COMPLETION_INDEX",
 )
 
+# The parsed command line.
 Said = argparse.Namespace
 # A command returns its exit code. None stands for 0.
 Command = Callable[[Said], int | None]
@@ -63,7 +64,7 @@ def main() -> None:
     """Run the command. Everstep's own errors are printed as one line, without a traceback."""
     arguments = sys.argv[1:]
     try:
-        # These two take torchrun's options, and have their own parser.
+        # `run` and `config show` take torchrun's options, and have their own parser.
         if arguments[:1] == ["run"] or arguments[:2] == ["config", "show"]:
             sys.exit(_run(arguments))
         # The argument of `config explain` may look like an option.
@@ -77,7 +78,7 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
     except BrokenPipeError:
-        # A reader such as `| head` has seen enough. Python must not flush into that pipe at exit.
+        # A reader such as `| head` has closed the pipe. Python must not flush into it at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         sys.exit(1)
     except EverstepError as error:
@@ -97,7 +98,7 @@ def _run(arguments: list[str]) -> int:
     settings = settings_of(arguments[1:], os.environ)
     configure_logging("text")
     options.log_as_said(settings.said)
-    # The agent takes long to import, and `--help` has exited before this line.
+    # Importing the agent is slow, so it comes after parsing, where `--help` has already exited.
     from everstep.launcher import agent
 
     return agent.run(settings)
@@ -108,7 +109,7 @@ def _explain(arguments: list[str]) -> int:
 
     if len(arguments) != 1 or arguments[0] in ("-h", "--help"):
         raise ConfigError("say which option: everstep config explain max-restarts")
-    _say(explanation(arguments[0]))
+    _print_line(explanation(arguments[0]))
     return 0
 
 
@@ -148,7 +149,7 @@ def _commands_in_groups() -> str:
 
 
 def option(*flags: str, kind: spelling.Kind[Any] | None = None, **how: Any) -> Option:
-    """Declare an option for argparse. `kind` reads its value, and raises ConfigError."""
+    """Declare an option for argparse. `kind` parses its value, or raises ConfigError."""
     if kind is not None:
         how["type"] = lambda text: kind.of(text, flags[-1])
     return flags, how
@@ -166,7 +167,7 @@ def _seconds(flag: str, said: str) -> Option:
 
 
 def command(*options: Option) -> Callable[[Command], Command]:
-    """Make the decorated function the subcommand of its name. Its docstring is the help."""
+    """Register the decorated function as a subcommand of that name. Its docstring is the help."""
 
     def add(function: Command) -> Command:
         COMMANDS[function.__name__.rstrip("_").replace("_", "-")] = function, options
@@ -188,7 +189,7 @@ def _path(text: str) -> Path:
     return Path(spelling.path(text))
 
 
-def _say(text: str) -> None:
+def _print_line(text: str) -> None:
     sys.stdout.write(f"{text}\n")
     sys.stdout.flush()
 
@@ -307,12 +308,12 @@ def lighthouse(said: Said) -> None:
     configure_logging(said.log_format)
     if said.former_limit is not None:
         say_outdated("--crash-loop-limit", NO_CRASH_LOOPS)
-    serve(settings, lambda ready: _say(f"everstep lighthouse listening on {ready.address}"))
+    serve(settings, lambda ready: _print_line(f"everstep lighthouse listening on {ready.address}"))
 
 
 def _where_to_listen(bind: str | None, port: int | None) -> dict[str, object]:
     """Return the settings that `--bind HOST:PORT` and `--bind PORT` stand for."""
-    # `--bind 0` is short for 0.0.0.0, and the settings say what is wrong with an empty one.
+    # `--bind 0` is short for 0.0.0.0, and is not a port. LighthouseSettings rejects an empty value.
     if bind is None or spelling.bare(bind) in ("", "0"):
         return {}
     address = addresses.ADDRESS.of(bind, "--bind")
@@ -343,7 +344,7 @@ def _ask(said: Said, request: str, **whom: str) -> None:
     """Send an operator's request to the lighthouse, and print its answer."""
     from everstep.link.operate import ask
 
-    _say(ask(_target(said), request, **whom))
+    _print_line(ask(_target(said), request, **whom))
 
 
 @command(GROUP, *OF_A_JOB)
@@ -413,12 +414,12 @@ def nodes(said: Said) -> None:
     target = _target(said)
     excluded = job_status(target)["excluded_nodes"]
     for node, reason in excluded.items():
-        _say(f"{node}  excluded  ({reason})")
+        _print_line(f"{node}  excluded  ({reason})")
     if not excluded:
-        _say("no node is excluded")
+        _print_line("no node is excluded")
         return
     admit = target.command("nodes", "admit", next(iter(excluded)))
-    _say(f"Repair it, then let it in again: {admit}")
+    _print_line(f"Repair it, then let it in again: {admit}")
 
 
 # ---- commands that show something
@@ -448,7 +449,7 @@ def events(said: Said) -> None:
         Subscription(_target(said), after=said.after, follow=said.follow) as subscription,
     ):
         for event in subscription:
-            _say(msgspec.json.encode(event).decode() if said.json else line(event))
+            _print_line(msgspec.json.encode(event).decode() if said.json else line(event))
 
 
 @command(JSON, *OF_A_JOB)
@@ -463,18 +464,20 @@ def status(said: Said) -> None:
     target = _target(said)
     found = job_status(target)
     if said.json:
-        _say(json.dumps(found))
+        _print_line(json.dumps(found))
         return
     summary = found["summary"]
     width = shutil.get_terminal_size().columns
-    _say(f"{shown.in_colour(summary)}\n\n{shown.groups_table(summary, width)}")
+    _print_line(f"{shown.in_colour(summary)}\n\n{shown.groups_table(summary, width)}")
     for paragraph in explanation.troubles(summary, option_words(**target.options)):
-        _say(f"\n{paragraph}")
-    _say(f"\n{explanation.title(summary)}")
+        _print_line(f"\n{paragraph}")
+    _print_line(f"\n{explanation.title(summary)}")
     # A lighthouse without failover names none.
     leader, *successors = found.get("doors") or [""]
     if leader:
-        _say(f"lighthouse: {leader}; could move to: {', '.join(successors) or 'no other node'}")
+        _print_line(
+            f"lighthouse: {leader}; could move to: {', '.join(successors) or 'no other node'}"
+        )
 
 
 @command(JSON, LIGHTHOUSE, TOKEN_FILE, TLS_CA)
@@ -492,11 +495,11 @@ def jobs(said: Said) -> None:
     else:
         summaries = local_jobs.all_jobs()
     if said.json:
-        _say(json.dumps(summaries))
+        _print_line(json.dumps(summaries))
     elif summaries:
-        _say(shown.jobs_table(summaries, shutil.get_terminal_size((200, 24)).columns))
+        _print_line(shown.jobs_table(summaries, shutil.get_terminal_size((200, 24)).columns))
     else:
-        _say("no job runs or has ended here")
+        _print_line("no job runs or has ended here")
 
 
 @command(*OF_A_JOB)
@@ -518,14 +521,14 @@ def why(said: Said) -> None:
     from everstep.link.operate import job_status
 
     if said.group is None and not (_names_lighthouse(said) or local_lighthouses.running(said.job)):
-        _say(shown.why_of_ended_job(local_jobs.last_ended(said.job)))
+        _print_line(shown.why_of_ended_job(local_jobs.last_ended(said.job)))
         return
     target = _target(said)
     summary = job_status(target)["summary"]
     if said.group is None:
-        _say(shown.why_of_job(summary, target))
+        _print_line(shown.why_of_job(summary, target))
     else:
-        _say(shown.why(summary, said.group, target))
+        _print_line(shown.why(summary, said.group, target))
 
 
 @command(option("file", type=_path, help="Where to write it."), *OF_A_JOB)
@@ -559,14 +562,15 @@ def page(said: Said) -> None:
 
     target = _target(said)
     if addresses.as_page(target.url) is not None:
-        # The given address looks like that of a page. If it is one, this call raises and says so.
+        # The address looks like a web page's, not a lighthouse's. If it really is, this call raises
+        # an error that explains the mistake.
         lighthouse_status(target)
     token = target.credentials.token
     key = ""
     if token is not None:
         key = "#key=" + http_key(token, "operate" if said.operate else "read")
     for url in target.urls:
-        _say(f"{url}/jobs/{quote(target.credentials.job_id, safe='')}{key}")
+        _print_line(f"{url}/jobs/{quote(target.credentials.job_id, safe='')}{key}")
 
 
 @command(
@@ -595,10 +599,10 @@ def doctor(said: Said) -> int:
         if found.is_fatal:
             is_fatal = True
         if not found.remedy:
-            _say(f"ok   {found.what}: {found.said}")
+            _print_line(f"ok   {found.what}: {found.said}")
             continue
         mark = "BAD" if found.is_fatal else "look"
-        _say(f"{mark:<5}{found.what}: {found.said}\n     -> {found.remedy}")
+        _print_line(f"{mark:<5}{found.what}: {found.said}\n     -> {found.remedy}")
     return int(is_fatal)
 
 
@@ -633,7 +637,7 @@ def help_(said: Said) -> None:
     from everstep.manual import pages
 
     if not said.topic:
-        _say(pages.contents())
+        _print_line(pages.contents())
         return
     width = shutil.get_terminal_size().columns
     pydoc.pager(pages.look_up(" ".join(said.topic), width) + "\n")

@@ -1,10 +1,11 @@
 """Everstep's exceptions, sorted by who must react.
 
-Those for the operator or the script come first, and then those for the job's other processes.
+Errors that the operator or the script must handle come first. Errors that the job's processes
+handle among themselves follow.
 
-Two of them are a SystemExit. ReplicasDiffer means that the replica groups train different models,
-which a restart would not repair. GroupDrained unwinds the script of a group that was asked to leave
-and has left, with exit code 0.
+Two exceptions derive from SystemExit. ReplicasDiffer means that the replica groups train different
+models, which a restart would not repair. GroupDrained ends the script with exit code 0, once its
+group has left the job on request.
 
 LocalProtocolError (a bug of ours) and RemoteProtocolError (illegal bytes from the other side) are
 not EverstepErrors. h11 makes the same split.
@@ -72,7 +73,7 @@ class NotRestarted(EverstepError):
 class RendezvousEnded(EverstepError):
     """A node closed the rendezvous for all nodes.
 
-    `was_spare` is true if this node waited beside a full round and was not needed.
+    `was_spare` is true if this node was never needed, because the round was already full.
     """
 
     def __init__(self, message: str, was_spare: bool = False) -> None:
@@ -94,11 +95,11 @@ class NodeExcluded(EverstepError):
 
 
 class NodeEvicted(EverstepError):
-    """Nothing raises this since release 0.2.0. A silent node now hears that its round is over."""
+    """Unused since release 0.2.0. A node that was silent is now told that its round is over."""
 
 
 class NodeNeededElsewhere(EverstepError):
-    """This node waits in vain, and replica group `group` lacks a node."""
+    """This node gets no round in its group, and should move to `group`, which lacks a node."""
 
     def __init__(self, group: str) -> None:
         super().__init__(f"group {group} lacks a node")

@@ -4,7 +4,10 @@ import enum
 
 
 class ExitCode(enum.IntEnum):
-    """Of `everstep` commands, and of workers that Everstep ends. 128+n: signal n ended it, as in a shell."""
+    """The exit codes of `everstep` commands, and of workers that Everstep ends.
+
+    As in a shell, 128+n means that signal n ended the process.
+    """
 
     # The job is done, or the group has left on request.
     OK = 0
@@ -27,5 +30,5 @@ class ExitCode(enum.IntEnum):
 
     @property
     def should_restart(self) -> bool:
-        """Say whether it may help to start a process again that has ended with this code."""
+        """Whether restarting may help after a process has exited with this code."""
         return self.name in ("USER_CODE", "LIGHTHOUSE_UNREACHABLE", "EVICTED", "STUCK")

@@ -1,6 +1,6 @@
 """Formats Everstep's log lines, as text or as one JSON object a line.
 
-A worker's line says which job, group and step it is about. The library logs to the loggers
+A worker's lines name its job, its group and its step. The library logs to the loggers
 `everstep`, `everstep.link` and `everstep.lighthouse`, and configures none of them. A script that
 has no logging set-up of its own can call `configure_logging`.
 """
@@ -51,7 +51,7 @@ class JsonFormatter(logging.Formatter):
             "logger": record.name,
         }
         line |= getattr(record, "everstep", {})
-        # JobLog keeps the message without its prefix, since the fields above say the same.
+        # JobLog keeps the message without its prefix, which would repeat the fields above.
         text = getattr(record, "everstep_text", None)
         if text is None:
             text = record.getMessage()

@@ -1,8 +1,8 @@
-"""Process groups that are rebuilt for each quorum and can be cut off at any moment."""
+"""Process groups that are rebuilt for each quorum and can be aborted at any moment."""
 
 import torch
 
 from everstep.settings.torch_version import check_torch
 
-# This comes before any module asks for a name that an unfit torch lacks.
+# Check torch's version first, before a module imports a name that an unsupported torch lacks.
 check_torch(torch)

@@ -1,7 +1,7 @@
 """The reconfigurable process group over Gloo, for tensors on the CPU.
 
 Each quorum has a Gloo group of its own. It is built on a helper thread, aborted by severing its
-sockets, and taken down without a trace. rebuilt.py describes these stages.
+sockets (shutting them down), and then freed completely. rebuilt.py describes these stages.
 
 The sockets must be severed because Gloo's own abort does nothing, and they must be found because
 torch names none of them. Each group listens on a port of its own, and the members tell each other
@@ -44,35 +44,35 @@ from everstep.collectives.wires import VotePort, Wires
 from everstep.core.types import Address, host_and_port, joined
 from everstep.errors import ConfigError, PeerLost
 
-# A wait in C++ returns to Python so often. Only there can a signal's handler run, and can a stuck
-# operation be noticed.
+# The interval at which a wait in C++ returns to Python. Only in Python can a signal handler run, or
+# a stuck operation be noticed.
 WAIT_SLICE = timedelta(milliseconds=20)
-# A severed operation either ends within milliseconds, or sleeps until its own timeout. After so
-# long it is given up: it keeps its tensor, and the member goes on without it.
+# A severed operation either ends within milliseconds, or sleeps until its own timeout. After this
+# time it is given up: it keeps its tensor, and the member goes on without it.
 GIVE_UP_AFTER_S = 0.05
-# Taking a group down waits so long for its operations. Nobody waits for that thread.
+# How long `take_down` waits for the group's operations. Nobody waits for the thread that does so.
 SETTLE_TIMEOUT_S = 1.0
-# A severed connection stays open so long, because peers send into it until they are told too.
+# How long a severed connection stays open. Peers send into it until they learn of the abort too.
 LINGER_S = 0.1
 # A member that has its result may leave while what it sent is still on its way to the others. So a
 # closed connection counts as a loss only after this time.
 CLOSED_GRACE_S = 0.1
 # When a peer has ended a connection, Gloo closes it as soon as it has read what came before. If
-# Gloo has not done that after so long, it never will.
+# Gloo has not done that within this time, it never will.
 GONE_GRACE_S = 0.5
 HELPER_NAME = "everstep-gloo"
 _OPTIONS = {op: torch_private.allreduce_options(op) for op in ReduceOp}
 
 
 class _Introduction(msgspec.Struct, frozen=True, array_like=True):
-    """What a member tells the others when it comes to a new group."""
+    """What each member sends to the others, through the store, while a group is built."""
 
     # Gloo listens at this `host:port`.
     address: str
-    # Gloo itself wants the other ranks to have these bytes.
+    # The value that Gloo has set in its store for the other ranks.
     gloo: bytes
     votes: VotePort
-    # The caller of `configure` has passed this.
+    # The `said` argument of `configure`.
     said: bytes
 
 
@@ -131,13 +131,13 @@ class GlooWork:
     def _has_ended(self, work: torch_private.TorchWork, timeout: timedelta) -> bool:
         """Wait up to `timeout`, and return whether the operation has ended, even with an error.
 
-        After False, Gloo's thread still has the tensor and nothing is decided.
+        After False, Gloo's thread still has the tensor, and the outcome is open.
         """
         if _error_of(work, timeout) is not None:
             if not work.is_completed():
                 self._group.watch()
                 return False
-            # The first wait may only have run out of time just before the end, so ask again.
+            # The error may be a mere timeout, just before the operation ended. So wait once more.
             error = _error_of(work, WAIT_SLICE)
             if error is not None:
                 # Tell the group now, since it is lost whether or not anybody waits again.
@@ -229,7 +229,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         self._gloo: torch_private.TorchGloo | None = None
         self._device: object = None
 
-        # The build finds these out: our listening socket and its address, each peer's rank by the
+        # The build fills these in: our listening socket and its address, each peer's rank by the
         # address where it listens, and where each member accepts connections for votes.
         self._listening: OpenSocket | None = None
         self._listener: Address | None = None
@@ -238,9 +238,9 @@ class GlooGroup(QuorumGroup[GlooWork]):
         # This list is complete once the group is built.
         self._connections: list[OpenSocket] = []
 
-        # This says since when a connection is known to be closed.
+        # `time.monotonic()` when `watch` first saw a closed connection.
         self._closed_at: float | None = None
-        self._cutting = threading.Lock()
+        self._cut_lock = threading.Lock()
         self._cut_at: float | None = None
         self._has_knocked = False
         # Duplicates keep the severed connections open until the timer closes them.
@@ -283,9 +283,9 @@ class GlooGroup(QuorumGroup[GlooWork]):
 
         A group that is being built opens more sockets, so repeat this until the build has `ended`.
         The connections of an idle group close at once. Otherwise they stay open for LINGER_S, so
-        that the peers can be told before their sends fail.
+        that the peers learn of the abort before their sends fail.
         """
-        with self._cutting:
+        with self._cut_lock:
             self._cut_at = self._cut_at or time.monotonic()
             if self.wires is not None:
                 self.wires.sever()
@@ -314,8 +314,8 @@ class GlooGroup(QuorumGroup[GlooWork]):
     def watch(self) -> None:
         """Give up the whole group if one of its connections has ended.
 
-        Operations call this while they wait. Gloo itself tells only the operations that wait on
-        that very connection, and not always those.
+        Operations call this while they wait. Gloo itself fails only the operations that wait on
+        the closed connection, and not always even those (see GlooWork).
         """
         if self.is_severed or self.wires is None:
             return
@@ -363,7 +363,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         return super().drain(deadline)
 
     def is_given_up(self) -> bool:
-        """Return whether the group was severed so long ago that nobody waits for its operations."""
+        """Return whether GIVE_UP_AFTER_S has passed since the cut, so that waits should end."""
         return (
             self.is_severed
             and self._cut_at is not None
@@ -379,7 +379,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         if self._linger is None:
             self.cut(is_idle=not self._pending)
         super().drain(time.monotonic() + SETTLE_TIMEOUT_S)
-        with self._cutting:
+        with self._cut_lock:
             linger = self._linger
         if linger is not None:
             linger.join()
@@ -440,7 +440,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         self._listener = ends.local
 
     def _meet(self, mine: bytes) -> list[bytes]:
-        """Wait until every member has come, and return what Gloo has said on each.
+        """Exchange introductions with all members, and return each one's Gloo value, by rank.
 
         Gloo connects only after this has returned. So `cut` knows the peers' addresses before there
         is a connection to recognise by them.

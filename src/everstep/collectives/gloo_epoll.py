@@ -1,4 +1,4 @@
-"""Looks into the epolls of this process, to find Gloo's sockets and to quieten them (Linux).
+"""Finds Gloo's sockets through this process's epolls, and stops Gloo from polling them (Linux).
 
 Each Gloo device has a thread that waits for its sockets in an epoll. torch gives no access to that
 epoll, but /proc lists what it waits for.
@@ -56,9 +56,9 @@ def leave_alone(sockets: Iterable[OpenSocket]) -> None:
 
 
 def watched_by_gloo() -> list[OpenSocket]:
-    """Return the listeners and connections of every Gloo group here, whoever has made it.
+    """Return the listeners and connections of every Gloo group in this process, ours or not.
 
-    Gloo's entries have these events, and the address of an object as their data (loop.cc). The
+    Gloo's entries have _GLOO_EVENTS, and the address of an object as their data (loop.cc). The
     entries of libuv and of Python have the descriptor as their data.
     """
     return [

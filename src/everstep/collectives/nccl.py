@@ -1,16 +1,16 @@
 """The reconfigurable process group over NCCL, and one that serves both CPU and CUDA tensors.
 
 NCCL waits in kernels on the GPU, and `ncclCommAbort` is the only way to end them. That call may
-take some hundreds of milliseconds, so a helper thread makes it. The kernels then end with anything
+take some hundreds of milliseconds, so a helper thread makes it. The aborted kernels leave garbage
 in their output. So a result counts only if its operation had ended before the abort.
 
 torch's handling of errors is made for jobs that end with their first failure:
 
 - Its watchdog thread ends the process when a peer has died. With TORCH_NCCL_ASYNC_ERROR_HANDLING=0
   it only writes that to the log.
-- A second thread, the monitor, ends the process when the watchdog does not move.
+- A second thread, the monitor, ends the process when the watchdog is stuck.
   TORCH_NCCL_ENABLE_MONITORING=0 turns that off.
-- Some debugging aids silently turn the first of these on again, so they are refused.
+- Some debugging variables silently make the watchdog end the process again, so they are refused.
 
 torch reads these variables from the environment when it builds a group. `config.manager_settings`
 sets them for the groups that are built here. The monitor of a group that the script has made before
@@ -48,11 +48,11 @@ from everstep.settings.torch_version import release_of, warn_of_untried_nccl
 
 HELPER_NAME = "everstep-nccl"
 ABORT_TIMEOUT_S = 10.0
-# An operation that has ended for torch ends on the GPU microseconds later, or never. If it has not
-# after so long, NCCL has met an error.
+# Once torch reports an operation as completed, it ends on the GPU microseconds later, or never. If
+# it is still running after this time, NCCL has met an error.
 ERROR_AFTER_S = 1.0
-# These are the pauses between two looks at the GPU. An abort could not interrupt a wait that blocks
-# in CUDA.
+# The pauses between polls of the GPU. We poll because an abort could not interrupt a wait that
+# blocks in CUDA.
 _PAUSES_S = (30e-6,) * 20 + (100e-6,) * 50
 _LONGEST_PAUSE_S = 500e-6
 _YES = ("1", "true", "t", "y", "yes")
@@ -81,8 +81,8 @@ _DTYPES = frozenset(
 )
 # torch hands out 32 streams of each priority in turn. Scripts use priority 0 and FSDP uses -1.
 _STREAM_PRIORITY = -2
-# NCCL connects each algorithm at its first use, and chooses it by size. This is the size of a full
-# bucket.
+# NCCL chooses its algorithm by the tensor's size, and connects each algorithm at its first use. So
+# the warm-up reduces as much as a full bucket of gradients.
 WARM_UP_BYTES = 25 << 20
 _OPTIONS = {op: torch_private.allreduce_options(op) for op in ReduceOp}
 
@@ -115,7 +115,10 @@ class NcclProcessGroup(RebuiltProcessGroup):
 
     @property
     def torch_group(self) -> object:
-        """torch's own group of the current quorum. An abort does not judge its operations."""
+        """torch's own group of the current quorum.
+
+        Operations issued on it directly are not tracked, so nothing marks them invalid on an abort.
+        """
         assert isinstance(self._current, NcclGroup), "an operation before the first configure"
         return self._current.torch_group
 
@@ -123,8 +126,8 @@ class NcclProcessGroup(RebuiltProcessGroup):
 class ProcessGroupByDevice(ReconfigurableProcessGroup):
     """Sends CUDA tensors over the group `cuda`, and all others over the group `cpu`.
 
-    What the members tell each other is on the CPU. Operations of the one group are not ordered with
-    those of the other.
+    Votes and the `said` of `configure` go over `cpu`. Operations of the one group are not ordered
+    with those of the other.
     """
 
     def __init__(self, cpu: ReconfigurableProcessGroup, cuda: ReconfigurableProcessGroup) -> None:
@@ -165,7 +168,7 @@ class ProcessGroupByDevice(ReconfigurableProcessGroup):
 
 
 def check_nccl(device: torch.device, environ: Mapping[str, str]) -> None:
-    """Raise ConfigError with a remedy, unless NCCL works here and leaves the process alone."""
+    """Raise ConfigError with a remedy, unless NCCL works here and survives a peer's death."""
     if not torch.distributed.is_nccl_available():
         raise ConfigError(
             f"nccl was asked for, and this torch ({torch.__version__}) was built without it: "
@@ -211,7 +214,7 @@ def check_environment(environ: Mapping[str, str]) -> None:
 def _check_tensor(tensor: Tensor, device: torch.device) -> None:
     """Raise ConfigError for what NCCL cannot reduce.
 
-    torch's own complaints would pass for the loss of a peer. For a tensor on another GPU some
+    torch's own errors would be mistaken for the loss of a peer. For a tensor on another GPU some
     releases build a second communicator, and wait for it for ever.
     """
     if tensor.device != device:
@@ -235,11 +238,11 @@ def new_stream(device: torch.device) -> torch.cuda.Stream:
 def end_on_gpu(work: torch_private.TorchWork, stream: torch.cuda.Stream) -> Callable[[], bool]:
     """Return a function that says whether the GPU has finished `work`.
 
-    After an error torch says so too early. So this asks an event behind the work. The event lies on
-    `stream`, which nothing of the script's uses.
+    After an error, torch's `is_completed` is true too early. So the function queries a CUDA event
+    that is recorded after the work, on `stream`, which the script does not use.
     """
     with torch.cuda.stream(stream):
-        work.wait()  # has that stream wait, not this thread
+        work.wait()  # blocks that stream, not this thread
         end: torch.cuda.Event = stream.record_event()
     return end.query
 
@@ -274,10 +277,10 @@ class NcclWork:
         self._group = group
         self._work: torch_private.TorchWork | None = work  # holds the tensor
         self._has_ended = has_ended
-        # An abort ends kernels too. So the result is sound only if the operation was seen to have
+        # An abort ends kernels too. So the result is valid only if the operation was seen to have
         # ended before the abort began.
-        self._is_sound = False
-        # This says when torch first called the operation completed while the GPU did not.
+        self._is_valid = False
+        # `time.monotonic()` when torch first reported completion while the GPU had not finished.
         self._completed_for_torch_at = 0.0
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
@@ -285,7 +288,7 @@ class NcclWork:
             self._group.lose("a collective did not end in time")
             if not self.settle(time.monotonic() + ABORT_TIMEOUT_S):
                 self._group.give_up()
-        if not self._is_sound:
+        if not self._is_valid:
             raise self._group.failure()
 
     def settle(self, deadline: float, meanwhile: Callable[[], object] = nothing) -> bool:
@@ -312,8 +315,8 @@ class NcclWork:
         was_aborted = group.is_aborted.is_set()
         if self._has_ended():
             if not group.is_severed:
-                self._is_sound = True
-            if self._is_sound or was_aborted:
+                self._is_valid = True
+            if self._is_valid or was_aborted:
                 self._work = None
                 group.forget(self)
                 return True
@@ -325,9 +328,9 @@ class NcclWork:
         return False
 
     def judge(self) -> None:
-        """Note whether the operation has ended, just before its communicator is aborted."""
+        """Mark the result valid if the operation has ended. Call this just before the abort."""
         if self._has_ended():
-            self._is_sound = True
+            self._is_valid = True
 
 
 class NcclGroup(QuorumGroup[NcclWork]):
@@ -342,12 +345,12 @@ class NcclGroup(QuorumGroup[NcclWork]):
         self._gpu = gpu
         self._nccl: torch_private.TorchNccl | Alone | None = None
         self._is_connected = False
-        # The events behind the operations lie on this stream. Each group has its own, because the
-        # events of an aborted group would hold up those of the next.
+        # The events that mark the end of operations are recorded on this stream. Each group has its
+        # own, because the events of an aborted group would hold up those of the next.
         self._stream: torch.cuda.Stream | None = None
-        self._aborting = threading.Lock()
+        self._abort_lock = threading.Lock()
         # On rank 0 this thread tells the other ranks the communicator's id.
-        self._telling: threading.Thread | None = None
+        self._id_sender: threading.Thread | None = None
 
     @property
     def is_usable(self) -> bool:
@@ -370,7 +373,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
             work = nccl.allreduce([tensor], _OPTIONS[op])
             return self._note(NcclWork(self, work, self._gpu.end_of(work, self._stream)))
         except RuntimeError as error:
-            # torch gives the errors of a communicator no type of their own in every release.
+            # Not every release of torch has an exception type for a communicator's errors.
             if "NCCL" not in str(error) and not self.is_severed:
                 raise
             self.lose(str(error))
@@ -392,11 +395,15 @@ class NcclGroup(QuorumGroup[NcclWork]):
         if self._client is not None:
             self._client.sever()
         self.ends_by = min(self.ends_by, time.monotonic() + ABORT_TIMEOUT_S)
-        if self._nccl is not None and not self.is_aborted.is_set() and not self._aborting.locked():
+        if (
+            self._nccl is not None
+            and not self.is_aborted.is_set()
+            and not self._abort_lock.locked()
+        ):
             threading.Thread(target=self._abort, name=HELPER_NAME, daemon=True).start()
 
     def _abort(self) -> None:
-        with self._aborting:
+        with self._abort_lock:
             if self.is_aborted.is_set():
                 return
             for work in tuple(self._pending):
@@ -423,7 +430,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
     def give_up(self) -> NoReturn:
         """Raise, because an operation on a GPU cannot be given up.
 
-        A kernel that does not end keeps the GPU waiting, and all that the script would run there.
+        A kernel that never ends blocks the GPU, and with it all of the script's later work.
         """
         raise LocalProtocolError(
             "an operation of an aborted quorum still holds its tensor; only a restart frees it"
@@ -475,10 +482,10 @@ class NcclGroup(QuorumGroup[NcclWork]):
         if me.size > 1 and me.rank == 0:
             # Rank 0 makes the id while it connects, so another thread has to pass it on.
             telling = threading.Thread(
-                target=self._tell_id, args=(store,), name=HELPER_NAME, daemon=True
+                target=self._send_id, args=(store,), name=HELPER_NAME, daemon=True
             )
             telling.start()
-            self._telling = telling
+            self._id_sender = telling
         elif me.size > 1:
             torch_private.put_nccl_id(store, self._gather("nccl", b"")[0])
         self._raise_if_severed()
@@ -493,7 +500,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
             )
         self._is_connected = True
 
-    def _tell_id(self, store: torch_private.Store) -> None:
+    def _send_id(self, store: torch_private.Store) -> None:
         nccl_id = torch_private.nccl_id_in(store, self.changed)
         if nccl_id is not None:
             try:
@@ -503,6 +510,6 @@ class NcclGroup(QuorumGroup[NcclWork]):
                 self.cut()
 
     def after_build(self) -> None:
-        if self._telling is not None:
-            self._telling.join()
+        if self._id_sender is not None:
+            self._id_sender.join()
         super().after_build()

@@ -9,8 +9,8 @@ The training thread uses it in this order:
     release_previous()
     ...
 
-Meanwhile the link's thread may call `abort(up_to=quorum 1)`. Whatever waits on that quorum's group
-then raises StepInterrupted within milliseconds.
+Meanwhile the thread that talks to the lighthouse may call `abort(up_to=quorum 1)`. Whatever waits
+on that quorum's group then raises StepInterrupted within milliseconds.
 """
 
 import enum
@@ -44,7 +44,7 @@ class Membership:
     size: int
     # This is the `host:port` of a store (store.py) that a member hosts. A group of one needs none.
     store: str = ""
-    # This limits the building of the group, and each operation. It can be long, because other parts
+    # The timeout for building the group, and for each operation. It can be long, since other parts
     # of Everstep notice a member's death and call `abort`.
     timeout_s: float = 1800.0
     # This keeps several groups of one quorum apart in one store.
@@ -78,7 +78,7 @@ class Work(Protocol):
         operation that had completed before the abort returns as usual.
 
         Afterwards nothing writes to the tensor any more, and after an error its content is
-        undefined. There is one exception: if `is_completed` still says no after an error, the
+        undefined. There is one exception: if `is_completed` is still False after an error, the
         operation was given up together with its tensor. Use another tensor then.
 
         During a long wait `meanwhile` is called every few milliseconds. It may raise to end the
@@ -141,8 +141,8 @@ class ReconfigurableProcessGroup(ABC):
         """Combine a dense, contiguous tensor over all members, in place.
 
         All members must issue the same operations in the same order, with the same shapes. `what`
-        names the operation, and must be the same on every member. Pass None if the name of the
-        operation before has covered this one too.
+        names the operation, and must be the same on every member. Pass None to skip that check
+        if the previous operation's name already stands for this one too.
 
         If the group is lost already, this raises StepInterrupted or PeerLost at once.
         """

@@ -1,5 +1,6 @@
-"""What the process groups over Gloo and NCCL share: there is one group for each quorum.
+"""The base classes of the Gloo and NCCL process groups, which are rebuilt for each quorum.
 
+In this file a *group* is a communicator between the quorum's members, not a replica group.
 A `QuorumGroup` is one backend's group for one quorum. `RebuiltProcessGroup` builds such groups on
 helper threads, makes the latest one current, and frees those that are lost or released.
 
@@ -9,6 +10,8 @@ A group ends in up to four stages:
     cut          the operations under way are made to fail
     drain        the caller waits until they no longer touch their tensors
     take_down    the group's threads and descriptors are freed
+
+A group counts as *severed* (`is_severed`) from the moment when it is condemned.
 """
 
 import ctypes
@@ -39,14 +42,14 @@ from everstep.net import fork_guard
 DRAIN_TIMEOUT_S = 10.0
 UNWIND_TIMEOUT_S = 0.05
 CLOSE_TIMEOUT_S = 10.0
-# A build that has not ended so long after its own timeout is condemned from outside.
+# If a build overruns its own timeout by this much, the thread that waits for it condemns it.
 BUILD_GRACE_S = 15.0
 _CUT_INTERVAL_S = 0.001
-# When nobody has waited for so many operations, the completed ones are forgotten.
+# Once this many operations are pending (nobody has waited for them), completed ones are dropped.
 PENDING_MAX = 256
 
 _log = logging.getLogger(__name__)
-_trimming = threading.Lock()
+_trim_lock = threading.Lock()
 
 
 class Operation(Work, Protocol):
@@ -67,7 +70,8 @@ class QuorumGroup(ABC, Generic[WorkT]):
 
     def __init__(self, membership: Membership) -> None:
         self.membership = membership
-        # Once the group is built, this holds what every member has said. Before, only our own.
+        # The bytes that each member passed to `configure`, by rank. Until the group is built, the
+        # list holds only our own.
         self.said = [b""]
         self.wires: Wires | None = None
         # This is set when the group is condemned or its build has ended.
@@ -92,8 +96,8 @@ class QuorumGroup(ABC, Generic[WorkT]):
     def failure(self) -> BaseException:
         """Return the exception that says why the group cannot be used.
 
-        It is a new one each time, because an exception that is raised twice keeps the frames of the
-        first time alive.
+        Each call makes a new exception, because one that is raised twice keeps the frames of its
+        first traceback alive.
         """
         failure = self._failure
         if isinstance(failure, PeerLost):
@@ -124,8 +128,8 @@ class QuorumGroup(ABC, Generic[WorkT]):
     def drain(self, deadline: float) -> bool:
         """Wait until no operation of an aborted group can touch its tensor.
 
-        Return False if that is not so by `deadline`. The remaining operations are then given up
-        with their tensors. A backend that cannot give them up raises LocalProtocolError instead.
+        Return False if some are still running at `deadline`. They are then abandoned together with
+        their tensors. A backend that cannot abandon them raises LocalProtocolError instead.
         """
         return all(work.settle(deadline) for work in tuple(self._pending))
 
@@ -139,7 +143,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
 
     @abstractmethod
     def keep(self) -> None:
-        """Keep a forked child from freeing what would wait for threads that only the parent has."""
+        """In a forked child, leak torch's group. Freeing it would join the parent's threads."""
 
     def forget(self, work: WorkT) -> None:
         self._pending.discard(work)
@@ -161,7 +165,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
             # torch raises this type, whatever went wrong.
             self._failure = self._failure or self._translated(str(error))
         except BaseException as error:
-            # This is the helper thread's boundary. The thread that called `configure` raises it.
+            # Nothing may escape the helper thread. The caller of `configure` raises the error.
             self._failure = self._failure or error
         self.ended.set()
         self.changed.set()
@@ -170,7 +174,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
     def _build(self) -> None: ...
 
     def after_build(self) -> None:
-        """Do what is left once the group is usable or has failed. Nobody waits for this."""
+        """Clean up after the build, successful or not. `configure` does not wait for this."""
         if self._client is not None:
             self._client.close()
 
@@ -352,7 +356,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
 
 
 def build_aside(group: QuorumGroup[Any]) -> None:
-    """Build the group, and then do what nobody waits for. This runs on a helper thread."""
+    """Build the group and clean up, or take it down if it failed. This runs on a helper thread."""
     group.build()
     if group.is_usable:
         group.after_build()
@@ -396,8 +400,8 @@ def give_back() -> None:
     memory in a hundred failures. The call takes about a millisecond, without the GIL.
     """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    if trim is not None and _trimming.acquire(blocking=False):
+    if trim is not None and _trim_lock.acquire(blocking=False):
         try:
             trim(ctypes.c_size_t(0))
         finally:
-            _trimming.release()
+            _trim_lock.release()

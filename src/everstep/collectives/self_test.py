@@ -1,4 +1,4 @@
-"""Lets all GPUs of this machine, or two processes without GPUs, reduce a tensor together.
+"""Tests an allreduce over all GPUs of this machine, or over two CPU processes if it has none.
 
 `everstep doctor` runs it as `python -m everstep.collectives.self_test`. It uses torch alone, so
 what fails here fails in every job.

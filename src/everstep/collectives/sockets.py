@@ -1,5 +1,6 @@
 """Finds this process's TCP sockets through /proc, and severs some of them. It needs Linux.
 
+To *sever* a socket is to call `shutdown()` on it, which wakes every thread that is blocked on it.
 torch hands out no descriptor of what it opens. So a socket is recognised by its two ends. It is
 remembered by number and inode, because the number alone may name another file by the time it is
 used. Nothing here keeps a duplicate of a socket: that would hold back the FIN by which a peer
@@ -24,9 +25,9 @@ _Opened = TypeVar("_Opened")
 # These numbers come from linux/tcp_states.h.
 TCP_CLOSE = 7
 TCP_CLOSE_WAIT = 8
-# `open_recognised` opens its socket at most so many times.
+# The maximum number of times that `open_recognised` opens its socket.
 TRIES_MAX = 20
-# `find_lasting` looks at most so many times, with this pause, whether duplicates have gone.
+# How many times at most, and at what interval, `find_lasting` polls for duplicates to be closed.
 LOOKS_MAX = 200
 LOOK_PAUSE_S = 0.001
 _KNOCK_TIMEOUT_S = 0.05
@@ -70,8 +71,8 @@ def find_sockets(
 def find_lasting(matches: Callable[[Ends], bool], among: Iterable[OpenSocket]) -> list[OpenSocket]:
     """Do as `find_sockets`, but leave out short-lived duplicates.
 
-    Another thread may be looking at a socket through a duplicate at this instant. If that duplicate
-    were taken for a connection, the connection would seem to be closed a moment later.
+    Another thread may be inspecting a socket through a `dup()` at this instant. If that duplicate
+    were mistaken for a connection, the connection would seem to be closed a moment later.
     """
     found = find_sockets(matches, among)
     for _ in range(LOOKS_MAX):
@@ -111,8 +112,8 @@ def sever(sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> list[sock
     """Shut down each connected socket, so that whoever waits on it wakes at once.
 
     By default only the receiving side is shut down. Return duplicates, which keep the connections
-    open for as long as the caller keeps them. A peer that has not been told yet may still send. If
-    its connection were reset, its Gloo could lose track of that send.
+    open for as long as the caller keeps them. A peer that does not know of the abort yet may still
+    send. If its connection were reset, its Gloo could lose track of that send.
 
     Listening sockets are left alone, because Gloo ends the process when its listener is shut down.
     """
@@ -133,9 +134,9 @@ def sever(sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> list[sock
 def knock(listener: Address, ranks: Iterable[int]) -> None:
     """Connect to our own Gloo listener in the name of peers that will never come.
 
-    Gloo waits for those peers without a socket that could be cut. A peer introduces itself by the
-    number of its pair, which is its rank. So Gloo takes our connection for the peer's, and takes
-    its immediate end for the peer's death.
+    While Gloo waits for a peer to connect, there is no socket to sever. A peer identifies itself
+    by the number of its Gloo pair, which is its rank. So we send that number and disconnect, and
+    Gloo concludes that the peer has died.
     """
     for rank in ranks:
         with contextlib.suppress(OSError):
@@ -234,7 +235,7 @@ def _numeric(name: tuple[str, int] | tuple[str, int, int, int]) -> Address:
     return name[0].removeprefix("::ffff:"), name[1]
 
 
-# Only one thread at a time opens a socket to be recognised, so that ours never confuse each other.
+# This serializes `open_recognised`, so that two of our threads never see each other's new sockets.
 _opening = threading.Lock()
 
 

@@ -1,9 +1,9 @@
-"""The store where a quorum's members meet before they have a group.
+"""A small rendezvous server, through which a quorum's members build their process group.
 
-Each member brings some bytes, and gets everybody's. Building a group needs no more than that one
-gather, in one round trip.
+It offers one operation, an all-gather (a *gathering*): each member sends some bytes under a key,
+and gets everybody's. Building a group needs no more than that, in one round trip.
 
-torch's TCPStore does not serve here. For each connection to it, both ends ask the DNS for the
+torch's TCPStore is not suitable here. For each connection to it, both ends ask the DNS for the
 other's name (torch 2.13). That takes 5 s whenever an answer is lost, and the server answers nobody
 meanwhile. Also, aborting a wait on it prints pages of warnings.
 
@@ -37,10 +37,10 @@ MEMBERS_MAX = 4096
 CONNECTIONS_MAX = 4 * MEMBERS_MAX
 REQUEST_BYTES_MAX = 256 * 1024
 REPLY_BYTES_MAX = 256 * 1024 * 1024
-# This limits what all members together have brought, and the store has not given out yet.
+# The maximum total size of the values in unfinished gatherings.
 HELD_BYTES_MAX = REPLY_BYTES_MAX
 GATHERINGS_MAX = 1024  # open at once
-# The store remembers so many broken gatherings, to tell members that come late who has left.
+# How many failed gatherings the store remembers, so that a late member learns which rank left.
 ENDED_KEPT = 256
 CLOSE_TIMEOUT_S = 5.0
 PURPOSE = "store"
@@ -121,9 +121,9 @@ class _Gatherings:
     def __init__(self, gate: Gate) -> None:
         self.server = FrameServer(gate, self, _requests, REQUEST_BYTES_MAX)
         self._gatherings: dict[str, _Gathering] = {}
-        # For each member, this has the keys under which it waits for the others.
+        # Maps each member to the keys of the gatherings in which it waits.
         self._waits: dict[Connection, set[str]] = {}
-        # For the key of each broken gathering, this has the rank that left.
+        # Maps the key of each failed gathering to the rank that left.
         self._ended: OrderedDict[str, int] = OrderedDict()
         self._held_bytes = 0
 
@@ -202,7 +202,7 @@ _replies: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
 class StoreClient:
     """A member's connection to a store. One thread at a time uses it, but any may call `sever`.
 
-    The values, such as the addresses where Gloo listens, are sealed with the job token. So the
+    The values, such as the addresses where Gloo listens, are signed with the job token. So the
     store can pass them on, but cannot change them.
     """
 
@@ -271,7 +271,7 @@ class StoreClient:
         return self._sock.fileno()
 
     def _ask_missing(self, key: str) -> list[int]:
-        """Return the ranks that have not come, or none if the store does not say."""
+        """Return the ranks that have sent no value, or [] if the store does not answer."""
         deadline = time.monotonic() + MISSING_TIMEOUT_S
         try:
             self._send(AskMissing(key), deadline)

@@ -35,11 +35,11 @@ from everstep.errors import ConfigError
 
 P = ParamSpec("P")
 T = TypeVar("T")
-# Loops that wait for something look so often. The wait for a server slows down to the maximum.
+# The polling interval. The wait for a server backs off from it, up to the maximum.
 _LOOK_S = 0.001
 _LOOK_MAX_S = 0.5
 
-# Up to so many children of one module, torch's own `load_state_dict` is quick enough.
+# torch's own `load_state_dict` is quick enough while no module has more children than this.
 CHILDREN_MANY = 128
 
 
@@ -117,9 +117,9 @@ def connect_gloo(
 ) -> TorchGloo:
     """Connect to every other rank now, and return the group.
 
-    This blocks without the GIL, and raises RuntimeError if it fails. The group's operations will
-    run on so many `threads`. `meet` takes what Gloo says of this rank, and returns what it said of
-    each rank. An exception from `meet` comes out of this function.
+    This blocks without the GIL, and raises RuntimeError if it fails. `threads` is the number of
+    threads for the group's operations. `meet` is an all-gather: it takes the value that Gloo
+    publishes for this rank, and returns every rank's. An exception from `meet` propagates.
     """
     gloo = torch.distributed.ProcessGroupGloo
     options = gloo._Options()  # type: ignore[attr-defined]  # the stub calls it Options
@@ -136,7 +136,7 @@ def connect_gloo(
 # for Gloo.
 #
 # The keys in the group's store: rank 0 leaves the communicator's id under them, and the other ranks
-# look for it there. We carry it from store to store.
+# look for it there. Each rank has a local store, so we copy the id from rank 0's to the others.
 
 
 class TorchNccl(Protocol):
@@ -161,7 +161,7 @@ def new_nccl(rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Store]:
     (see `nccl_id_in`). On the other ranks it needs the id there (see `put_nccl_id`).
 
     The store is torch's HashStore, which needs neither a socket nor Python. That matters because
-    torch's own threads come back to the store, even while the interpreter ends.
+    torch's own threads keep using the store, even while the interpreter shuts down.
     """
     group = _nccl_class()
     options = group.Options()
@@ -172,8 +172,8 @@ def new_nccl(rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Store]:
     # Without blocking, connecting returns at once or has a timeout. A blocking communicator would
     # wait within NCCL for every peer, alive or not.
     options.config.blocking = 0
-    # Our own timeout (nccl.py) must strike first. torch's would find fault with the operations, but
-    # would not abort them.
+    # Our own timeout (nccl.py) must expire first. torch's would report the operations as failed,
+    # but would not abort them.
     options._timeout = timedelta(seconds=2 * timeout_s)
     store = _c10d.HashStore()
     return cast(TorchNccl, group(store, rank, size, options)), store
@@ -482,7 +482,7 @@ def meets_by(find: Callable[[], tuple[Store, int, int]]) -> Iterator[None]:
 
 
 def _await_server(host: str, port: int, timeout_s: float) -> None:
-    """Wait until something accepts connections there. Raise torch's error at the timeout."""
+    """Wait until `host:port` accepts connections. Raise torch's error at the timeout."""
     deadline = time.monotonic() + timeout_s
     pause_s = _LOOK_S
     while True:

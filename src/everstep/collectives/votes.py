@@ -1,10 +1,11 @@
-"""The process group that the engine uses: it votes, and checks that all members do the same.
+"""The process group that the engine uses. It checks that all members issue the same operations.
 
+It also carries *votes*: MIN-reductions of a few integers, by which the members agree on a step.
 Large reductions go to the group over Gloo or NCCL. Votes, barriers and small tensors go over direct
-connections (wires.py), which are much quicker for so little.
+connections (wires.py), which are much quicker for tiny messages.
 
-Before a reduction the members compare what they are about to do. If they did different things, Gloo
-would end a process that is sent more than it expects, or wait for ever, or add up nonsense.
+Before a reduction the members compare its name, size and dtype (a *comparison*). If these differed,
+Gloo would end a process that is sent more than it expects, or wait for ever, or add up nonsense.
 """
 
 import ctypes
@@ -24,7 +25,7 @@ from everstep.collectives.process_group import (
 from everstep.collectives.wires import CONTENT_MAX, Wires
 from everstep.core.types import QuorumId
 
-# For at most so many operations, the members remember which one came next.
+# The maximum number of operations whose successor is remembered (see `_next`).
 _REMEMBERED_MAX = 1000
 _COMBINE: dict[ReduceOp, Callable[[Tensor, Tensor], Tensor]] = {
     ReduceOp.SUM: torch.add,
@@ -44,9 +45,9 @@ class Ended:
 
 
 class Expected:
-    """An operation that began without a comparison, because it came at this point the last time.
+    """An operation that skipped the comparison, because it followed the same operation last time.
 
-    While it waits, it looks whether another member is about to do something else.
+    While it waits, it polls whether another member is about to issue a different operation.
     """
 
     def __init__(self, work: Work, wires: Wires, what: str) -> None:
@@ -76,8 +77,7 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
 
     def __init__(self, inner: ReconfigurableProcessGroup) -> None:
         self._inner = inner
-        # For each large operation's name, this has the name that followed it the last time in this
-        # quorum.
+        # Maps the name of each large operation to the name that last followed it in this quorum.
         self._next: dict[str, str] = {}
         self._last = ""
 
@@ -104,9 +104,9 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
         If the operations are not the same, all members raise OperationsDiffer. Small tensors travel
         with the comparison itself.
 
-        An operation that also came next the last time begins at once, since all members have seen
-        the same before. A member that is about to do something else starts a comparison. Those who
-        wait for the operation notice that, and their `wait` raises.
+        The comparison is skipped if this operation followed the previous one last time too, since
+        all members remember the same order. A member that deviates from that order starts a
+        comparison. The others notice it while they wait for the operation, and their `wait` raises.
         """
         size = self.size
         is_small = 0 < tensor.nbytes * size <= CONTENT_MAX and tensor.device.type == "cpu"
@@ -149,8 +149,8 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
     def allgather(self, tensor: Tensor) -> Tensor:
         """Return every member's tensor, stacked by rank.
 
-        This goes over the wires. When operations differ, Gloo is still waiting for one that some
-        members never begin.
+        This goes over the wires, so it also works after OperationsDiffer, when Gloo is still
+        blocked in an operation that some members never begin.
         """
         if self.size == 1 or not tensor.numel():
             return tensor.expand(self.size, *tensor.shape)

@@ -1,9 +1,9 @@
-"""Direct connections between members, over which they find the smallest of their numbers.
+"""Plain TCP connections between members (*wires*), for a fast MIN-allreduce of a few integers.
 
-Every step's vote uses them, because Gloo is slow for so little. Gloo passes an operation between
-threads three times on each member, and on busy cores each pass may wait for a tick of the
-scheduler. A one-element allreduce took 0.3 ms in the median and 1 ms on average. Two processes that
-exchanged 24 bytes on their own threads took 0.045 ms.
+The *vote* on whether a step commits uses them, because Gloo is slow for tiny messages. Gloo passes
+an operation between threads three times on each member, and on busy cores each pass may wait for a
+tick of the scheduler. A one-element allreduce took 0.3 ms in the median and 1 ms on average. Two
+processes that exchanged 24 bytes on their own threads took 0.045 ms.
 
 A minimum does not change when a number is counted twice, so dissemination works. In round k each
 member sends what it has to the member 2**k ranks after it. After ceil(log2 n) rounds everybody has
@@ -30,9 +30,9 @@ from everstep.errors import OperationsDiffer, PeerLost, StepInterrupted
 from everstep.net.peer_auth import Badge, Call, Gate, wait_for
 
 CONNECT_TIMEOUT_S = 10.0
-# `who_left` waits so long, since the kernel closes a dead process's connections one by one.
+# How long `who_left` waits, since the kernel closes a dead process's connections one by one.
 _LEAVES_WITHIN_MS = 10
-# Connecting looks so often whether the wires have been severed.
+# The interval at which `connect` checks whether the wires have been severed.
 _LOOK_S = 0.005
 _BACKLOG = 1024
 _PURPOSE = "votes"
@@ -49,8 +49,8 @@ _NUMBERS = 7
 _FRAME = struct.Struct(f"<{2 + _NUMBERS + 1}q")
 _STAMP = struct.Struct("<q")
 _COUNT_SHIFT = 32
-# All members together may bring so many bytes of content. A socket takes more than that while
-# nobody reads from it, so a send never waits.
+# The maximum bytes of content in one exchange, over all members. A socket's buffer holds more than
+# that, so a send never blocks.
 CONTENT_MAX = 1 << 14
 
 
@@ -181,7 +181,7 @@ class Wires:
             _tune(sock, me.timeout_s)
 
     def _not_connected(self, unanswered_rounds: Iterable[int]) -> PeerLost:
-        """Return the error that names whom we could not reach, and who has not called us."""
+        """Return an error that names the ranks we could not reach, or that never called us."""
         missing = [self.rank_ahead(k) for k in unanswered_rounds]
         missing += [self.rank_behind(k) for k, sock in enumerate(self.behind) if sock is None]
         return PeerLost(
@@ -211,7 +211,7 @@ class Wires:
     ) -> tuple[list[int], bytes]:
         """Return the minimum over all members of each of the `numbers`, and everybody's content.
 
-        All members bring the same amount of content. In the result this rank's comes first, then
+        All members pass the same amount of content. In the result this rank's comes first, then
         that of the rank before it, and so on. With `is_patient` there is no timeout: the wait ends
         only when a member is lost or the wires are severed.
 

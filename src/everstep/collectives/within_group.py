@@ -3,8 +3,8 @@
 These ranks live and die together. So their process group is built once, and knows no quorums.
 
 On a GPU an operation is ordered with the current stream, as torch's own are, and the host does not
-wait for it. When a rank dies, its communicator is not aborted before `close`: an abort lets kernels
-end with anything in their output, and the next reduction would send that to the other groups.
+wait for it. Even when a rank dies, the NCCL communicator is not aborted until `close`. Aborted
+kernels leave garbage in their output, and the next reduction would send it to the other groups.
 """
 
 from collections.abc import Callable, Mapping

@@ -22,7 +22,7 @@ from everstep.settings.config import LIGHTHOUSE_PORT
 # A lower limit of open files gets a warning, which recommends FILES_RECOMMENDED.
 FILES_MIN = 4096
 FILES_RECOMMENDED = 1 << 16
-# The test of a collective may take this long.
+# The timeout of the test that runs a collective.
 COLLECTIVE_S = 90.0
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 
@@ -63,7 +63,7 @@ def _lighthouse(target: LinkTarget) -> Iterator[Finding]:
         return
     took_s = time.monotonic() - began_at
     answers = f"{target.url} answers in {1000 * took_s:.0f} ms"
-    # A lighthouse of 0.2.0, which has version 4, serves that version alone.
+    # A lighthouse of release 0.2.0 has protocol version 4, and accepts no other version.
     is_incompatible = theirs <= 4 or not speak_together(theirs, PROTOCOL_VERSION)
     if is_incompatible:
         remedy = (

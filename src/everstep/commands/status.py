@@ -19,9 +19,9 @@ from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
 
-# `everstep top` asks the lighthouse again after this long.
+# The interval at which `everstep top` polls the lighthouse.
 INTERVAL_S = 1.0
-# The error about an unknown group lists at most so many known ones.
+# The maximum number of known groups that the error about an unknown group lists.
 NAMED_MAX = 20
 COLUMNS = ("group", "host", "state", "for", "step", "restarts", "last failure")
 JOB_COLUMNS = ("job", "started", "state", "step", "goodput", "lost", "script")
@@ -110,7 +110,7 @@ def why(summary: Summary, name: str, target: LinkTarget) -> str:
 
 
 def why_of_job(summary: Summary, target: LinkTarget) -> str:
-    """Explain the whole job, with the stacks of ranks that hang."""
+    """Explain the whole job, with the stacks of the first group that has reported any."""
     stacks = [group["stacks"].rstrip() for group in summary["groups"] if group.get("stacks")]
     lines = "\n".join(stacks[:1]).splitlines()
     text = explanation.of_job(summary, option_words(**target.options))
@@ -123,7 +123,7 @@ def why_of_ended_job(summary: Summary) -> str:
 
 
 def jobs_table(summaries: Sequence[Summary], width: int) -> str:
-    """Return a table with a row for each job, the one that was started last first."""
+    """Return a table with a row for each job, the newest first."""
     rows: list[tuple[str, ...]] = [JOB_COLUMNS]
     for summary in sorted(summaries, key=lambda it: -(it.get("started_at") or 0)):
         started_at = summary.get("started_at")
@@ -149,7 +149,7 @@ def day_and_time(at: float) -> str:
 
 
 def clock(at: float) -> str:
-    """Write a Unix time as the local time of day."""
+    """Format a Unix time as the local time of day."""
     return datetime.datetime.fromtimestamp(at).strftime("%H:%M:%S")
 
 
@@ -181,7 +181,7 @@ def top(target: LinkTarget) -> None:
 def view(summary: Summary, width: int, height: int, note: str = "") -> list[str]:
     """Return the lines of one screen of `everstep top`. A `note` replaces the headline.
 
-    The groups come first, and among them those in trouble. The incidents fill the room that is
+    Groups are listed above incidents, troubled groups first. The incidents fill the room that is
     left.
     """
     head = (note or headline(summary)).splitlines()

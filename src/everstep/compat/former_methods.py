@@ -21,7 +21,7 @@ from everstep.engine.wrapped_modules import Reducer
 
 
 class _ShowsOnlyUsersMethods(type):
-    """`help()` and completion list what `dir()` of a class returns."""
+    """Hides the former methods from `dir()` of the class, and so from `help()` and completion."""
 
     def __dir__(cls) -> list[str]:
         former = {name for name in vars(FormerMethods) if not name.startswith("_")}
@@ -63,7 +63,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
     def check_averaged(self, parameters: Iterable[torch.Tensor]) -> None:
         self._engine.check_averaged(parameters)
 
-    # ---- what the script hands over
+    # ---- what the script registers
 
     def add_optimizer(self, name: str, prepare: Callable[[], object]) -> str:
         return self._engine.add_optimizer(name, prepare)
@@ -77,7 +77,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
     def set_checkpoints(self, checkpoints: Checkpoints) -> None:
         self._engine.set_checkpoints(checkpoints)
 
-    # ---- what people are told
+    # ---- reports and advice for the user
 
     def loading(self) -> AbstractContextManager[None]:
         return self._engine.loading()

@@ -33,7 +33,7 @@ MOVED = {
 
 
 class MovedModules:
-    """A finder and loader for `sys.meta_path`. A former name gives the very module of today."""
+    """A finder and loader for `sys.meta_path`. An old name imports the same module object."""
 
     def find_spec(self, name: str, *_: object) -> importlib.machinery.ModuleSpec | None:
         if name not in MOVED:

@@ -1,7 +1,7 @@
 """Adapts what earlier releases offered to today's code, where that takes more than a line or two.
 
 A program of an earlier release must keep working (docs/run.md). It gets one line in its log
-that says what to write now. Every layer may import this file, so it loads none of them, and no
+that says what to write now. Every layer may import this file, so it imports no higher layer, and no
 torch. launcher/former_options.py does the same for the options of `everstep run`.
 """
 
@@ -71,7 +71,7 @@ def run_before_step(manager: Any, before_step: Callable[[], object]) -> None:
 
 
 def leaders_store(host: str, port: int, timeout: datetime.timedelta) -> "Store":
-    """Open the store at EVERSTEP_GROUP_LEADER, in which ranks that no launcher started meet."""
+    """Host the store at EVERSTEP_GROUP_LEADER, for ranks that were started without a launcher."""
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
     # By itself a TCPStore would listen on every address of this machine.
@@ -109,7 +109,7 @@ class TransferAuth:
         return hmac.compare_digest(mac, self.sign(*parts))
 
 
-# ---- agents of one's own
+# ---- custom agents that use NodeClient
 
 
 class CloseScope(str, enum.Enum):

@@ -1,4 +1,4 @@
-"""Offers the names of torchft 0.2.0. A script imports `everstep.compat.torchft` for `torchft`.
+"""Offers the API of torchft 0.2.0. A script imports `everstep.compat.torchft` instead of `torchft`.
 
 The classes are Everstep's own, with torchft's arguments. Timeouts, stores and ports are accepted
 and ignored. An argument that would change the training, and that Everstep lacks, raises
@@ -175,7 +175,7 @@ class ManagedProcessGroup(MembersGroup):
 class _CountsSteps(everstep.train.diloco.DiLoCo):
     """A DiLoCo that the script does not step by itself, as in torchft.
 
-    Within its `with` block, hooks on the script's own optimizer tell it of each step.
+    Within its `with` block, hooks on the script's own optimizer report each step to it.
     """
 
     def __enter__(self) -> Any:

@@ -1,7 +1,10 @@
-"""Tells from quorum ids whether one state of a job came of another.
+"""Tells from quorum ids whether one training state of a job descends from another.
+
+A *record* is what the lighthouse's journal stores of a job. A *branch* is the sequence of quorums
+that led to a state.
 
 Quorum ids grow for ever, but a higher id alone proves nothing. A lighthouse that starts on an old
-record takes a new epoch, and so issues ids above all that its lost records had. So each start
+record takes a new epoch, so its ids are above those of any newer record that was lost. Each start
 leaves a gap: the ids between the record's newest and the new epoch. A member whose quorum has an id
 in a gap knows something that the record never knew, however often the lighthouse has started since.
 
@@ -12,7 +15,8 @@ import msgspec
 
 from everstep.core.types import QuorumId
 
-# Older gaps are dropped. That takes so many starts with a change of the quorum after each.
+# Only the newest gaps are kept. A start of the lighthouse adds one only if a quorum id was issued
+# since the previous start.
 GAPS_MAX = 64
 _LAST_ID = QuorumId(1 << 62, 0)
 
@@ -39,7 +43,7 @@ class Branch(msgspec.Struct, frozen=True, array_like=True):
         return not any(gap.after < quorum_id and quorum_id.epoch < gap.epoch for gap in self.gaps)
 
     def continues(self, other: "Branch") -> bool:
-        """Return whether this branch is `other`, or came of it."""
+        """Return whether this branch is `other`, or descends from it."""
         is_one_history = (self.lighthouse, self.history) == (other.lighthouse, other.history)
         return is_one_history and self.has_passed(other.newest)
 
@@ -54,7 +58,7 @@ class Branch(msgspec.Struct, frozen=True, array_like=True):
 
 
 def with_gap(gaps: tuple[Gap, ...], after: QuorumId, epoch: int) -> tuple[Gap, ...]:
-    """Add the gap from `after` to `epoch`. If no id was issued since the last one, that grows."""
+    """Add the gap from `after` to `epoch`, or extend the last gap if no id was issued after it."""
     if gaps and after <= QuorumId(gaps[-1].epoch, 0):
         return (*gaps[:-1], Gap(gaps[-1].after, epoch))
     return (*gaps, Gap(after, epoch))[-GAPS_MAX:]

@@ -4,6 +4,10 @@ Messages are tagged MessagePack maps. A receiver ignores unknown keys, and a key
 needs a default. A lighthouse serves workers and agents of the release before it and of the one
 after it. So a release raises PROTOCOL_VERSION by one at most, and sends a new kind of message, or a
 new value of an enum, only to a peer whose version knows it.
+
+A *link* is a connection to the lighthouse. A *round* is a failure round: Notice freezes the
+members, so that their steps cannot advance, each answers with Ready, and Grant names the survivors.
+An *effect* is an instruction that a state machine returns to its *shell*, the code that does I/O.
 """
 
 import enum
@@ -47,7 +51,7 @@ class Cause(str, enum.Enum):
 
     # The agent that started the process reports its end. This is conclusive.
     PROCESS_EXITED = "process-exited"
-    # The member's link closed without a Goodbye, and did not open again within the grace.
+    # The member's link closed without a Goodbye, and did not reopen within `link_grace_s`.
     LINK_CLOSED = "link-closed"
     # Nothing was heard on the member's open link for the heartbeat timeout.
     SILENT = "silent"
@@ -98,9 +102,9 @@ BETWEEN = "the script's own code between steps"
 
 
 class MembersChange(msgspec.Struct, frozen=True, array_like=True):
-    """A member list as it travels: whole, or as its difference from the list of another quorum."""
+    """A member list on the wire: whole, or as its difference from the list of another quorum."""
 
-    # The list differs from that of this quorum. With None, `added` is the whole list.
+    # The quorum to which `removed` and `added` apply. With None, `added` is the whole list.
     base: QuorumId | None
     removed: tuple[MemberId, ...]
     added: tuple[Member, ...]
@@ -147,9 +151,10 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     round: FailureRound = NO_ROUND
     # The releases of Everstep that its ranks run, sorted, each once. Release 0.2.0 names none.
     releases: tuple[str, ...] = ()
-    # It sets how long the group stays for a successor, if an operator drains it as the last one.
+    # If an operator drains this group as the last one, this sets how long it waits for another
+    # group to take over its state.
     drain_grace_s: Seconds = 0.0
-    # Its ranks lend their state at these addresses while they train. Without any, it does not.
+    # The addresses at which its ranks serve their state while they train. Empty if they do not.
     lends_at: tuple[str, ...] = ()
 
 
@@ -229,11 +234,11 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     last_step: int = 0
     # The script has been at this line for a while, such as "train.py:48". Otherwise it is "".
     place: str = ""
-    # The member runs along, and does not hold the state of `step` yet.
+    # The member takes part in steps, but is still fetching the state of `step` (member/partial.py).
     is_partial: bool = False
-    # The group has stepped aside, and must not be proposed.
+    # The group has left the quorum after a failed try to join, and must not be proposed.
     is_away: bool = False
-    # If it is away for good, this says why.
+    # The reason why the group has stopped trying to join, or "" if it has not.
     stays_out_for: str = ""
     # The group has returned, and its loop counts by itself. It may wait in a step past the end.
     may_overrun: bool = False
@@ -277,7 +282,7 @@ class Waiting(msgspec.Struct, frozen=True, tag="waiting"):
     """There is nothing to do yet; `reason` is for the log."""
 
     reason: str
-    # The member need not wait, but a person has to act.
+    # `reason` is a warning that a person has to act on. It does not make the member wait.
     is_warning: bool = False
 
 
@@ -293,7 +298,7 @@ class Switch(msgspec.Struct, frozen=True, tag="switch"):
 
     quorum_id: QuorumId
     members: MembersChange
-    # It is set if the quorum begins a new history, and is that history's first lineage.
+    # If the quorum begins a new history, this is that history's first lineage.
     founding: Lineage | None = None
     # This member has the initial state of the new history. If `founding` is set and this is None,
     # every member keeps its own initial state.
@@ -328,7 +333,7 @@ class Donor(msgspec.Struct, frozen=True, tag="donor"):
     """The answer to AskDonor. Without addresses, no member trains that could be read."""
 
     name: str = ""
-    # The member's ranks lend their state at these addresses.
+    # The addresses at which the member's ranks serve their state.
     addresses: tuple[str, ...] = ()
 
 
@@ -337,7 +342,7 @@ class Probe(msgspec.Struct, frozen=True, tag="probe"):
 
 
 class Refused(msgspec.Struct, frozen=True, tag="refused"):
-    """The lighthouse refuses the process. RefusalCode says after which codes it goes on."""
+    """The lighthouse refuses the process. RefusalCode lists the codes that are not fatal."""
 
     code: RefusalCode
     detail: str
@@ -444,7 +449,7 @@ class JournalRecord(msgspec.Struct, frozen=True):
     workers: tuple[tuple[MemberId, tuple[str, ...]], ...] = ()
     # The ids below `newest` that this record knows nothing of.
     gaps: tuple[Gap, ...] = ()
-    # The state on these branches counts no more: the job has finished with it, or the operator has
+    # The state on these branches is obsolete: the job has finished with it, or the operator has
     # given it up.
     closed: tuple[Branch, ...] = ()
     # The step of the checkpoint that `history` began with.

@@ -1,4 +1,4 @@
-"""Release 0.1.0 had here what the calls of `everstep.link.node.NodeClient` take and return."""
+"""Keeps the import path of release 0.1.0 for the argument and result types of `NodeClient`."""
 
 from everstep.compat.releases import CloseScope as CloseScope
 from everstep.core.rendezvous.node_messages import NodeHealth as NodeHealth

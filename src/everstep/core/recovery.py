@@ -3,6 +3,10 @@
 This is rule T1 of docs/protocol.md. A member fetches the state at most once in each quorum, so the
 quorum's id names the recovery. Heartbeats carry the latest report of it, and an extra heartbeat is
 sent when it begins and when it ends.
+
+A *holder* is a member that has the state, and a *donor* is a holder that sends it to a joiner. A
+joiner *runs along* if it takes part in steps while it still fetches the state (member/partial.py).
+Otherwise the whole quorum waits until the transfer is done.
 """
 
 import enum
@@ -12,17 +16,20 @@ import msgspec
 
 from everstep.core.types import Lineage, LocalProtocolError, QuorumId, Seconds, genesis
 
-# One receiver fetches from at most so many donors.
+# One receiver fetches from at most this many donors.
 DONORS_MAX = 8
-# One donor serves at most so many receivers, unless a receiver would then have no donor.
+# One donor serves at most this many receivers, unless a receiver would then have no donor.
 READERS_MAX = 16
-# Heartbeats report a recovery for this long after its end, so that a broken link can open again.
+# Heartbeats repeat a recovery's report for this long after its end, so that the lighthouse gets it
+# even if the link has to reconnect.
 SHOWN_S = 5.0
 DETAIL_CHARS_MAX = 200
 
 
 class Claim(msgspec.Struct, frozen=True):
-    """What a member says in the first operation of a quorum. `lineage` is None without state.
+    """What a member sends to all others in the barrier, the first collective of a new quorum.
+
+    `lineage` is None if the member has no state.
 
     `units` counts the results of the step that its script was given. A member that has fewer than
     another gets the missing ones from the others before the barrier ends.
@@ -31,11 +38,11 @@ class Claim(msgspec.Struct, frozen=True):
     lineage: Lineage | None
     attempt: int
     units: int = 0
-    # It can run along, or let others do so (core/member/partial.py).
+    # The member can run along, or let others do so (core/member/partial.py).
     runs_along: bool = False
-    # It has run along in the quorum before, and goes on with what it has. It claims no lineage.
+    # The member ran along in the previous quorum, and keeps what it fetched. Its `lineage` is None.
     is_partial: bool = False
-    # It has no state that counts, but still has that of an earlier step in its memory.
+    # The member lacks the current state, but still has the state of an earlier step in memory.
     has_older_state: bool = False
     min_replicas: int = 1
     # The longest time that its script has lately computed between two collectives, or 0.
@@ -112,8 +119,9 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
 def _may_run_along(claims: Sequence[Claim], lineage: Lineage, holders: int) -> bool:
     """Return whether the joiners run along (rule P1). If not, all wait until they have the state.
 
-    To wait costs nothing where a history begins, or while the holders are too few to commit. And
-    running along overwrites an older state, which may be the only spare one beside a single holder.
+    Waiting costs nothing at the start of a history, or while the holders are too few to commit.
+    And running along overwrites the joiner's older state, which may be the only backup if there is
+    just one holder.
     """
     begins_history = lineage == genesis(lineage.history, lineage.step)
     are_too_few = holders < max(claim.min_replicas for claim in claims)
@@ -154,11 +162,11 @@ class RecoveryReport(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     seconds: Seconds = 0.0
     # These members serve the state, as `replica_id#incarnation`. Lost donors are left out.
     donors: tuple[str, ...] = ()
-    # So many connections failed and were made again.
+    # The number of connections that failed and were reopened.
     retries: int = 0
-    # So many parts arrived damaged, and were fetched again.
+    # The number of parts that arrived damaged, and were fetched again.
     digest_errors: int = 0
-    # Once bytes have come, this says how: "http", "process_group", or the script's own transport.
+    # "http", "process_group", or the script's own transport. It is "" until the first bytes arrive.
     transport: str = ""
     # If the recovery ended early, this says why.
     detail: str = ""

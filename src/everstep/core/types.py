@@ -15,7 +15,7 @@ import msgspec
 
 REPLICA_ID_CHARS_MAX = 128
 JOB_ID_CHARS_MAX = 128
-# An event or a log line names at most so many members. A resync's snapshot names all of them.
+# An event or a log line names at most this many members. A RESYNC event names all of them.
 NAMES_MAX = 64
 _NATURAL = re.compile(r"(\d+)")
 _encoder = msgspec.msgpack.Encoder()
@@ -82,7 +82,7 @@ NO_ROUND = FailureRound(0, 0)
 class RendezvousRound(msgspec.Struct, frozen=True, order=True, array_like=True):
     """One agreement of nodes on their ranks.
 
-    `n` grows with each round. `life` names the start of the lighthouse that numbered the round.
+    `n` grows with each round. `life` identifies the run of the lighthouse that numbered it.
     """
 
     n: int
@@ -93,7 +93,7 @@ class RendezvousRound(msgspec.Struct, frozen=True, order=True, array_like=True):
 
 
 class MemberId(msgspec.Struct, frozen=True, array_like=True):
-    """The stable name of a replica group, and the number of this start of it."""
+    """A replica group's stable name, and its incarnation, which is new each time it starts over."""
 
     replica_id: str
     incarnation: int
@@ -130,7 +130,7 @@ class Quorum(msgspec.Struct, frozen=True, array_like=True, dict=True):
 
     @functools.cached_property
     def first_names(self) -> tuple[str, ...]:
-        """The first NAMES_MAX members, for people."""
+        """The names of the first NAMES_MAX members, for logs and events."""
         return tuple(str(member.id) for member in self.members[:NAMES_MAX])
 
     @functools.cached_property
@@ -144,7 +144,7 @@ class Quorum(msgspec.Struct, frozen=True, array_like=True, dict=True):
         return member in self._ranks
 
     def without(self, ranks: Container[int]) -> "Quorum":
-        """Return the other members, under the same id."""
+        """Return this quorum without the members at `ranks`. The id stays the same."""
         members = tuple(member for rank, member in enumerate(self.members) if rank not in ranks)
         return Quorum(self.id, members, self.store)
 
@@ -154,8 +154,8 @@ class Phase(enum.IntEnum):
 
     # The member computes and reduces. Its script may have received some results already.
     RUNNING = 0
-    # The script has received every result of the step, and the member has voted. The vote is a
-    # promise.
+    # The script has received every result of the step, and the member has voted. It never changes
+    # that vote.
     VOTING = 1
 
 
@@ -178,9 +178,9 @@ class LineageEntry(msgspec.Struct, frozen=True, array_like=True):
 
     step: int
     attempt: int
-    # This quorum made the step's first result, which says who contributed.
+    # The quorum that computed the step's first reduction. Its members are the contributors.
     quorum_id: QuorumId
-    # So many members of that quorum contributed samples.
+    # The number of members of that quorum that contributed samples.
     contributors: int
     # A digest of the contributors, of their sample ids, and of how each result came about.
     samples: bytes = b""
@@ -196,7 +196,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     def extended(self, entry: LineageEntry) -> "Lineage":
         """Return the lineage after `entry`.
 
-        Raises LocalProtocolError unless that is the very next step.
+        Raises LocalProtocolError unless `entry` is for the very next step.
         """
         if entry.step != self.step + 1:
             raise LocalProtocolError(f"entry of step {entry.step} cannot follow step {self.step}")
@@ -221,7 +221,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
     member: MemberId
     quorum_id: QuorumId | None
-    # The member is frozen or between two quorums, so it needs the lighthouse to go on.
+    # The member is frozen by a failure round, or between two quorums. It cannot continue without
+    # the lighthouse.
     is_unsettled: bool
     lineage: Lineage | None
     attempt: int
@@ -231,11 +232,13 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     tag: LineageEntry | None
     # While the member is VOTING, this is the proposal that its vote carried.
     voted_for: QuorumId | None = None
-    # The member has dropped the state that it held in its last quorum, or it has run along there.
+    # The member has dropped the state that it held in its last quorum, or it "ran along" in that
+    # quorum: it took part in steps while it was still fetching the state (member/partial.py).
     has_dropped: bool = False
     # The newest quorum that the member has heard of: its own, or one that was proposed.
     newest: QuorumId | None = None
-    # The group has stepped aside, and must not be proposed until a heartbeat says otherwise.
+    # The group has left the quorum after a failed try to join (member/partial.py). It must not be
+    # proposed until a heartbeat clears this flag.
     is_away: bool = False
 
     @property

@@ -35,11 +35,11 @@ BATCH_SIZE = 8
 LEARNING_RATE = 2e-3
 CONTEXT = 64
 TEXT_BYTES = 2 << 20
-# After so many steps, an interpreter that has imported torch stands by for the restart.
+# The kill comes this late so that a spare interpreter has had time to import torch for the restart.
 STEPS_BEFORE_KILL = 120
-# The demo goes on for so many steps after the killed group is back.
+# The number of steps that the demo runs after the killed group is back.
 STEPS_TOGETHER = 40
-# The loss is printed once in so many steps.
+# The interval, in steps, at which the loss is printed.
 STEPS_A_LINE = 20
 EPOCHS_MAX = 1_000_000
 YOUR_OWN = """

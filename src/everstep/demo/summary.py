@@ -13,13 +13,13 @@ from everstep.link.subscribe import target
 class Seen:
     """What one group has seen of the kill. What it has not seen stays 0."""
 
-    # A survivor took so long from the kill to its next commit.
+    # The time from the kill to a surviving group's next commit.
     survivor_pause_s: float = 0.0
-    # It took so long from the kill until the killed group's script ran again.
+    # The time from the kill until the killed group's script ran again.
     restart_s: float = 0.0
-    # The killed group took so long from that restart to its first commit.
+    # The time from that restart to the killed group's first commit.
     rejoin_s: float = 0.0
-    # This group has computed so many steps that did not commit.
+    # The number of steps that this group computed, but that did not commit.
     steps_lost: int = 0
 
     def of_all_groups(self, manager: es.Manager) -> "Seen":

@@ -70,7 +70,7 @@ class Advice:
                 self._warn(_COUNTED_AMONG_MORE, decision.step, *counts)
 
     def overruled(self, what: str) -> None:
-        """Say that the state which was taken over has other settings than this script began with.
+        """Warn that the loaded state has replaced settings that this script began with.
 
         In a job that is under way the settings may well have changed, so nothing is said there.
         """

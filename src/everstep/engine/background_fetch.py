@@ -25,7 +25,10 @@ class BackgroundFetch:
         return not self._thread.is_alive()
 
     def stop(self) -> None:
-        """Cut the fetch off. Nothing is written to its arrival after this. Raises a bug of ours."""
+        """Abort the fetch and join its thread. The fetch writes to no tensor after this.
+
+        An expected failure stays in `error`. Any other exception is our bug, and is raised here.
+        """
         self._fetch.abort()
         self._thread.join()
         if not isinstance(self.error, EverstepError | RemoteProtocolError | None):
@@ -37,5 +40,5 @@ class BackgroundFetch:
         except StepInterrupted:
             return
         except Exception as error:
-            # This is the thread's boundary.
+            # No exception may get lost with this thread. Its owner gets it after `stop`.
             self.error = error

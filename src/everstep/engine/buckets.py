@@ -21,9 +21,10 @@ from everstep.recovery.sharded import is_sharded
 # The first bucket is small, so that the first reduction starts early.
 FIRST_BUCKET_BYTES = 1 << 20
 BUCKET_BYTES = 25 << 20
-# A smaller rest gets no bucket of its own: the operation would cost more than its overlap saves.
+# A remainder below this size gets no bucket of its own: that would cost more than overlap saves.
 REST_BYTES = 64 << 10
-# From so many elements on, a second pass through a gradient costs more than a call of its own.
+# From this average number of elements on, it is faster to copy and scale each gradient in one call
+# than to copy all of them and then scale the whole buffer.
 _LARGE_ON_CPU = 1 << 13
 _LARGE_ON_GPU = 1 << 17
 # Each member marks a parameter that it has used with one of these, and the marks are summed. A sum
@@ -33,7 +34,7 @@ _SPARSE = 2.0**-14
 
 
 class Bucket:
-    """Parameters whose gradients are reduced together, and buffers that are used again for that.
+    """Parameters whose gradients are reduced together, and a pool of flat buffers for that.
 
     `what` describes the reduction, and members compare it to see that all do the same. Only a
     pass's first bucket has one, which stands for all its buckets.
@@ -49,7 +50,7 @@ class Bucket:
         self._free: list[_Buffer] = []
 
     def take(self, header_numbers: int) -> "_Buffer":
-        """Return a buffer with room for so many numbers of the step header."""
+        """Return a buffer with room for a step header of `header_numbers` elements."""
         while self._free:
             buffer = self._free.pop()
             if buffer.fits(self.parameters[0], header_numbers):
@@ -118,7 +119,7 @@ class GradientReduction:
         self._work: Work | None = None
 
     def carry(self, header: StepHeader) -> bool:
-        """Let the step header ride along, and return whether it can.
+        """Send the step header at the end of this bucket if possible, and return whether it is.
 
         Floats of 16 bits cannot hold its numbers. The caller then reduces the header first.
         """
@@ -169,7 +170,7 @@ class GradientReduction:
     def clear(self) -> torch.Tensor:
         """Return a buffer of zeros, into which a result is received from other members.
 
-        It is new, and is never used again, since nothing tells when the writing to it has ended.
+        It is new, and never goes back to the pool, since no Work tells when writing to it is over.
         """
         self.release()
         self._buffer = _Buffer(self._bucket.parameters, self._header_numbers)

@@ -1,11 +1,14 @@
 """A partial member's side of running along: it makes its state the donor's, while both train.
 
-    entry    It takes over all that its script needs to begin. Large tensors wait, if it has them
-             from first_weights.py or from an earlier step.
-    sweeps   Beside each pass it goes on through the large tensors, and replaces the chunks that
-             differ. Its own optimizer then keeps them current.
+A *partial* member is a joiner that follows the steps without contributing, and its *donor* is the
+member that it copies from (core/member/partial.py). It catches up in three stages:
+
+    entry    It takes over all that its script needs to begin. It skips the large tensors if it has
+             older values of them, from first_weights.py or from an earlier step.
+    sweeps   In the background of each step it goes on through the large tensors, and replaces the
+             chunks that differ. Its own optimizer then keeps them current.
     check    At a vote it compares all that is not proven yet, and replaces what differs. It may
-             contribute if no weight did, after its own optimizer has stepped.
+             contribute once a check after a step of its own optimizer finds no weight different.
 
 A chunk is proven if it had the donor's digest in the last sweep, and has the donor's first bytes at
 the check. A state of moderate size needs no such shortcut: the check digests all of it.
@@ -43,7 +46,7 @@ from everstep.recovery.sharded import local_of
 DIGESTED_AT_ONCE_BYTES = 32 << 20
 # Sweeps make progress while each fetches less than this share of the one before.
 SHRINKS_TO = 0.75
-# They make none if nothing comes in this many steps in a row.
+# A sweep is given up if no chunk arrives or is found equal in this many steps in a row.
 IDLE_STEPS_MAX = 10
 # Weights that differ by this many units of their precision after one step have only been rounded
 # differently (rounding.py).
@@ -69,7 +72,7 @@ _LACKING = (
 class _Sweep:
     """One pass over the large tensors."""
 
-    # The sweep before has fetched so many chunks.
+    # How many chunks the previous sweep has fetched.
     fetched_before: float = math.inf
     equal: set[ChunkName] = dataclasses.field(default_factory=set)
     fetched: set[ChunkName] = dataclasses.field(default_factory=set)
@@ -88,7 +91,7 @@ class _Run:
     began_at: float
     # All of the state was the donor's at the entry, or at the last check.
     was_exact: bool
-    # This is None once the rank wants checks.
+    # The current sweep, or None once the sweeps are over and only checks remain.
     sweep: _Sweep | None
     entered_exactly: bool = False
     proven: set[ChunkName] = dataclasses.field(default_factory=set)
@@ -114,7 +117,7 @@ class CatchUp:
         self.has_weights = False
         # The last entry has overwritten some of them.
         self.has_written = False
-        # What this rank says in the next vote.
+        # The standing that this rank sends with its next vote.
         self.standing = Standing.WHOLE
 
     @property
@@ -167,7 +170,7 @@ class CatchUp:
         return state, summary
 
     def _show_entry(self, report: RecoveryReport) -> None:
-        """The recovery does not end with the entry, but when this group is whole."""
+        """Report the entry's progress, but never as DONE: that waits until this group is whole."""
         assert self._run is not None
         if report.outcome is RecoveryOutcome.DONE:
             report = msgspec.structs.replace(report, outcome=RecoveryOutcome.FETCHING)
@@ -214,7 +217,7 @@ class CatchUp:
         self.standing = Standing.FETCHING if run.sweep is not None else Standing.CHECKING
 
     def check(self, begun: Beginning, donor_address: str) -> None:
-        """Compare the state with that of the donor, which stands at the same vote.
+        """Compare the state with that of the donor, which is waiting at the same vote.
 
         Raises as a collective does.
         """
@@ -235,7 +238,8 @@ class CatchUp:
             raise PeerLost(f"recovery: {first_line(error)}", begun.donors[begun.rank]) from None
         self._count(run, pieces)
         if not pieces.unknown_parts:
-            # Values that were right at the entry, and differ now, are each group's own.
+            # A value other than a tensor that was right at the entry, and differs now, is one that
+            # each group keeps for itself.
             values_count = not run.was_exact or bool(pieces.repairs)
             shared = (name for name in own if name in theirs)
             differing = [it for it in shared if _differs(own[it], theirs[it], pieces, values_count)]
@@ -245,7 +249,8 @@ class CatchUp:
         elif roles or not run.entered_exactly:
             self._judge(run, begun.quorum_id, pieces.repairs)
         else:
-            # Nothing tells this script's weights from what is each group's own.
+            # No module or optimizer is registered, so weights cannot be told apart from tensors
+            # that each group keeps for itself. Their differences are ignored.
             self._judge(run, begun.quorum_id, ())
 
     def _wait_for_script(self, run: _Run, quorum_id: QuorumId, lacking: list[str]) -> None:
@@ -301,7 +306,7 @@ class CatchUp:
         self.first_weights.has_written = False
         self.standing = Standing.WHOLE
 
-    # ---- what the three have in common
+    # ---- what entry, sweeps and check have in common
 
     def _read(self, address: str, key: str, pieces: Pieces) -> Fetching:
         transport = self._presence.transport

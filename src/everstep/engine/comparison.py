@@ -1,4 +1,7 @@
-"""Compares the members' weights, a part in each step, and finds out why they differ."""
+"""Compares the members' weights, a part in each step, and finds out why they differ.
+
+To *level* weights or settings is to make them equal, by copying one member's to all the others.
+"""
 
 import dataclasses
 import enum
@@ -23,10 +26,10 @@ from everstep.engine.watched import (
     values_in_memory,
 )
 
-# A member brings this to the vote when it has no digest. It is larger than any digest.
+# A member sends this with its vote when it has no digest. It is larger than any digest.
 NOTHING = 1 << 62
 WITHIN_STEPS = 100
-# So many bytes of weights are handed out at a time.
+# `level` broadcasts the weights in pieces of this size.
 PIECE_BYTES = 32 << 20
 # The description of a parameter is cut to this length when members exchange it.
 TEXT_BYTES = 400
@@ -87,7 +90,7 @@ class Finding:
 class Comparison:
     """Compares all watched parameters, so that every byte has had its turn after `within` steps.
 
-    In each step every member brings `digest(step)` to the vote. If two differ, all call
+    In each step every member sends `digest(step)` with its vote. If two differ, all call
     `investigate` together. If that finds ROUNDING, all call `level` next. Only the training thread
     uses it.
 
@@ -102,10 +105,10 @@ class Comparison:
             raise ValueError(f"within={within} steps; use 1 or more, or 0 for no comparison")
         self._within = within
         self._host = host
-        # The members take over the first one's weights even if nobody can tell whose are right.
+        # If set, all members take over the weights of rank 0 when nobody can tell whose are right.
         self.levels = levels
         self._parameters = WatchedParameters(within, host)
-        # This member has compared since this step.
+        # The step at which this member began to compare.
         self._first_step: int | None = None
         # The digests that a device is computing, by step.
         self._under_way: dict[int, Digest] = {}
@@ -190,7 +193,7 @@ class Comparison:
         """
         layout = self._parameters.look_again()
         compared = step if layout.is_on_host else step - 1
-        # The part that differs had its last turn at this step, if this member was there by then.
+        # The step at which the differing part was compared before. This member may have come later.
         last_turn = compared - layout.parts
         has_seen_it = self._first_step is not None and last_turn >= self._first_step
         steps = [self._first_step, last_turn if has_seen_it else None, self._levelled_at]
@@ -224,7 +227,7 @@ class Comparison:
                 self._first_step = step
             return Finding(Verdict.EQUAL)
 
-        # People are told of a parameter from the part whose digests differed, if there is one.
+        # The message should name a parameter from the part whose digests differed, if there is one.
         suspects = layout.indices(compared % layout.parts)
         differing.sort(key=lambda index: index not in suspects)
         for watched in (layout.watched[index] for index in differing):
@@ -270,7 +273,7 @@ class Comparison:
                 words = piece.new_zeros(len(piece) + -len(piece) % _WORD_BYTES)
                 if group.rank == 0:
                     words[: len(piece)] = piece
-                # All others bring zeros, so the sum is a broadcast.
+                # This sum is a broadcast from rank 0, since all others contribute zeros.
                 group.allreduce(words.view(torch.int64), ReduceOp.SUM).wait()
                 piece.copy_(words[: len(piece)])
             if not is_dense(values):
@@ -288,7 +291,10 @@ class Comparison:
 
 
 def extremes(digest: int | None) -> tuple[int, int]:
-    """Return what a member brings to a MIN over all, from whose results `are_equal` tells."""
+    """Return the digest and its negation, for an allreduce with MIN.
+
+    The result holds the lowest and the negated highest digest, which `are_equal` compares.
+    """
     if digest is None or digest == NOTHING:
         return NOTHING, NOTHING
     return digest, -digest
@@ -320,8 +326,7 @@ def first_difference(
 ) -> tuple[list[Hashable], str]:
     """Exchange lists of texts that are known to differ among the members.
 
-    Return a row for each member that is equal where the lists are, and a sentence about the first
-    difference.
+    Return each member's list as a row of digests, and a sentence about the first difference.
     """
     length = int(group.allgather(torch.tensor([len(own)], device="cpu")).max())
     digests = [xxhash.xxh3_64_intdigest(text.encode()) >> 1 for text in own]

@@ -1,13 +1,13 @@
 """The average of gradients where every rank of a replica group holds a copy of the module.
 
-A bucket's gradients are laid out in as many rows as the group has ranks, and go three ways:
+A bucket's gradients are laid out in one row per rank of the group. Averaging them has three parts:
 
 1. Reduce-scatter within the group: rank r gets the group's average of row r.
 2. Rank r averages that row with rank r of the other groups. To the step, the row is the gradient of
    one parameter, so this part survives the death of a group as any other reduction does.
 3. All-gather within the group: every rank gets all rows, and so the same bits.
 
-Each byte crosses the network between the groups once a group, not once a rank. Parts 1 and 3 are
+Each byte crosses the network between the groups once per group, not per rank. Parts 1 and 3 are
 made whatever becomes of the step, so that the ranks of a group always issue the same operations.
 """
 
@@ -72,8 +72,8 @@ class CopiedGradients:
 class _Rows:
     """The gradients of one bucket in one flat tensor, which is cut into a row for each rank.
 
-    After the gradients come two marks for each parameter: somebody has a dense gradient for it, and
-    somebody has a sparse one. Averaging keeps a mark above zero.
+    After the gradients come two marks for each parameter: whether any rank has a dense gradient for
+    it, and whether any has a sparse one. A mark that one rank sets stays above zero in the average.
     """
 
     def __init__(self, bucket: Bucket, rank: int, ranks: int) -> None:
@@ -128,7 +128,8 @@ class _Rows:
     def take_own(self) -> None:
         """Put the average over all groups into this rank's row, unless it has arrived there.
 
-        It is elsewhere when this group's batch did not count. Then the marks must be read, too.
+        The average is in another tensor if this group's batch did not count. In that case
+        `hand_out` must read the marks, too.
         """
         average = self._stand_in.grad
         if average is self._own_row:

@@ -86,7 +86,7 @@ class Copies:
         """Compare this step's part of the weights. Raises ReplicasDiffer on all ranks.
 
         Call it after the step has committed and before the optimizer steps. By then the comparison
-        between the groups has had its turn, which can repair a whole group from the others.
+        between the groups has run. That goes first, since it can repair a group from the others.
         """
         if self._are_equal("the copies' weights", self._comparison.digest(step)):
             return

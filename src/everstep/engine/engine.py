@@ -1,11 +1,17 @@
 """The engine behind one Manager: it joins the job, begins and decides steps, and leaves the job.
 
-    start_step     be a settled member that holds the current state
+    start_step     join the job or recover if necessary, and begin a step with the job's state
     reduce         add a reduction to the step: a bucket of gradients, or a tensor of the script's
     decide         vote, and tell every part of the script what has become of the step
 
 The wrappers in train/ call these as the script reaches them. All calls belong to the training
 thread, except `drain` and `report_error`.
+
+A member is *settled* once it has built the process group of its current quorum, and holds the job's
+state. An *entrance* is a place in the script's loop where an iteration begins, and so where a
+joiner can start (entrances.py). A group that is evicted in the middle of an iteration *sits out*
+the rest of it: its script goes on, but nothing is reduced or voted on. A group that *runs along*
+follows the steps without contributing, while it takes the state over (core/member/partial.py).
 """
 
 import contextlib
@@ -54,10 +60,11 @@ from everstep.recovery import HttpTransport
 from everstep.settings.config import ManagerSettings, manager_settings
 from everstep.settings.worker_environment import has_lighthouse
 
-# With none of these arguments, the launcher alone says where this process stands in the job.
+# If the script passes none of these, this process's lighthouse and group come from the launcher.
 PLACE_ARGUMENTS = ("lighthouse", "replica_group_id", "group_size")
 _REDUCE_OPS = {"avg": ReduceOp.SUM, "sum": ReduceOp.SUM, "min": ReduceOp.MIN, "max": ReduceOp.MAX}
-# This stands for the line of the first `zero_grad()` if the script has made a step before it.
+# A sentinel for `_first_zero_grad`, set if the script makes a step before its first `zero_grad()`.
+# It equals no line of the script, so no `zero_grad()` of that script ever begins a step.
 _AFTER_A_STEP = "after a step"
 _NOT_STARTED = "the Manager is not started: use `with es.Manager() as manager:`, or call start()"
 _SITS_OUT = "this group joins the others when its next iteration begins"
@@ -92,7 +99,7 @@ class AllReduce:
         self._reduction = reduction
 
     def wait(self) -> None:
-        """Block until the tensor holds the result, or the step is aborted, which `step()` says."""
+        """Block until the tensor holds the result, or the step aborts. `step()` tells which."""
         if self._stepper is not None:
             self._stepper.wait_for(self._reduction)
 
@@ -114,11 +121,12 @@ class Engine:
         self._arguments = arguments
         self._init_sync = init_sync
         self._host = host
-        # Groups that return may run along. What rules that out resets this before the first step.
+        # Whether groups that return may run along. Any feature that is incompatible with that sets
+        # this to False before the first step.
         self.runs_along = runs_along
         self._sigterm = DrainOnSigterm(self._on_sigterm) if drain_on_sigterm else None
 
-        # These exist from the start on. The presence goes again at the end.
+        # `start()` sets these. `end()` sets `_presence` back to None.
         self._settings: ManagerSettings | None = None
         self._presence: Presence | None = None
         self._stepper: Stepper | None = None
@@ -141,15 +149,18 @@ class Engine:
         self.uneven_passes = UnevenPasses(self.modules.in_order, self._announce)
         self._turns = Turns()
         self._entrances = Entrances()
+        # Where the script first called `zero_grad()`. It is None until then, or _AFTER_A_STEP.
         self._first_zero_grad: object = None
-        # After the last vote joiners wait for the next step, or this group is one of them.
+        # The last vote has admitted joiners, who wait for the next step to begin.
         self._lets_in = False
+        # This group lost its place in the quorum in the last step, and must join again.
         self._was_left_out = False
-        # The step was not begun at a pass, since the script is about to come to an entrance.
+        # A forward pass or `zero_grad()` would have begun the step. That is postponed, since the
+        # script is about to reach an entrance.
         self._awaits_entrance = False
         # A group that was left out in the middle of an iteration takes no part in the rest of it.
         # This is how many more steps it sits out at most.
-        self._sits_out = 0
+        self._steps_to_sit_out = 0
 
         # These say how far the job is.
         self.times = JobTimes()
@@ -173,7 +184,8 @@ class Engine:
             raise ConfigError("the Manager is started already")
         is_placed_by_launcher = all(self._arguments[name] is None for name in PLACE_ARGUMENTS)
         if is_placed_by_launcher and has_lighthouse() and not dist.is_initialized():
-            # The workers of a world have no group's name to give to that lighthouse.
+            # Workers that were started as one world, as by torchrun, have no replica group id with
+            # which to join that lighthouse. Have the agent restart them as replica groups.
             start_again_as_groups()
         settings = manager_settings(**self._arguments)
         self._settings = settings
@@ -239,7 +251,8 @@ class Engine:
             presence.has_finished = has_finished
             try:
                 if has_finished and self._has_returned_members(presence):
-                    # They keep their state until this group's Goodbye, in case it dies meanwhile.
+                    # Write the checkpoint before leaving. The returned groups keep their state
+                    # until this group's Goodbye, so nothing is lost if it dies while it writes.
                     with presence.timekeeper.section("checkpoint"):
                         self._write_last_checkpoint(presence)
             finally:
@@ -267,10 +280,11 @@ class Engine:
     def _write_last_checkpoint(self, presence: Presence) -> None:
         """Write it, unless it is written already, or other groups go on with the job."""
         if self._stepper is not None and self._stepper.recovery.is_torn:
-            # It has only run along, so the last checkpoint is another group's to write.
+            # This group never got the complete state, so another group writes the last checkpoint.
             self.live_state.checkpoints.end(None)
             return
-        # The first group of the last step may have left earlier. The first of the rest writes.
+        # The writer is the lowest-ranked group that made the last step and is still in the quorum.
+        # It is chosen again here, since the writer at the time of that step may have left.
         is_first = self._main_rank.participating_rank(presence) == 0
         checkpoints = self.live_state.checkpoints
         checkpoints.step_committed(self._last_step, is_due=False, is_first=is_first)
@@ -358,31 +372,35 @@ class Engine:
             self._entrances.forward()
 
     def _begin_unless_entrance_follows(self) -> None:
-        """The weights may be there for a moment only, such as an average for a picture."""
+        """Begin the step, unless a transfer of state is due and an entrance is about to come.
+
+        Before that entrance the model may hold temporary weights, which a joiner must not get. A
+        script may swap in an average of the weights to draw a picture, for example.
+        """
         self._awaits_entrance = self._entrances.is_ahead and self._has_entry_due
         if not self._awaits_entrance:
             self.be_in_step()
 
     @property
     def _has_entry_due(self) -> bool:
-        """Whether the state is lent, or taken over, when the next step begins."""
+        """Whether the next step begins with a transfer of state, from or to this group."""
         if self._lets_in or self._was_left_out:
             return True
         return self.has_begun and self.presence.group_size == 1 and self.stepper.is_left_out
 
     def _do_without_entrance(self) -> None:
-        """The script reduces or votes, and has not come to the entrance that was expected."""
+        """Handle a script that reduces or votes before it has reached the expected entrance."""
         if not self._awaits_entrance:
             return
         self._awaits_entrance = False
         if self._lets_in and not self._was_left_out:
             self.be_in_step()
         else:
-            # It must not take the state over in the middle of a pass.
-            self._sits_out = self._sits_out or 1
+            # This group must not take the state over in the middle of a pass. It sits the step out.
+            self._steps_to_sit_out = self._steps_to_sit_out or 1
 
     def be_in_step(self) -> None:
-        """Be a settled member with the current state: join, recover and wait as needed.
+        """Begin a step. Before that, join, recover and wait until this member is settled.
 
         Within a step this returns at once.
         """
@@ -392,8 +410,8 @@ class Engine:
             for prepare in self._preparations:
                 prepare()
         elif self._is_left_out_within_iteration():
-            self._sits_out = self._sits_out or STEPS_KEPT
-        if self._sits_out:
+            self._steps_to_sit_out = self._steps_to_sit_out or STEPS_KEPT
+        if self._steps_to_sit_out:
             return
         self._lets_in = False
         self._was_left_out = False
@@ -405,7 +423,11 @@ class Engine:
         self.live_state.load_late()
 
     def _is_left_out_within_iteration(self) -> bool:
-        """Several ranks notice that at different times, so they all wait for `decide` to say it."""
+        """Return whether this group has lost its place in the middle of an iteration.
+
+        In a group of several ranks this is always False. They would notice the loss at different
+        times, so they all learn of it from `decide`.
+        """
         has_one_rank = self.presence.group_size == 1
         return self.stepper.is_left_out and has_one_rank and not self._ends_iteration()
 
@@ -414,11 +436,11 @@ class Engine:
         return self._turns.ends_iteration() if by_entrances is None else by_entrances
 
     def zero_gradients(self, place: tuple[CodeType, int]) -> None:
-        """Begin a step if this `zero_grad()` stands at the same line as the script's first one.
+        """Begin a step if this `zero_grad()` is called from the same line as the script's first.
 
-        At another line the iteration may go on, such as with an average of the weights after
-        `step()` and `zero_grad()`. A joiner must take over what is there after that, so there the
-        next step begins with its forward pass.
+        A `zero_grad()` at another line may be in the middle of an iteration: a script may call
+        `step()` and `zero_grad()`, and then update an average of the weights. A joiner needs the
+        updated average, so in that case the next step only begins with its forward pass.
         """
         self._first_zero_grad = self._first_zero_grad or place
         if self._first_zero_grad == place:
@@ -434,10 +456,10 @@ class Engine:
         return self.known_step()
 
     def ends_loop(self, is_over: bool) -> bool:
-        """Return whether a loop ends here. `is_over` says so by what this group knows.
+        """Return whether a loop ends here. `is_over` is whether it does by this group's own count.
 
-        A group that has made the last step can be sure. So it need not meet the other groups, which
-        may have left by now, or be busy with what comes after the loop.
+        That count is certain only if this group's latest step has committed. It then need not meet
+        the other groups, which may have left by now, or be busy with what comes after the loop.
         """
         if not is_over or not self._has_made_last_step:
             return False
@@ -450,23 +472,23 @@ class Engine:
         """Add gradients to the step. `complete_reductions` waits for them."""
         self._do_without_entrance()
         self.step_so_far.has_gradients = True
-        if not self._sits_out:
+        if not self._steps_to_sit_out:
             self.stepper.append(reduction)
 
     def complete_reductions(self) -> None:
         """Block until every reduction so far has its result, or the step is aborted."""
-        if not self._sits_out:
+        if not self._steps_to_sit_out:
             self.stepper.complete()
 
     def reduce_optional(self, reduction: Reduction) -> None:
         """Make a reduction that the step can do without, such as of buffers, and wait for it."""
-        if not self._sits_out and not self._awaits_entrance and self.stepper.makes_optional:
+        if not self._steps_to_sit_out and not self._awaits_entrance and self.stepper.makes_optional:
             self.stepper.reduce_optional(reduction)
 
     def _announce(self, numbers: torch.Tensor, waits: bool) -> None:
         """Tell the other members of a backward pass (uneven_passes.py)."""
         self._do_without_entrance()
-        if self._sits_out:
+        if self._steps_to_sit_out:
             return
         announcement = Announcement(numbers, lambda: self.presence.group)
         self.stepper.append(announcement)
@@ -476,7 +498,7 @@ class Engine:
 
     def end_batches(self) -> None:
         """Average now, if the step's last batch had no backward pass."""
-        # Without a begun batch, the script has only listed the batches.
+        # A script may iterate over the batches without training on any, as `list(batches)` does.
         if self.has_begun_batch:
             self.modules.average()
 
@@ -495,7 +517,8 @@ class Engine:
             )
         of_group = None
         if copies is not None:
-            # A sibling may need this rank to settle in a new quorum first.
+            # Another rank of this group may be waiting for this one to enter a new quorum. That
+            # must happen before the collective within the group, or each would wait for the other.
             self.be_in_step()
             of_group = copies.reduce(tensor, _REDUCE_OPS[op])
             if is_average:
@@ -506,7 +529,7 @@ class Engine:
         """Add a reduction to the step that the script may wait for by itself."""
         self._do_without_entrance()
         self.step_so_far.reduces_itself = True
-        if self._sits_out:
+        if self._steps_to_sit_out:
             return AllReduce(None, reduction)
         self.stepper.append(reduction)
         self.stepper.end_unit(is_awaited=False)
@@ -526,9 +549,9 @@ class Engine:
         `turn` names the optimizer whose step it is, as `add_optimizer` has returned it.
         """
         self._prepare_vote(turn)
-        decision = self._sit_out() if self._sits_out else self._vote(objection)
-        if self._sits_out and self._ends_iteration():
-            self._sits_out = 0
+        decision = self._sit_out() if self._steps_to_sit_out else self._vote(objection)
+        if self._steps_to_sit_out and self._ends_iteration():
+            self._steps_to_sit_out = 0
         self._lets_in = decision.lets_in
         self._was_left_out = decision.is_left_out
         self._last_step = decision.step
@@ -556,7 +579,9 @@ class Engine:
         A GradScaler leaves such a step, and so does a script that reduces between its steps.
         """
         so_far = self.step_so_far
-        has_sat_one_out = self._sits_out > 0 and (so_far.reduces_itself or so_far.has_gradients)
+        has_sat_one_out = self._steps_to_sit_out > 0 and (
+            so_far.reduces_itself or so_far.has_gradients
+        )
         if not self.has_open_step and not has_sat_one_out:
             return
         if so_far.has_gradients:
@@ -567,7 +592,7 @@ class Engine:
     def _prepare_vote(self, turn: str) -> None:
         """Issue all that belongs to this step and that the script has not caused yet."""
         self._do_without_entrance()
-        self.live_state.end_first_step(runs_along=self._sits_out > 0 or self.runs_along_now)
+        self.live_state.end_first_step(runs_along=self._steps_to_sit_out > 0 or self.runs_along_now)
         self._entrances.step_made()
         self._first_zero_grad = self._first_zero_grad or _AFTER_A_STEP
         self._turns.take(turn)
@@ -578,13 +603,13 @@ class Engine:
         self.samples.before_vote()
 
     def _sit_out(self) -> StepResult:
-        self._sits_out -= 1
+        self._steps_to_sit_out -= 1
         return StepResult(False, self.known_step(), 0, _SITS_OUT, is_left_out=True)
 
     def _vote(self, objection: str) -> StepResult:
         decision = self.stepper.decide(lambda: objection or self._find_objection())
         if decision.is_left_out:
-            self._sits_out = STEPS_KEPT
+            self._steps_to_sit_out = STEPS_KEPT
         return decision
 
     def _find_objection(self) -> str:
@@ -614,7 +639,7 @@ class Engine:
         """Raise ConfigError with this text. A group that only runs along steps aside instead."""
         if self.runs_along_now:
             self.stepper.along.step_aside(text)
-        elif not self._sits_out and not self._awaits_entrance:
+        elif not self._steps_to_sit_out and not self._awaits_entrance:
             raise ConfigError(text)
 
     def check_averaged(self, parameters: Iterable[torch.Tensor]) -> None:
@@ -674,10 +699,10 @@ class Engine:
                 self.is_evaluating = False
 
     def _settle(self) -> None:
-        if not self._sits_out:
+        if not self._steps_to_sit_out:
             self.stepper.settle()
 
-    # ---- what the script's time goes to, for people and for the judges of hangs
+    # ---- what the script spends its time on, for the status and for hang detection
 
     @contextlib.contextmanager
     def section(self, name: str) -> Iterator[None]:
@@ -770,7 +795,7 @@ class Engine:
         return is_main_before_first_step(self._place()) if is_main is None else is_main
 
     def is_first_in(self, quorum: Quorum) -> bool:
-        """Return whether this is the first of the quorum's groups that made the last step."""
+        """Return whether this is the quorum's lowest-ranked group that made the last step."""
         presence = self.presence
         return self._main_rank.first_among(presence, quorum.member_ids) == presence.replica.member
 
@@ -783,8 +808,9 @@ class Engine:
         """Return the groups that share the samples out, in rank order, and this group.
 
         Each is named `replica#incarnation`. Within a step they are the groups that it was begun
-        with, on every rank, whichever has died since. A group that runs along is not among them. It
-        takes itself for the last one, so its script makes as many passes as that group's.
+        with, on every rank, even if one has died since. A group that runs along is not among them.
+        It returns the last member's name as its own, so its script makes as many passes as that
+        member's.
         """
         begun = self.stepper.drawn_among()
         me = begun.members[-1] if begun.is_partial else begun.member
@@ -820,7 +846,7 @@ class Engine:
         try:
             return self._place().rank_name
         except ConfigError:
-            # The start says what is wrong, or has the launcher start this process with a name.
+            # `start()` will raise this error, or have the launcher restart this process in a group.
             return ""
 
     def _place(self) -> ManagerSettings:
@@ -850,7 +876,7 @@ class Engine:
         self.uneven_passes.are_announced = state.get("announces_passes", False)
         self.batches_committed = state["batches_committed"]
         self.times.load_state_dict(state["time"])
-        # After a checkpoint the script may have been mended.
+        # A checkpoint's value is ignored: the script may have been fixed since it was written.
         if self._stepper is not None and not self.live_state.is_from_checkpoint:
             self._stepper.makes_optional = state.get("makes_optional", True)
         self.live_state.checkpoints.state_replaced(state["since_checkpoint_s"])

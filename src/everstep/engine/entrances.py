@@ -19,7 +19,7 @@ from typing import Any
 
 from everstep.core.member.replica import HELD_BACK_MAX
 
-# So many of the last iterations must have had equally many steps.
+# The next entrance is predicted only if the last iterations, up to this many, were equally long.
 LENGTHS_KEPT = 3
 PLACES_MAX = 16
 # A joiner steps aside this often at most because the members have let it in between two entrances.
@@ -50,7 +50,7 @@ class Entrances:
         self._is_at_top = True
         # Whether this process's first step began at an entrance. It is None until that step's vote.
         self._has_entrance: bool | None = None
-        # The steps of the last iterations, and those since the last entrance.
+        # How many steps each of the last iterations had, and how many came since the last entrance.
         self._lengths: list[int] = []
         self._since = 0
         # This script has begun the step at hand without the entrance that its other steps have.
@@ -60,7 +60,10 @@ class Entrances:
         self._declines = 0
 
     def is_condition(self) -> bool:
-        """Return whether this call of `current_step()` is an entrance that is yet to be passed."""
+        """Return whether this call of `current_step()` is a loop's condition, and so an entrance.
+
+        Once the step has begun at an entrance, later calls in that step do not count.
+        """
         if self._is_at_top:
             if len(self._conditions) < PLACES_MAX:
                 self._conditions.add(_place_of_call())
@@ -150,7 +153,10 @@ class Entrances:
 
 
 def _place_of_call() -> _Place:
-    """Return the line of each function on the stack. A helper's own line would not be enough."""
+    """Return the current line of each function on the stack.
+
+    The innermost line is not enough: a helper may be called from the condition and from elsewhere.
+    """
     lines = []
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:

@@ -1,15 +1,15 @@
-"""Shares a validation out over the replica groups, without a step, and whichever of them dies.
+"""Splits a validation among the replica groups. It needs no step, and survives a group's death.
 
 The groups that made the last step have equal weights, and are at the same place of the script. Each
 sums the measure over its share of the batches, and exchanges sums with each of the others. Two
-groups meet for that in the store of the first of them.
+groups exchange their sums through the store of the lower-ranked one.
 
-If a group has died or does not come, each of the others evaluates that share, too. So nobody
-decides anything, and nobody waits for ever. All get the same bits, since the shares and the order
+If a group has died or times out, each of the others evaluates that share, too. So they need not
+agree on anything, and nobody waits for ever. All get the same bits, since the shares and the order
 in which they are added stay what they were.
 
-A group that has only run along in the last step has no share. It hears the sums of the others, so
-its script acts on the same number.
+A group that has only run along in the last step is a *listener*, and has no share. It receives the
+sums of the others, so its script acts on the same number.
 
 Before that, the first group hands out its buffers in the same way (evaluation_buffers.py).
 
@@ -40,19 +40,19 @@ from everstep.engine.presence import Presence
 from everstep.engine.siblings import Siblings
 from everstep.errors import ConfigError, StepInterrupted
 
-# A wait looks this often whether a member has gone.
+# The interval at which a wait checks whether a member has gone.
 LOOK_S = 0.05
-# A request to a store may take this long.
+# The timeout of a request to a store.
 BRING_S = 10.0
-# A member that does not come is waited for so many times as long as this group's share has taken,
-# but at least for SHARE_TIMEOUT_S.
+# The timeout for another member's sums is this factor times the duration of this group's own share,
+# but at least SHARE_TIMEOUT_S.
 SHARE_TIMEOUT_FACTOR = 5.0
 SHARE_TIMEOUT_S = 60.0
 # Buffers travel in pieces of this size, which a store accepts.
 PIECE_BYTES = 192 << 10
 # All keys of evaluations begin with this.
 _KEYS = "evaluation "
-# These settings of a DataLoader hold for any batches of its dataset.
+# `like` copies these settings of a DataLoader. They do not depend on which batches it loads.
 _KEPT = (
     "num_workers",
     "collate_fn",
@@ -272,7 +272,7 @@ class Evaluation:
             stack.callback(self._presence.timekeeper.mark, Activity.COMPUTING)
             deadline = time.monotonic() + timeout_s
             for number, take in meetings.items():
-                # A listener has had all the time of this share to come, and is not waited for.
+                # A listener is not waited for. It could arrive while this share was evaluated.
                 if values := take(number, deadline if number < self._shares else 0.0):
                     their_place = 0 if number < self._rank else 1
                     found[number] = values[their_place]
@@ -293,7 +293,7 @@ class Evaluation:
         return found
 
     def _settle_after_failure(self) -> None:
-        """Help to build a new quorum if one is due. The awaited member may need that to come."""
+        """Enter a new quorum if one is due. The awaited member may be blocked until then."""
         if len(self._members) > 1 and not self._presence.replica.is_settled:
             self._settle()
             self._presence.timekeeper.mark(Activity.WAITING)
@@ -322,7 +322,7 @@ class Evaluation:
     def _meet(
         self, stack: contextlib.ExitStack, host: int, name: str, place: int, size: int, value: bytes
     ) -> Callable[[int, float], list[bytes]]:
-        """Bring `value` to a meeting of `size` parties, in the store of the member `host`.
+        """Begin an all-gather of `value` among `size` parties, in the store of the member `host`.
 
         Return a function `take(awaited member, deadline)`. It waits for the others, and returns all
         values by their `place`, or an empty list if the meeting has failed.

@@ -1,7 +1,7 @@
 """Fetches a running job's state once, before this process joins, while the members train.
 
-So a script never computes with untrained weights, and the members need not keep still. The pieces
-are of different steps. Running along makes them exact later (catching_up.py).
+That way a script never computes with untrained weights, and the members need not pause. The pieces
+come from different steps. They are made exact later, while this group runs along (catching_up.py).
 
 A script may use its model before its first step, for a rollout or an evaluation. If the job is
 running when the Manager starts, the first forward pass of any registered module therefore waits for
@@ -30,9 +30,9 @@ from everstep.recovery.pieces import Pieces
 
 # A model up to this size is not fetched ahead. The members send all of it when the group enters.
 AT_ONCE_BYTES = 256 << 10
-# The lighthouse's answer is awaited for this long. Without one, the group just joins.
+# The timeout for the lighthouse to name a donor. Without an answer, the group just joins.
 ANSWER_S = 2.0
-# While the state comes, the lighthouse is asked this often whether its donor still trains.
+# During the fetch, the lighthouse is asked at this interval whether the donor still trains.
 ASK_AGAIN_S = 0.25
 TRIES_MAX = 3
 
@@ -125,7 +125,8 @@ class FirstWeights:
             self.has_written |= bool(pieces.fetched)
         if fetch.state is None:
             presence.log.info("the weights of %s did not come: %s", donor.name, fetch.error)
-            # The group learns of a state that does not fit when it joins, with its whole script.
+            # A mismatch is no error yet, and no reason to retry. It is checked again when the group
+            # joins, by when its script has registered everything.
             return isinstance(fetch.error, StateMismatch)
         self.spare.update(pieces.new_regions())
         self._state.load_parts(fetch.state, self._comparison.modules())

@@ -1,5 +1,8 @@
 """The Presence of the leader and of the followers in a replica group of several ranks.
 
+A Presence connects one process to the job (presence.py). The leader is rank 0 of the group, and the
+other ranks are its followers.
+
 The group fails as a whole (docs/protocol.md). When a rank ends without leaving, the others at once
 abort their collectives and raise GroupFailed in the script. The leader closes its link, so that the
 lighthouse sees the group fail. A script that hangs elsewhere is ended a little later.
@@ -121,7 +124,7 @@ class RankPresence(Presence):
 
     @property
     def _entry_name(self) -> str:
-        """The name under which the leader's address stands in the store of the ranks."""
+        """The key under which the leader publishes its address in the store of the ranks."""
         return f"everstep/{self._settings.group.namespace}/{self._settings.replica_group_id}"
 
     def _key(self, secret: str) -> bytes:

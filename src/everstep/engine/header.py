@@ -36,16 +36,16 @@ class Contribution:
 
     # A digest of the member's sample ids, with 63 bits.
     digest: int = 0
-    # The member has drawn in this slot of so many. `slots` is 0 if it has no sampler of ours.
+    # The member has drawn slot number `slot` of `slots`. Without a sampler of ours, `slots` is 0.
     slot: int = 0
     slots: int = 0
-    # It has drawn so many batches, of this size.
+    # How many batches it has drawn, and their size.
     draws: int = 0
     batch_size: int = 0
-    # Its gradients are the sum over so many batches. With 0 they do not count.
+    # The number of batches that its gradients are the sum of. With 0 they do not count.
     weight: int = 1
-    # With a ShardedLoader, so many of its shards have ended, and so many of its draws are from the
-    # second shard.
+    # With a ShardedLoader: how many of its shards have ended, and how many of its draws are from
+    # the second shard.
     ended: int = 0
     further: int = 0
 
@@ -113,7 +113,7 @@ class Contributions(Mapping[MemberId, Contribution]):
     def common(self, shards: int) -> Contribution | None:
         """Return the first member's contribution if it stands for all, and else None.
 
-        It does in an undisturbed step: all have drawn equally often, in the order of their ranks,
+        It stands for all in an undisturbed step: all have drawn equally often, in rank order,
         and no slot is missing. `shards` says how many ranks of each group draw.
         """
         if shards not in self._common:

@@ -7,7 +7,7 @@ weights. So `ranks="copies"` or `"parts"` decides. Without that argument:
     DTensors, FSDP or torch's DDP in the module             parts: torch averages within the group
     other names or shapes on another rank                   parts
     `--replica-groups auto`                                 copies
-    no torch.distributed at the first forward pass          copies: parts could not talk
+    no torch.distributed at the first forward pass          copies: parts would need it
     else                                                    in doubt
 
 A module in doubt is treated as parts. If its weights turn out to differ between the ranks, a
@@ -37,7 +37,7 @@ from everstep.errors import ConfigError
 from everstep.monitor import agent_notes
 from everstep.settings.worker_environment import Grouping, grouping
 
-# After so many steps of this process the ranks compare the modules that are in doubt. Equal seeds
+# After these steps of this process the ranks compare the modules that are in doubt. Equal seeds
 # and a learning rate that starts at zero hide a difference at first.
 DOUBT_AFTER_STEPS = (1, 2, 3, 10, 100)
 
@@ -69,7 +69,7 @@ class _Held:
     """A module that trains."""
 
     module: torch.nn.Module
-    # What the script or the module itself has said, if anything.
+    # What the argument `ranks` or the kind of module determines, if anything.
     said: Holding | None
     # Copies begin with the buffers of rank 0, unless the script has said otherwise.
     shares_buffers: bool = True
@@ -178,13 +178,17 @@ class Holdings:
             self._compare_in_doubt(self._copies.siblings)
 
     def _add_registered(self) -> None:
-        """A script that wraps nothing averages by itself, and trains what it has registered."""
+        """If no module is wrapped, add the registered ones: such a script averages by itself."""
         if not self._held:
             for name, module in self._comparison.modules().items():
                 self._held[name] = _Held(module, _said(None, module))
 
     def _decide(self, name: str, held: _Held, copies: Copies) -> Holding:
-        """Wait for the other ranks only if it may be a copy: a pipeline's stages come in turn."""
+        """Decide what the ranks hold of this module, and make copies equal.
+
+        This waits for the other ranks only if the module may be a copy, since the stages of a
+        pipeline get here one after another.
+        """
         if not held.looks_like_copies:
             return held.said or Holding.IN_DOUBT
         self.ask_for_groups()
@@ -205,14 +209,21 @@ class Holdings:
         return Holding.COPIES
 
     def _make_equal(self, held: _Held, copies: Copies) -> None:
-        """If a checkpoint has weights of each rank, it has a momentum of each rank, too."""
+        """Give all ranks the weights of rank 0, and its buffers if those are shared.
+
+        If the weights differed, the optimizer's state is shared as well: a checkpoint with other
+        weights for each rank has another momentum for each rank, too.
+        """
         if held.shares_buffers:
             copies.share([place.tensor() for place in buffers_of(held.module)])
         if copies.make_equal(held.module):
             copies.share(self._comparison.optimizer_state(held.module))
 
     def _compare_in_doubt(self, siblings: Siblings) -> None:
-        """A rank without such a module takes part, too, since the others may have one."""
+        """Warn if the modules in doubt have equal shapes on all ranks, but different weights.
+
+        A rank without such a module takes part, too, since the others may have one.
+        """
         self._add_registered()
         in_doubt = {
             name: held.module

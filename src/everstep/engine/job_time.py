@@ -72,7 +72,7 @@ class JobTimes:
             self._stopwatch.job_time = self._time
 
     def _begin_job(self) -> None:
-        """Begin the job's time with its first step. Starting up is no loss."""
+        """Begin the job's time with its first step. The start-up does not count as lost time."""
         spent = self._spent_now()
         first_step = Spent(training_ms=spent.training_ms - self._added.training_ms)
         self._time = JobTime().after(Spent(), first_step, 1.0, time.time())

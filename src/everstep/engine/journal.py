@@ -203,8 +203,8 @@ class StepJournal:
     def _release_before(self, position: int) -> None:
         """Release the units that no member can lack, now that the unit at `position` is complete.
 
-        Every member has issued that unit. So every script has been given the last unit that it
-        waited for before, and all earlier ones.
+        Every member has issued the unit at `position`. So every script already has the last
+        awaited unit before that position, and all earlier ones.
         """
         given_everywhere = 0
         for count, unit in enumerate(self.units[:position], start=1):

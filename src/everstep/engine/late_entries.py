@@ -1,8 +1,8 @@
-"""Entries of the job's module that a joiner's module does not have yet.
+"""Entries of the job's `state_dict()` that a joiner's module does not have yet.
 
 A forward pass may register a buffer, such as a causal mask, and a script may add a submodule, such
 as a target network. The joiner's own code has to make them, since it may set other attributes in
-the same breath. So their values wait here, and are copied once the entries exist.
+the same place. So their values wait here, and are copied once the entries exist.
 """
 
 from collections.abc import Mapping
@@ -11,7 +11,7 @@ import torch
 
 
 class LateEntries:
-    """Belongs to one wrapped module."""
+    """The waiting values of one wrapped module."""
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = module
@@ -39,7 +39,7 @@ class LateEntries:
         self.lacking = [name for name in self.lacking if not self._has_owner(name)]
 
     def end_step(self) -> None:
-        """Take the values for the last time. They are those of the step that ends now."""
+        """Copy the values once more, and drop the rest. They are outdated after this step."""
         self.take()
         self._values = {}
 

@@ -1,12 +1,14 @@
 """A whole member's side of running along: it lends its live state while it trains.
 
-There are three loans, and none of them copies the state or makes the member keep still:
+A *whole* member has the state, and a *partial* one still copies it (core/member/partial.py).
+To *lend* is to let others read the live tensors over the network. There are three loans, and none
+of them copies the state or makes the member pause:
 
     standing    for groups that have not joined yet, for as long as one of them reads
     of a pass   from the beginning of a step to its vote, for partial members that fetch
     of a vote   while the member waits for the vote, for partial members that check
 
-Only the last one is exact. catching_up.py and first_weights.py are the other side.
+Only the loan of a vote is exact. The readers' side is in catching_up.py and first_weights.py.
 """
 
 import enum
@@ -64,7 +66,7 @@ def roles_of(comparison: Comparison) -> Roles:
 class Lender:
     """Makes and ends the loans of one rank. Only the training thread calls it, and it never raises.
 
-    All ranks of a group lay their states out at the same places, as they do for a checkpoint.
+    All ranks of a group read their state dicts at the same points, as they do for a checkpoint.
     """
 
     def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
@@ -74,7 +76,7 @@ class Lender:
         transport = presence.transport
         self._transport = transport if isinstance(transport, HttpTransport) else None
         self._standing_key = standing_key(presence)
-        # At the last vote somebody wanted the standing loan, and whether it has been made.
+        # Whether a group wanted the standing loan at the last vote, and whether that loan is open.
         self._is_wanted = False
         self._is_standing = False
         # The key of the loan that ends with the step at hand, or "".

@@ -135,7 +135,7 @@ class LiveState:
         self.ranks: RankExchange | None = None
         # What this group begins with has come from a checkpoint, not from another group.
         self.is_from_checkpoint = False
-        # The state was not lent for this reason, which the log has said.
+        # Why the state could not be lent last time. The same reason is not logged again.
         self._refused_for = ""
         # What each wrapped module lacks of the job's, by the name of its part.
         self.late_entries: dict[str, LateEntries] = {}
@@ -174,10 +174,10 @@ class LiveState:
         return state
 
     def check(self) -> None:
-        """Say now what a joiner or a checkpoint would find out later: that a value cannot travel.
+        """Check that the state can be saved and sent, before a joiner or a checkpoint needs that.
 
-        With a Checkpointer this raises, as the first checkpoint would. Any other script trains to
-        its end if nothing fails, so it is only told.
+        With a Checkpointer a failure raises, as the first checkpoint would. Any other script can
+        train to its end if no group fails, so the error is only logged.
         """
         try:
             self.save_checked()
@@ -262,7 +262,7 @@ class LiveState:
 
 
 def _why_it_stays(error: Exception) -> str:
-    """Return why the state cannot travel, as a text that can."""
+    """Return why the state cannot be sent, as short and valid text that can go to a joiner."""
     why = str(error)
     if not isinstance(error, ConfigError):
         why = f"the script's state raises {type(error).__name__}: {why}"

@@ -1,4 +1,7 @@
-"""Which rank of the job is the main one: rank 0 of the first group that made the last step."""
+"""Decides which rank of the job is the main one.
+
+It is rank 0 of the first group, in the quorum's order, among those that made the latest step.
+"""
 
 from collections.abc import Sequence
 
@@ -17,8 +20,8 @@ def is_main_before_first_step(settings: ManagerSettings) -> bool:
 class MainRank:
     """Follows the steps of this group.
 
-    The answer changes only where a step begins or ends. If it followed the quorum at once, the
-    group that finishes last would become the main one by that, and write the final model again.
+    `is_main` changes only where a step begins or ends. If it followed the quorum at once, the group
+    that finishes last would become the main one as the others leave, and save the model again.
     """
 
     def __init__(self) -> None:
@@ -30,7 +33,7 @@ class MainRank:
         self._is_left_out = False
 
     def step_begun(self, presence: Presence, begun: Beginning) -> None:
-        """A group that has just joined does not know who made the last step, and is not main."""
+        """Update `is_main`. A new joiner does not know who made the last step, and is not main."""
         first = self.first_among(presence, begun.members)
         # The job has ended for a relieved group, and another one has saved the final model.
         may_be_main = presence.group_rank == 0 and not presence.replica.is_relieved

@@ -1,4 +1,4 @@
-"""Copies a module's buffers into one flat tensor and back, and sends that to the other members.
+"""Copies a module's buffers into one flat tensor and back, and broadcasts that to other members.
 
 shared_buffers.py decides when that happens. Nothing here makes the host wait for a device.
 """
@@ -16,8 +16,9 @@ from everstep.engine.buckets import local_part
 from everstep.engine.upload import upload
 from everstep.errors import ConfigError
 
-# The widest dtype, complex128, has so many bytes.
+# Each tensor in a snapshot is aligned to the size of the widest dtype, complex128.
 _ALIGNMENT = 16
+# A snapshot is an int64 tensor. Its elements are called words.
 _WORD_BYTES = 8
 
 
@@ -52,9 +53,9 @@ def parameters_of(module: torch.nn.Module) -> Iterator[Place]:
 class ModuleBuffers:
     """Some tensors of a module, which are read and written together.
 
-    A *snapshot* is a flat tensor of their bytes, so any dtype will do. It begins with a flag for
-    each tensor that it has. It lacks one whose shape or dtype is no longer the first, such as a
-    cache that grows. Such a tensor is never written to.
+    A *snapshot* is a flat tensor of their bytes, so any dtype will do. It begins with one flag per
+    tensor, which is 1 if the snapshot contains that tensor. A tensor whose shape or dtype has
+    changed since this object was made, such as a cache that grows, is left out and never written.
     """
 
     def __init__(self, places: Iterable[Place]) -> None:
@@ -62,7 +63,7 @@ class ModuleBuffers:
         values = [local_part(getattr(place.owner, place.attribute).data) for place in self.places]
         self._layout = [(value.shape, value.dtype) for value in values]
         self._device = values[0].device if values else torch.device("cpu")
-        # It is made at its first use, since it is as large as the tensors.
+        # The staging area is allocated only when it is needed, since it is as large as the tensors.
         self._staging: _Staging | None = None
 
     def __len__(self) -> int:
@@ -99,14 +100,15 @@ class ModuleBuffers:
         copy_each(list(tensors.values()), [staging.views[index] for index in tensors])
 
     def _now(self) -> dict[int, torch.Tensor]:
-        """Return the tensors that still have their first shape and dtype, by their numbers.
+        """Return the tensors that still have their original shape and dtype, by index in `places`.
 
-        To write to `.data` keeps a graph valid that the script has retained for a backward pass.
+        Each is returned as `.data`, so that writing to it does not invalidate a graph which the
+        script has retained for a backward pass.
         """
         found = {}
         for index, (place, first) in enumerate(zip(self.places, self._layout, strict=True)):
             tensor = place.tensor()
-            # What a validation has made in inference mode cannot be written to outside of it.
+            # A tensor made in inference mode, as in a validation, is read-only outside that mode.
             if tensor is not None and not tensor.is_inference():
                 values = local_part(tensor.data)
                 if (values.shape, values.dtype) == first:
@@ -122,7 +124,7 @@ class ModuleBuffers:
             copy_each([self._staging.views[index] for index in tensors], list(tensors.values()))
         return self._staging
 
-    # ---- part of the live state, so that a joiner whose buffers have other sizes is told
+    # ---- part of the live state, so that a joiner with other buffer sizes gets a ConfigError
 
     def state_dict(self) -> dict[str, object]:
         """Return the dtype and shape that each buffer had when the module was wrapped."""
@@ -154,11 +156,12 @@ class _Staging:
             as_bytes[start : start + size].view(dtype).view(shape)
             for start, size, (shape, dtype) in zip(starts[1:], sizes[1:], layout, strict=False)
         ]
+        # The tensors' data begins at this word, after the flags. `words` is a view of all the data.
         self._first_word = starts[1] // _WORD_BYTES
         self.words = self.words_of(self.flat)
-        # The numbers of the tensors whose flags are set.
+        # The indices of the tensors whose flags are set.
         self._flagged: list[int] = []
-        # So many of the words belong to each tensor.
+        # How many words each tensor occupies, with its padding.
         counts = [(end - start) // _WORD_BYTES for start, end in itertools.pairwise(starts[1:])]
         self._counts = torch.empty(len(layout), dtype=torch.int64, device=device)
         upload(self._counts, torch.tensor(counts, dtype=torch.int64, device="cpu"))
@@ -178,9 +181,10 @@ class _Staging:
             upload(self.flags_of(self.flat), flags)
 
     def take_over(self, snapshot: torch.Tensor, earlier: torch.Tensor | None) -> None:
-        """Take the values that the snapshot has, for the tensors that are as they were `earlier`.
+        """Copy in the tensors that `snapshot` contains, except any that differ from `earlier`.
 
-        The device chooses, since the host would have to wait for it to read the flags.
+        They are selected with a mask on the device. Reading the flags on the host would make the
+        host wait for the device.
         """
         is_taken = self.flags_of(snapshot) == 1
         if earlier is not None:
@@ -192,10 +196,11 @@ class _Staging:
 
 
 class Broadcast:
-    """Sends one member's snapshot to all. It is a Reduction of journal.py.
+    """Broadcasts one member's snapshot to all members. It is a Reduction of journal.py.
 
-    The source brings its snapshot to a sum, and the others bring zeros. Should no member take
-    itself for the source, or more than one, then no flag of the sum is 1, and nothing is written.
+    The broadcast is implemented as an allreduce with SUM, to which all but the source contribute
+    zeros. If no member considers itself the source, or more than one does, then no flag of the sum
+    is 1, and nothing is written.
     """
 
     def __init__(

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 _Place = tuple[str, int]  # file and line
 _COUNTERS = ("range", "trange")
-# A loop that has one of these names in its head, or in a condition that leaves it, asks the job.
+# A loop follows the job's count if its head, or a condition that exits it, uses one of these names.
 _OF_THE_JOB = ("current_step", "step", "batches_committed")
 _LIBRARIES = (
     os.path.dirname(os.path.dirname(__file__)),
@@ -40,11 +40,11 @@ class OwnCount:
         self._started_at: list[_Place] = []
 
     def manager_starts(self) -> None:
-        """A loop around this place counts Managers, not steps."""
+        """Record where the Manager starts. A loop around that place counts Managers, not steps."""
         self._started_at = list(_script_places())
 
     def follows_job(self) -> None:
-        """The script takes its steps from the Manager."""
+        """Never warn, since the script takes its steps from the Manager."""
         self._has_looked = True
 
     def look(self, step: int, presence: "Presence") -> None:
@@ -69,7 +69,7 @@ def script_line() -> str:
 
 
 def _script_places() -> Iterator[_Place]:
-    """Yield where the script's own functions stand now, the innermost first."""
+    """Yield the file and line of each of the script's own stack frames, the innermost first."""
     frame = sys._getframe()
     while frame.f_back is not None:
         frame = frame.f_back

@@ -1,8 +1,9 @@
-"""Shows the rank monitor what the training thread does, so it can watch a script that adds nothing.
+"""Shows the rank monitor what the training thread does, so scripts need no heartbeats of their own.
 
 The monitor runs in the agent's process, and reads this worker's heartbeats and sections from a
-shared page (monitor/beats.py). The Manager writes a heartbeat for each step, and opens a section of
-its own for each phase in which the script does not compute. Only the Timekeeper calls this.
+*page* of shared memory (monitor/beats.py). A *section* is a named span of time. The Manager writes
+a heartbeat for each step, and opens a section of its own for each phase in which the script does
+not compute. Only the Timekeeper calls this.
 """
 
 import contextlib

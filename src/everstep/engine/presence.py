@@ -103,9 +103,11 @@ from everstep.settings.config import ManagerSettings
 
 log = logging.getLogger("everstep")
 
-# A script that is told to end gets this long, if it has raised an exception and is cleaning up.
+# When the lighthouse ends a stuck process, a script that is handling an exception gets this long
+# to clean up.
 CLEAN_S = 30.0
-# Any other ends after this time at the latest. Printing its stacks blocks if nobody reads stderr.
+# Any other stuck process exits after this time at the latest. The limit is needed because printing
+# its stacks blocks if nobody reads stderr.
 EXIT_STUCK_S = 3.0
 # The link has its own time limit for connecting. The wait for it is longer by this much.
 CONNECT_MARGIN_S = 10.0
@@ -128,7 +130,7 @@ class Presence:
     Without a lighthouse the process trains alone, and opens no socket.
     """
 
-    # This exists from the start on, as `replica` does.
+    # `__enter__` sets this, together with `replica`.
     timekeeper: Timekeeper
 
     def __init__(self, settings: ManagerSettings, replica: ReplicaConfig, host: str | None) -> None:
@@ -182,7 +184,7 @@ class Presence:
         self._error: Exception | None = None
         # The process was asked to leave, and has no lighthouse to tell.
         self.leaves_alone = False
-        # The script's loop ends after this step, as far as it has said. People are shown that.
+        # The step after which the script's loop ends, or 0 if that is unknown. It is for display.
         self.last_step = 0
         # The script has come to the end of its training. Its Goodbye says so.
         self.has_finished = False
@@ -279,7 +281,8 @@ class Presence:
                 farewell = Goodbye(detail[:DETAIL_CHARS_MAX], is_failure=True)
         finally:
             if error is not None:
-                # Record it before the others hear of it, so that their errors count as its effects.
+                # Record the error before other processes fail because of it, so that it counts as
+                # the cause of their errors.
                 write_error(error, error.__traceback__)
             self.timekeeper.end()
             if self._client is not None:
@@ -433,7 +436,7 @@ class Presence:
 
     @contextlib.contextmanager
     def fetching(self, fetch: Fetching, quorum_id: QuorumId) -> Iterator[Fetching]:
-        """While the block runs, a freeze aborts `fetch`. So does one that came just before."""
+        """Within this block, abort `fetch` if its quorum's collectives are or were aborted."""
         with self.changed:
             self.check()
             self._fetch = fetch

@@ -11,7 +11,7 @@ SAY_AFTER_S = 30.0
 
 
 class RankExchange:
-    """Gathers values among siblings, also while the group is on its way into a quorum.
+    """Gathers values among the ranks of this group, also while the group is entering a quorum.
 
     That is safe where a history begins: no rank gets into the quorum before all have read their
     checkpoint, and one that waits stops when the group loses its place.
@@ -57,4 +57,4 @@ class RankExchange:
 
 
 class _Interrupted(Exception):
-    """Passes through `Siblings`, which would take StepInterrupted for a rank that is lost."""
+    """Used in place of StepInterrupted, which `Siblings.gather` would mistake for a lost rank."""

@@ -1,5 +1,9 @@
 """How a rank settles in a new quorum, lends its live state to joiners, or takes over the state.
 
+To *settle* is to build the quorum's process group and exchange *claims*, in which each member says
+which state it has. To *lend* the state is to let joiners read the live tensors, without a copy. A
+member that does so is a *donor*.
+
 `Recovery` does these things when the Stepper calls it. The state itself is in live_state.py, and
 the transport (recovery/transport.py) moves its bytes.
 """
@@ -50,7 +54,8 @@ WAIT_SLICE_S = 0.5
 # The pause after a failed fetch doubles with each failure, between these bounds.
 FETCH_AGAIN_MIN_S = 0.05
 FETCH_AGAIN_MAX_S = 2.0
-# After so many steps, optimizers and the script's own objects have made their state.
+# After this many steps the state is checked once for values that cannot be sent. Optimizers and the
+# script's own objects have made their state by then.
 CHECK_AFTER_STEPS = 2
 
 
@@ -127,7 +132,7 @@ class Recovery:
         self._addresses: Sequence[str] = ()
         # The fetched state that waits to be applied, and the text to log about it then.
         self._fetched: tuple[dict[str, object], str] | None = None
-        # That state lets this group run along, and is not proven to be the job's.
+        # The fetched state only lets this group run along, and is not proven to be the job's.
         self._runs_along = False
         self._fetch_again_s = FETCH_AGAIN_MIN_S
         # The state is torn from the start of a fetch into this member's own tensors until a whole
@@ -218,7 +223,8 @@ class Recovery:
             self._read_step = None
             return True
         with presence.changed:
-            # A frozen member has told its step to a failure round, which must end with that one.
+            # A frozen member has reported its step in a failure round. The step must not change
+            # until that round has ended.
             if not presence.replica.is_frozen and presence.replica.lineage == lineage:
                 presence.feed(ReadyToJoin(step))
         return False
@@ -342,7 +348,7 @@ class Recovery:
     def _lend(self, plan: RecoveryPlan) -> None:
         """Offer the state to the joiners that the plan names, and wait until all joiners have it.
 
-        This rank must keep still meanwhile, because it lends its live tensors. That costs no time,
+        This rank must not train meanwhile, because it lends its live tensors. That costs no time,
         since the step cannot commit before the joiners contribute to it. This raises what a
         collective raises. Even then, no joiner reads the tensors after this call has ended.
         """
@@ -372,7 +378,11 @@ class Recovery:
             presence.log.debug("sent %s send_ms=%.1f", summary, _ms_since(started_at))
 
     def _snapshot(self, plan: RecoveryPlan, joiner: int) -> Snapshot:
-        """Return what to lend. Only before a history's first step is a failure this rank's own."""
+        """Return the snapshot to lend.
+
+        If the state cannot be lent, this raises only before a history's first step. Later it
+        returns a refusal for the joiner, and this rank trains on.
+        """
         lineage = plan.lineage
         if joiner in plan.partial:
             return self.lender.snapshot()

@@ -42,7 +42,7 @@ from everstep.engine.stand_ins import StandIns
 from everstep.errors import ConfigError
 from everstep.recovery.sharded import is_sharded
 
-# So many backward passes within one step are worth a warning.
+# A warning is logged when one step has had this many backward passes.
 PASSES_MANY = 100
 
 _requires_grad = operator.attrgetter("requires_grad")
@@ -60,7 +60,7 @@ class _BackwardPass:
         self.buckets = buckets
         # The ids of the parameters whose gradients are ready.
         self.arrived: set[int] = set()
-        # So many of the buckets are being reduced. They are always launched in their order.
+        # How many of the buckets are being reduced. They are always launched in their order.
         self.launched = 0
         # The streams on which the gradients were computed. FSDP2 has some of its own.
         self.streams: set[torch.cuda.Stream] = set()
@@ -97,7 +97,8 @@ class Reducer:
         self.is_syncing = True
         # A trainer has hidden the wrapper, and calls the module where it would call torch's DDP.
         self.is_wrapper_hidden = False
-        # If the module has names that the state to be taken over lacks, this has all that differ.
+        # The names that differ between this module and the job's state. The list is only filled if
+        # the module has a name that the state lacks.
         self.differing: list[str] = []
         self.late_entries = engine.live_state.late_entries[name] = LateEntries(module)
         # All members have the same weights. If the module is wrapped after the first step, its
@@ -361,7 +362,10 @@ class Reducer:
             queue_backward_callback(self._pass_ended)
 
     def _pass_ended(self) -> None:
-        """A reentrant checkpoint runs a pass within a pass. Only the outermost end counts."""
+        """Handle the end of a backward pass, or defer that to the pass which encloses it.
+
+        Reentrant activation checkpointing nests passes, and only the outermost one's end counts.
+        """
         around = enclosing_backward_node()
         if around is None:
             # torch's DDP and FSDP have callbacks at this point, too. A new one runs after theirs.
@@ -426,7 +430,7 @@ class Reducer:
 
 
 def _is_scripts_own_pass() -> bool:
-    """Return False where a checkpoint computes a forward pass again, or torch.func makes one."""
+    """Return False in a forward pass that activation checkpointing repeats, or torch.func makes."""
     return backward_pass_id() < 0 and not is_within_transform()
 
 

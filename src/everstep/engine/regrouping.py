@@ -1,7 +1,8 @@
-"""Lets `everstep run` start a world of workers again as replica groups.
+"""Asks `everstep run` to restart its workers as replica groups.
 
-Without options the agent starts one world, as torchrun does, since a model may be sharded over all
-of it. Only the script can tell that its ranks hold copies, of which some may die.
+Without options the agent starts all workers as one torch.distributed *world*, as torchrun does,
+since a model may be sharded over all of them. Only the script can tell that its ranks hold copies
+of the model, so that the job can go on when some of them die.
 """
 
 import threading

@@ -32,7 +32,7 @@ CHUNK_ELEMENTS = 2 << 20
 
 
 def differs_by_rounding(group: ProcessGroupWithVotes, parameter: Tensor, steps: int) -> bool:
-    """Return whether rounding in so many steps explains how this parameter differs. In doubt: no.
+    """Return whether rounding in `steps` steps explains how this parameter differs. In doubt: no.
 
     All members call this together, while the gradients of the step are in place.
     """

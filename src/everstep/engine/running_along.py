@@ -1,5 +1,8 @@
 """What a step involves while a group runs along, on the partial member and on the whole ones.
 
+A *partial* member is a joiner that follows the steps while it still copies the state. The members
+that have the state are *whole* (core/member/partial.py).
+
 The Stepper calls this at the beginning of a step, before its vote, and at its end. A whole member
 then lends (lending.py), and a partial one catches up (catching_up.py). The rules are P1 to P7 of
 docs/protocol.md.
@@ -47,7 +50,10 @@ class RunningAlong:
         return self._begun is not None and self._begun.is_partial
 
     def has_partial_members(self, quorum: Quorum) -> bool:
-        """The quorum that follows a failure has none, whatever the step was begun with."""
+        """Return whether the step was begun with partial members, and in this quorum.
+
+        The quorum that follows a failure in the middle of a step has none.
+        """
         return self._begun is not None and self._begun.quorum_id == quorum.id
 
     def whole_part(self, quorum: Quorum) -> tuple[ProcessGroupWithVotes, Quorum]:
@@ -85,7 +91,8 @@ class RunningAlong:
             self._lender.at_vote(begun)
         if Standing.CHECKING not in begun.partial.values():
             return
-        # A donor whose script is elsewhere would never lend. This comparison tells that at once.
+        # A donor whose script is not at the end of the step would never lend its state. Members
+        # compare the name of each operation, so this empty one reveals that at once.
         self._presence.group.least(END_OF_STEP, ())
         if begun.partial.get(begun.rank) is Standing.CHECKING:
             self._catch_up.check(begun, self._donor_address(begun))
@@ -108,7 +115,7 @@ class RunningAlong:
         self._presence.feed(StepAside(self._begun.quorum_id, setback, detail))
 
     def blame(self, operation: str) -> NoReturn:
-        """Have the partial members step aside that are about to do something else than the rest.
+        """Make a partial member step aside if its next operation differs from its donor's.
 
         Raises StepInterrupted. If whole members differ, they find that out in the next quorum.
         """
@@ -124,8 +131,8 @@ class RunningAlong:
                 place = {"step": begun.batch.step, "line": script_line()}
                 self.step_aside(_ELSEWHERE.format(**place, own=operation, theirs=theirs))
                 raise StepInterrupted("this group steps aside")
-        # The round that a partial member asks for ends this wait. So it has counted its setback by
-        # then, and the round names the true cause.
+        # Wait until the failure round that the partial member asks for aborts this barrier. That
+        # member has then counted its setback, and the round names the true cause.
         group.meet(is_patient=False)
         raise StepInterrupted("the scripts of the replica groups differ")
 

@@ -11,7 +11,7 @@ import torch
 
 from everstep.engine.buckets import local_part
 
-# Chance does not explain equal gradients in so many steps.
+# The warning comes after this many steps with equal gradients, which cannot be chance.
 SAME_STEPS = 5
 NUMBERS_OF_A_GRADIENT = 64
 

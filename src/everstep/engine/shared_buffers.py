@@ -1,17 +1,17 @@
 """When a module's buffers, such as BatchNorm's statistics, become those of the first group.
 
 As under torch's DDP, each group has buffers of its own from one forward pass to the next, and
-`step()` leaves them alone. "The first group" is the first of those that made the last step, so it
-is never one that has just returned. Its buffers reach the others in two ways:
+`step()` leaves them alone. "The first group" is the lowest-ranked group that made the last step, so
+it is never one that has just returned. Its buffers reach the others in two ways:
 
     sent     A forward pass that trains begins with a broadcast of the buffers as they are then.
-    kept     Before each vote the first group's buffers travel once more. The others keep them, for
-             the next forward pass that cannot send.
+    kept     Before each vote the first group's buffers are broadcast once more. The others keep
+             them, for the next forward pass that cannot broadcast.
 
-A pass cannot send unless all groups are sure to make it. That holds for a validation, which one
-group may make alone, for a call of the inner module, and for ranks that hold parts, whose passes
-follow each other. Such a pass takes the kept values, except for buffers that the script has written
-to since the vote.
+A pass can only broadcast if all groups are sure to make it. That rules out a validation, which one
+group may make alone, a call of the inner module, and ranks that hold parts of the model, whose
+passes follow each other. Such a pass takes the kept values, except for buffers that the script has
+written to since the vote.
 
 After a step that has sent, only what a validation usually needs is kept: the small buffers that
 belong to the `state_dict()`. So masks and tables travel once in a step, as under torch's DDP.
@@ -39,9 +39,10 @@ class _Kept:
 
     buffers: ModuleBuffers
     own: torch.Tensor
-    # This tells for each buffer which tensor it was, and how often that had been written to. A
-    # script that writes the value which a buffer has already still means that value.
+    # Each buffer's id and count of writes at the vote. They reveal a write by the script even if it
+    # has left the value the same. Such a buffer must not be overwritten either.
     marks: list[tuple[int, int]]
+    # The first group's snapshot, once it has arrived.
     firsts: torch.Tensor | None = None
     is_taken: bool = False
 
@@ -76,7 +77,7 @@ class _Step:
 
 
 class SharedBuffers:
-    """The buffers of one wrapped module. Its Reducer tells of passes and votes."""
+    """The buffers of one wrapped module. Its Reducer calls this at each pass and vote."""
 
     def __init__(self, engine: Engine, module: torch.nn.Module) -> None:
         self._engine = engine
@@ -105,7 +106,10 @@ class SharedBuffers:
     # ---- forward passes
 
     def before_wrapped_pass(self, copies: Copies | None, *, is_syncing: bool) -> None:
-        """`copies` are the group's ranks, if they hold copies. `no_sync()` ends `is_syncing`."""
+        """Share the buffers before a call of the wrapper.
+
+        `copies` are the group's ranks, if they hold copies. `is_syncing` is False in `no_sync()`.
+        """
         self._is_wrapper_called = True
         if not self._trains or not self._can_send(copies):
             self._take_kept()
@@ -173,7 +177,7 @@ class SharedBuffers:
     # ---- votes
 
     def before_vote(self, copies: Copies | None) -> None:
-        """Issue the first group's buffers, for the others to keep."""
+        """Start the broadcast of the first group's buffers, for the others to keep."""
         buffers = self._small if self._step.has_sent else self.all
         if not len(buffers) or not self.are_shared:
             return

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 TIMEOUT_MIN_S = 1800.0
 _STORE_TIMEOUT_S = 10.0
 _LOOK_MS = 50
-# The group's channel tells within this time which rank has ended, and how.
+# After a failed collective, wait this long for the group's channel to report which rank has ended.
 _CAUSE_S = 1.0
 _KEYS = "siblings "
 
@@ -57,7 +57,7 @@ class Siblings:
         timeout_s: float,
         environ: Mapping[str, str],
     ) -> None:
-        """`store` is the leader's, and takes only those who know `key`."""
+        """`store` is the address of the leader's store, which admits only clients with `key`."""
         self.rank = presence.group_rank
         self.size = presence.group_size
         self._presence = presence
@@ -79,7 +79,8 @@ class Siblings:
     ) -> list[bytes]:
         """Return every rank's value. `meanwhile` is called again and again while one is missing.
 
-        A gathering with a `name` of its own is not counted, so some ranks may never come to it.
+        Calls without a `name` are matched by their order, so every rank must make them. A call
+        with a `name` is outside of that order, which stays intact if some ranks never make it.
         """
         key = f"{_KEYS}{name or next(self._gatherings)}"
         me = self._membership

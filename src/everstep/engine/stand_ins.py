@@ -39,5 +39,8 @@ class StandIns:
 
 
 def _is_stand_in(value: object) -> bool:
-    """A script or FSDP may put another Parameter there for good."""
+    """Return whether this is a temporary tensor in the place of a parameter.
+
+    Another Parameter is not: a script or FSDP may have replaced the original for good.
+    """
     return isinstance(value, torch.Tensor) and not isinstance(value, torch.nn.Parameter)

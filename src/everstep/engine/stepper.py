@@ -1,7 +1,9 @@
 """Carries a step through the protocol, by making the moves that the member's machine asks for.
 
 The moves are: settle in a quorum, recover, reduce, vote and compare. `Stepper._drive` is the one
-loop that makes them, and everything here runs on the training thread.
+loop that makes them, and everything here runs on the training thread. The *machine* is the state
+machine of core/member/replica.py, whose top explains *settled*. A *batch* is one attempt at a step,
+from `begin` to `decide`.
 
 When a member fails, the link's thread aborts the collectives, and the machine says how to go on.
 Nothing that was computed is computed again, and nothing that the script was given changes.
@@ -156,7 +158,7 @@ class Stepper:
 
     @property
     def is_open(self) -> bool:
-        """Whether something that needs a vote was reduced, or is being reduced, since the last."""
+        """Whether a reduction that needs a vote has been added since the last vote."""
         return self._begun is not None and bool(self._attempt.headers)
 
     @property
@@ -197,7 +199,7 @@ class Stepper:
         return True
 
     def _get_ready(self) -> None:
-        """Do what nobody waits for yet, and then ask to join."""
+        """Prefetch the weights if needed, while no group waits for this one. Then ask to join."""
         first_weights = self.recovery.catch_up.first_weights
         first_weights.stop_watching()
         if self.runs_along:
@@ -395,10 +397,10 @@ class Stepper:
                 raise
 
     def _give_up_optional(self) -> None:
-        """Go on without optional reductions, if one of the differing operations is such.
+        """Stop making optional reductions, if one of the operations that differ is optional.
 
-        This raises StepInterrupted then. Some members may have begun their operation, and only a
-        new process group ends that.
+        In that case this raises StepInterrupted: some members may have begun their operation, and
+        only a new process group gets them out of it.
         """
         is_needed = int(not self._journal.awaits_optional)
         (are_all_needed,) = self._presence.group.least("which operations are needed", [is_needed])
@@ -425,7 +427,7 @@ class Stepper:
         raise PeerLost(text, odd[0]) from None
 
     def _wait(self, move: Wait, since: float | None) -> float:
-        """Wait a little for the machine to change, and return when the whole wait has begun.
+        """Wait a little for the machine to change. Return the time at which the whole wait began.
 
         Call this under the lock, which it releases while it waits. `since` is None the first time.
         """
@@ -443,8 +445,8 @@ class Stepper:
 
     def _issue(self, quorum: Quorum) -> None:
         self._journal.issue_pending(*self.along.whole_part(quorum))
-        # If issuing has raised, the mark of the wait stays. The ledger reads from it how long the
-        # failure went undetected.
+        # If issuing raises, the thread stays marked as WAITING on purpose. The ledger reads from
+        # that mark how long the failure went undetected.
         self._timekeeper.mark(Activity.COMPUTING)
 
     def _reduce(self, quorum: Quorum) -> None:

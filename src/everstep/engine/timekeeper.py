@@ -1,10 +1,11 @@
-"""The one place that is told what the training thread does. Each change is told once.
+"""The training thread reports each change of its activity here, once. This passes it on:
 
     Timekeeper --> Stopwatch (core/member/stopwatch.py) --> heartbeats, metrics, the job's time
                --> Phases (phases.py) --> the rank monitor
 
 The Stopwatch keeps the account, and everything in this process reads from it. The rank monitor runs
-in another process and cannot read it, so the Timekeeper also writes each change to its page.
+in another process and cannot read it, so the Timekeeper also writes each change to the monitor's
+shared memory.
 """
 
 import contextlib
@@ -48,11 +49,11 @@ class Timekeeper:
         self._replica.book(move, time.monotonic())
 
     def wait_for_reduction(self) -> None:
-        """Note that the wait which was marked goes on in a reduction."""
+        """Note that the thread, already marked as WAITING, now waits in a reduction."""
         self._phases.enter(REDUCTION)
 
     def wait_for_vote(self) -> None:
-        """Note that the wait which was marked goes on in the vote."""
+        """Note that the thread, already marked as WAITING, now waits in the vote."""
         self._phases.enter(VOTE)
 
     def step_ended(self) -> None:

@@ -41,7 +41,7 @@ from everstep.recovery.manifest import DIGEST_BYTES
 from everstep.recovery.snapshot import digest_of
 from everstep.settings.config import is_loopback
 
-# These are the ranks in the process group of the two.
+# The ranks of joiner and donor in their own process group.
 JOINER = 0
 DONOR = 1
 # This many chunks are on their way while another one is copied and hashed.

@@ -5,7 +5,7 @@ own scripts are there too (rule T4b in docs/protocol.md).
 
 Each step is some optimizer's turn, and is noted as one letter. The first optimizer has "A", the
 second "B", and three more letters stand for steps without a known optimizer. An iteration is the
-shortest row of letters that repeats:
+shortest sequence of letters that repeats:
 
     AAAAABAAAAAB    a GAN's critic makes five steps, and then its generator makes one
     AAA-AAA-        the script reduces a loss for its log after every third step
@@ -82,7 +82,7 @@ class Turns:
         return self._length > 0 and self._since % self._length == 0
 
     def _find_length(self) -> int:
-        """Return the length of the shortest row that repeats and has come twice, or 0."""
+        """Return the length of the shortest sequence that repeats at least twice, or 0."""
         known = self._taken.lstrip(ANY_OPTIMIZER)
         for taken in (known, known[-STEPS_RECENT:]):
             for length in range(2, len(taken) // 2 + 1):
@@ -103,7 +103,7 @@ class Turns:
 
 
 def _are_alike(one: str, other: str) -> bool:
-    """Return whether two rows of letters are equal, where ANY_OPTIMIZER matches any letter."""
+    """Return whether two strings are equal, where ANY_OPTIMIZER matches any letter."""
     if one == other:
         return True
     if ANY_OPTIMIZER not in one + other:

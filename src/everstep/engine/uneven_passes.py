@@ -9,8 +9,9 @@ end of their passes. Loops with one pass in a step never pay for that.
 
 1. A member that is at `step()` while another announces a pass fills in: it takes part with a weight
    of 0.
-2. Its script has clipped or unscaled its gradients before that pass, and the other's does so after
-   it. So in a last pass all take the gradients of the members that made the most passes.
+2. The member that fills in has already clipped or unscaled its gradients, while the other does so
+   after the extra pass, and their gradients would differ. So in one last reduction all members take
+   the gradients of those that made the most passes.
 """
 
 import dataclasses
@@ -36,7 +37,7 @@ _FILLED = 2
 class Passes(Protocol):
     """The backward passes of one wrapped module. reducer.py has the only implementation."""
 
-    # So many of its passes were reduced in the step at hand.
+    # How many of its passes were reduced in the current step.
     passes: int
 
     def parameters(self) -> Sequence[torch.Tensor]: ...
@@ -49,7 +50,10 @@ class Passes(Protocol):
 
 
 class Announcement(TensorReduction):
-    """It goes over the group of all members, since one that runs along must be heard too."""
+    """Tells the other members of this one's next backward pass, or that it has made its last.
+
+    It is reduced over all members, since the passes of one that runs along must count too.
+    """
 
     def __init__(
         self, numbers: torch.Tensor, everybody: Callable[[], ReconfigurableProcessGroup]
@@ -75,14 +79,17 @@ class _Step:
 
 
 class UnevenPasses:
-    """Belongs to one engine. Only the training thread and autograd's use it, one at a time."""
+    """Announces this member's passes, and fills in for the extra passes of others.
+
+    Each engine has one. Only the training thread and autograd's thread use it, one at a time.
+    """
 
     def __init__(
         self,
         modules: Callable[[], Sequence[Passes]],
         announce: Callable[[torch.Tensor, bool], None],
     ) -> None:
-        """`announce` reduces an Announcement of the numbers. If asked to, it waits for that."""
+        """`announce(numbers, waits)` reduces an Announcement. With `waits` it blocks until done."""
         self._modules = modules
         self._announce = announce
         # This is the same on all members: it changes with a commit, and joiners take it over.
@@ -151,7 +158,7 @@ class UnevenPasses:
         return dataclasses.replace(contribution, weight=self._step.weight)
 
     def step_decided(self, *, is_committed: bool) -> None:
-        """Call this while the modules still have the step's counts."""
+        """End the step. Call this before the modules reset their counts of `passes`."""
         if is_committed and not self.are_announced:
             self.are_announced = any(module.passes > 1 for module in self._modules())
         if self.are_announced:

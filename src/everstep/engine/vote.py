@@ -12,7 +12,7 @@ from everstep.core.member.replica_events import VoteCast, VoteEnded
 from everstep.core.types import QuorumId
 from everstep.engine.comparison import are_equal, extremes
 
-# The members compare this name of the operation, and people may be told it.
+# The vote's name as an operation. Members compare it, and error messages may show it.
 END_OF_STEP = "the end of the step"
 # A quorum's id is sent as one integer: its epoch above this many bits, and its `seq` within them.
 _SEQ_BITS = 32
@@ -30,7 +30,7 @@ class VoteNumbers(NamedTuple):
     # A digest of the optimizers' settings.
     settings: int
     negated_settings: int
-    # A digest of a part of the weights. A member without one sends numbers that never win.
+    # A digest of a part of the weights. A member without one sends numbers above any digest.
     weights: int
     negated_weights: int
 

@@ -167,7 +167,7 @@ class Layout:
         return [index for index, _, _ in self._ranges(part)]
 
     def is_current(self, part: int) -> bool:
-        """Return whether the part's memory is where it was, and no hollow parameter has values."""
+        """Return whether the part's memory has not moved, and no empty parameter has got values."""
         has_grown = self._hollow and any(
             local_values(parameter) is not None for parameter in self._hollow
         )

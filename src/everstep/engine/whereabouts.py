@@ -1,4 +1,4 @@
-"""Adds to a member's heartbeats what only people need: where its script is, and where it ends."""
+"""Adds two facts to a member's heartbeats, for display: its script's line, and its last step."""
 
 import sys
 import threading
@@ -8,12 +8,13 @@ import msgspec
 from everstep.core.hangs.stacks import own_line
 from everstep.core.messages import OF_THE_SCRIPT, Heartbeat
 
-# The line is looked up once the script has not moved on for so long. So usual steps pay nothing.
+# The line is only looked up once the script has been in one activity for this long, so that
+# ordinary steps pay nothing.
 PLACE_AFTER_S = 2.0
 
 
 def with_whereabouts(beat: Heartbeat, last_step: int) -> Heartbeat:
-    """Return the heartbeat with these two added. Any thread may call this."""
+    """Return the heartbeat with `last_step` and the script's line. Any thread may call this."""
     stands = beat.activity in OF_THE_SCRIPT and beat.activity_s >= PLACE_AFTER_S
     return msgspec.structs.replace(beat, last_step=last_step, place=_own_line() if stands else "")
 

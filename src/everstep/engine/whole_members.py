@@ -1,8 +1,9 @@
 """The quorum's process group as if it had only its whole members.
 
-A partial member takes part in every operation and gets every result, but brings nothing. It stands
-in for the last whole member: it has that member's rank, and all that it brings is replaced by the
-neutral element. So the reductions of a step need not know that anybody runs along.
+A *partial* member is a joiner that still copies the state, and the others are *whole*. A partial
+member takes part in every operation and gets every result, but contributes nothing: its input is
+replaced by the neutral element. In this view it has the same rank as the last whole member. So the
+reductions of a step need not know that anybody runs along.
 """
 
 import dataclasses
@@ -14,7 +15,7 @@ from torch import Tensor
 from everstep.collectives.process_group import Membership, ReduceOp, Work
 from everstep.collectives.votes import ProcessGroupWithVotes
 
-# This never wins a vote.
+# The neutral element of a MIN over int64.
 _GREATEST = (1 << 63) - 1
 
 

@@ -45,7 +45,7 @@ class WrappedModules:
         self.share_batches = False
 
     def add(self, name: str, reducer: Reducer) -> None:
-        """A module of the same name is replaced."""
+        """Add a module's reducer. It replaces an earlier one of the same name."""
         if name in self._reducers:
             self._reducers[name].let_go()
         self._reducers[name] = reducer
@@ -79,7 +79,7 @@ class WrappedModules:
             reducer.step_decided(keeps_buffers)
 
     def check_averaged(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Raise ConfigError for a parameter whose gradient is this group's own."""
+        """Raise ConfigError for a parameter with a gradient that no wrapped module averages."""
         for parameter in parameters:
             if parameter.grad is None or self.averages(parameter):
                 continue

@@ -1,6 +1,6 @@
 """Cuts the connections on which a restartable function waits, so that its waits fail.
 
-A collective does not hear signals, and neither does torch's wait at a store. Both fail by
+A signal interrupts neither a collective nor torch's wait at a store. But both fail by
 themselves once their sockets are shut down. interrupt.py decides when that happens.
 """
 
@@ -52,14 +52,14 @@ class Connections:
         self._open_before_call = open_sockets()
 
     def cut_collectives(self) -> list[OpenSocket]:
-        """Let every collective of this process fail. Return Gloo's sockets."""
+        """Make every collective of this process fail. Return Gloo's sockets."""
         torch_private.abort_nccl_groups()
         gloo_sockets = watched_by_gloo()
         self._sever(gloo_sockets)
         return gloo_sockets
 
     def cut_stores(self, ports_in_use: set[int]) -> None:
-        """Let every wait at the attempt's store fail, and at the script's stores on these ports."""
+        """Fail every wait at the attempt's store, and at the script's stores on these ports."""
         scripts_ports = ports_in_use - {self.store_port}
         to_scripts_stores = find_sockets(_leads_to(scripts_ports), self._open_before_call)
         for opened in to_scripts_stores:
@@ -72,7 +72,7 @@ class Connections:
         self._sever([*to_scripts_stores, *to_own_store], socket.SHUT_RDWR)
 
     def cut_waits_for_peers(self, gloo_sockets: Iterable[OpenSocket]) -> None:
-        """Let every Gloo group fail that still waits for its peers to connect."""
+        """Fail every Gloo group that is still waiting for its peers to connect."""
         for opened in gloo_sockets:
             ends = ends_of(opened)
             if ends is not None and ends.is_listening and opened.inode not in self._knocked_inodes:
@@ -85,7 +85,7 @@ class Connections:
         self._sever(find_sockets(lambda ends: not ends.is_listening, new))
 
     def reconnect_stores(self) -> None:
-        """Make the stores work again that the script made before the call."""
+        """Reconnect the stores that the script made before the call, and `cut_stores` severed."""
         while self._stores_to_reconnect:
             opened, address = self._stores_to_reconnect.popitem()
             try:

@@ -4,12 +4,15 @@ A watching thread uses three means:
 
 - It sends a signal, whose handler raises `Interrupted` in the function. The signal also wakes
   `time.sleep`, a lock or a read.
-- It cuts connections (connections.py), because a collective hears no signal. The collective then
-  fails by itself.
+- It *cuts* (shuts down) connections, because a signal does not interrupt a collective. The
+  collective then fails by itself (connections.py).
 - If the function has still not ended within a limit, the whole process ends. faulthandler does
   that, and writes every thread's stack first. Its thread runs in C and needs no GIL.
 
-While nothing is to be ended, the same thread looks whether the function hangs.
+The rest of the time, the same thread checks whether the function hangs.
+
+`here.words` is the shared memory through which this process and its agent (`everstep run`) exchange
+heartbeats and requests (monitor/page.py).
 """
 
 import _thread
@@ -33,19 +36,19 @@ from everstep.monitor.error_file import handled_error
 from everstep.monitor.page import W_ASKED, W_BEAT, W_ENDS_MS
 
 SIGNAL = signal.SIGRTMIN + 7
-# The signal and the cuts are repeated so often, because the function may have caught the exception
-# or may wait for something new.
+# The interval at which the signal and the cuts are repeated. The function may have caught the
+# exception, or may wait for something new.
 REPEAT_S = 0.2
-# If the function has not ended after so long, its waits for stores and for peers are cut too.
+# If the function has not ended after this time, its waits for stores and for peers are cut too.
 CUT_STORES_AFTER_S = REPEAT_S / 2
-# After so long, every connection that the function has opened is cut.
+# After this time, every connection that the function has opened is cut.
 CUT_ALL_AFTER_S = 1.0
-# The watching thread looks for a hang so many times within the hang's limit.
+# How many times the watching thread checks for a hang within one hang timeout.
 LOOKS_PER_LIMIT = 20
-# It looks at least so often, because the agent may say at any time that the function hangs.
+# The longest interval between two checks, because the agent may report a hang at any time.
 LOOK_S = 1.0
-# A rank that waits in a collective gets this multiple of the limit. So the rank that it waits for
-# reaches its limit first, and is named as the one that hangs.
+# A rank that waits in a collective gets this multiple of the hang timeout. So the rank that it
+# waits for times out first, and is named as the one that hangs.
 WAITING_FACTOR = 1.15
 
 _log = logging.getLogger("everstep.restartable")
@@ -86,8 +89,8 @@ class Interrupter:
 
         - `hang_s` is how long the function may make no progress. None means for ever.
         - `limit_s` is how long ending the function may take.
-        - `on_failure` is told of a failure that the function cannot report itself, such as a hang.
-          It runs on another thread.
+        - `on_failure` is called with the reason for a failure that the function cannot report
+          itself, such as a hang. It runs on another thread.
         - `abort` is called once for each call that ends early, on any thread.
         """
         self._hang_s = hang_s
@@ -95,7 +98,7 @@ class Interrupter:
         self._on_failure = on_failure
         self._abort = abort
         self.connections = Connections()
-        # These callbacks end what the function has begun, if it ends without a result.
+        # These callbacks clean up after the function if it ends without a result.
         self.early_end_callbacks: list[Callable[[BaseException], object]] = []
 
         # This wakes the watching thread when one of the next three fields changes.
@@ -154,7 +157,8 @@ class Interrupter:
     def renew(self) -> None:
         """Forget why the last attempt ended, so that the reason does not end the next one.
 
-        Call it on the thread that hears of both attempts, so that their order is kept.
+        Call it on the thread that receives the server's messages, so that it stays in order with
+        that thread's calls of `interrupt`.
         """
         with self._changed:
             self._end_reason = ""
@@ -181,7 +185,7 @@ class Interrupter:
     def call(self, function: Callable[[], _Result]) -> _Result:
         """Call the function, and pass on what it returns or raises.
 
-        If it was told to end, this raises Interrupted, whatever the function has made of that.
+        If it was told to end, this raises Interrupted, even if the function has caught that.
         """
         # All ranks have left their last call by now.
         self.connections.close_severed()
@@ -230,19 +234,19 @@ class Interrupter:
         self._raise_if_due()
 
     def settle(self) -> None:
-        """Let go of a function that has ended early, and of its connections.
+        """Begin the clean-up after an early end: fail collectives, reconnect the script's stores.
 
         The process ends unless `finish` follows within `limit_s`.
         """
         _end_process_after(self._limit_s)
         with self._atomic:
-            # The exception's frames hold whatever the function had, such as a store at a port.
+            # The exception's frames keep the function's locals alive, such as a listening store.
             self._handled_before_end = None
             self._cut()
             self.connections.reconnect_stores()
 
     def finish(self) -> None:
-        """Note that nothing of the function is left, and call off the end of the process."""
+        """End the clean-up, and cancel the deadline that `settle` has set."""
         here.words[W_ASKED] = 0
         faulthandler.cancel_dump_traceback_later()
         self.connections.forget_cuts()
@@ -271,7 +275,7 @@ class Interrupter:
         return handled is not None and handled is not self._handled_before_end
 
     def _cut(self, *, stores_too: bool = False, all_new: bool = False) -> None:
-        """Let every collective of this process fail. The caller holds `_atomic`.
+        """Make every collective of this process fail. The caller holds `_atomic`.
 
         `stores_too` adds whatever waits for peers to make a process group. `all_new` adds every
         connection that the function has opened.
@@ -317,7 +321,7 @@ class Interrupter:
                 self._look_for_hang()
 
     def _look_for_hang(self) -> None:
-        """Let the function fail if it hangs.
+        """Make the function fail if it hangs.
 
         A function that sends heartbeats hangs when they stop. Any other function hangs when a
         single call does not return to Python.

@@ -6,7 +6,7 @@ import traceback
 
 import torch
 
-# The garbage collector takes some milliseconds to look through so many objects.
+# With more objects than this, a collection takes over a few milliseconds, so freezing pays off.
 OBJECTS_MAX = 10_000
 
 
@@ -27,7 +27,7 @@ def collect_garbage() -> None:
     """Collect all garbage, and make later collections quick if that is safe.
 
     A full collection takes 0.1 s with torch's modules, and 0.2 s with its compiler's. So the
-    objects that survive are frozen, and later collections leave them out.
+    objects that survive are frozen (`gc.freeze`), and later collections leave them out.
 
     Nothing is frozen while one of those objects keeps a tensor. The object and the tensor may
     become garbage in the next attempt, and must be found then. A model that was made before the

@@ -1,4 +1,4 @@
-"""Connects the ranks of a restartable function to a server that begins and ends its calls.
+"""Connects the ranks of a restartable function to the server that coordinates their restarts.
 
 Rank 0 starts the server, which runs until the last rank has left. The server is a process of its
 own, so the others can go on when rank 0 dies or hangs. It runs this file alone, without torch.
@@ -30,17 +30,18 @@ from everstep.settings.config import GroupSettings, is_loopback, job_token
 from everstep.settings.worker_environment import master_address
 
 PURPOSE = "restartable"
-# The server ends if no rank has connected after so long. The rank that starts it connects at once.
+# The server ends if no rank connects within this time. The rank that starts it connects at once.
 FIRST_WITHIN_S = 60.0
 FRAME_BYTES_MAX = 16 * 1024 * 1024
 _BACKLOG = 4096
-_LOOK_S = 1.0
+_POLL_S = 1.0
 
+# The callback that gets each message from the server.
 Hear = Callable[[ToRank], None]
 _to_rank: msgspec.msgpack.Decoder[ToRank] = msgspec.msgpack.Decoder(ToRank)
 _from_rank: msgspec.msgpack.Decoder[FromRank] = msgspec.msgpack.Decoder(FromRank)
 
-# This numbers the calls of restartable functions. It is the same on every rank.
+# Counts how often the script has invoked a restartable function. It is the same on every rank.
 _calls = itertools.count()
 # These are the servers that this process has started. Each ends by itself, and is reaped later.
 _servers: list["subprocess.Popen[bytes]"] = []
@@ -136,7 +137,7 @@ def _start_server(address: str, terms: Terms) -> tuple[int, str]:
         server = subprocess.Popen(
             [sys.executable, "-m", "everstep.inprocess.meeting", str(listener.fileno())],
             stdin=subprocess.PIPE,
-            # The server must not inherit this rank's output, since the agent waits for its end.
+            # The server must not inherit this rank's output pipes: the agent waits for their EOF.
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             pass_fds=[listener.fileno()],
@@ -176,7 +177,7 @@ def listen(address: str) -> socket.socket:
 class _Server:
     """Passes the ranks' messages to the rules of calls.py, and sends out their answers.
 
-    Each rank has said its number in the handshake, so that is its connection's `about`.
+    Each rank sends its number in the handshake, so `connection.about` is the rank.
     """
 
     def __init__(self, listener: socket.socket, terms: Terms, secret: str) -> None:
@@ -184,13 +185,13 @@ class _Server:
         self._server = FrameServer(gate, self, _from_rank, FRAME_BYTES_MAX)
         self._calls = Calls(terms, time.monotonic())
         self._ranks: dict[int, Connection] = {}
-        # Until the first rank has come, the server waits up to this time even without ranks.
+        # The deadline for the first rank to connect. Until then the server runs even without ranks.
         self._first_rank_by = time.monotonic() + FIRST_WITHIN_S
 
     def serve(self) -> None:
         """Serve until the last rank has left."""
         while self._ranks or time.monotonic() < self._first_rank_by:
-            wait_s = _LOOK_S
+            wait_s = _POLL_S
             if (deadline := self._calls.next_deadline()) is not None:
                 wait_s = min(wait_s, max(0.0, deadline - time.monotonic()))
             self._server.poll(wait_s)

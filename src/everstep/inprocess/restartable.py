@@ -58,10 +58,10 @@ _Message = TypeVar("_Message")
 
 # This is the rank of a process that takes no part in an attempt.
 SPARE = -1
-# Each attempt has so many numbers for the process groups that it makes.
+# Attempt n numbers its process groups from n * GROUPS_MAX on.
 GROUPS_MAX = 1_000_000
-# The server gives a rank so much longer to end its function than the rank gives itself. The rank's
-# own limit should strike first, because it says more about the cause.
+# The server's timeout for ending the function is this much longer than the rank's own. The rank's
+# should expire first, because it reports more about the cause.
 LATE_S = 5.0
 
 
@@ -111,7 +111,7 @@ class restartable:  # noqa: N801  # used like a function
     reasons to try again: that rank leaves, and the others go on without it.
 
     - `max_restarts`: how many attempts may follow the first. None means any number.
-    - `min_ranks`: an attempt waits for so many ranks.
+    - `min_ranks`: an attempt waits until at least this many ranks are there.
     - `hang_timeout_s`: how long the function may go without a heartbeat (`everstep.heartbeat()`).
       If it sends none, this is how long a single call within it may take. None means for ever.
     - `end_timeout_s`: how long a function that is told to end may clean up, and how long the work
@@ -172,7 +172,7 @@ class restartable:  # noqa: N801  # used like a function
 
 
 class _Run:
-    """One call of a restartable function, with all its attempts.
+    """One invocation of a restartable function by the script, with all its attempts.
 
     It belongs to the main thread. Only `_send`, `_hear` and `_call_abort` also run on others.
     """
@@ -194,10 +194,10 @@ class _Run:
         # same on all ranks.
         self._store_uses = 0
 
-        # These say what this rank's function raised in the last attempt, and when that ended.
+        # What this rank's function raised in the last attempt, and when that attempt ended.
         self._error: BaseException | None = None
         self._ended_at = time.monotonic()
-        # No warning names these threads: they were there before the call, or have been named once.
+        # `_warn_of_threads` skips these: they existed before the call, or were reported already.
         self._known_threads = set(threading.enumerate())
         self._interrupter = Interrupter(
             hang_s=options.hang_timeout_s,
@@ -329,15 +329,15 @@ class _Run:
     def _find_store(self, rank: int, world_size: int) -> None:
         """Host the store of this attempt on rank 0, and connect the other ranks to it.
 
-        The last attempt's store is kept if its host is still there. For each new connection torch
-        asks the DNS for names, one connection after the other.
+        The last attempt's store is kept if its host is still there, because connecting is slow:
+        torch makes DNS lookups for each new connection, one connection after the other.
         """
         if rank == 0:
             if not self._hosts_store or not _answers(self._store):
                 self._host_store()
             self._send(StoreAt(joined(self._store_at)))
         store_at = host_and_port(self._receive(StoreAt).address)
-        # A store at another address is not asked whether it answers, since its host may be lost. A
+        # If the address has changed, the old store is not probed, since its host may be lost. A
         # spare connects only when it takes part.
         if rank > 0 and (store_at != self._store_at or not _answers(self._store)):
             self._store = None
@@ -427,7 +427,7 @@ class _Run:
         self._inbox.put(message)
 
     def _receive(self, *kinds: type[_Message]) -> _Message:
-        """Return the next message of these kinds. Others were meant for the attempt before."""
+        """Return the next message of these kinds. Skip others, which are for an earlier attempt."""
         while True:
             message = self._inbox.get()
             if isinstance(message, Over) and message.why:

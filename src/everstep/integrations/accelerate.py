@@ -6,9 +6,10 @@
     for epoch in loader.epochs(3):
         for batch in loader:
 
-The Accelerator believes that it trains alone, in one process. This module does what it would get
-wrong then: it picks this group's samples, averages the gradients, names the state that a joiner
-takes over, and decides who saves and logs.
+The Accelerator believes that it trains alone, in one process. This module adds what several groups
+need: it picks this group's samples, averages the gradients, and registers the state that a joining
+group takes over. Only the *first* group, the one with rank 0 among those that made the last step,
+saves and logs.
 """
 
 import contextlib
@@ -139,9 +140,9 @@ class _ReplicaGroup(Accelerated):
     def __init__(self, accelerator: Any, manager: Manager) -> None:
         super().__init__(accelerator, manager)
         self._loader: _TrainingLoader | None = None
-        # The script's call of `init_trackers` waits here until this group is the first.
+        # The script's call of `init_trackers`, deferred until this group is the first.
         self._open_trackers: Callable[[], object] | None = None
-        self._count_processes(announced_workers(manager))
+        self._set_num_processes(announced_workers(manager))
         put_before(
             accelerator,
             self.prepare_data_loader,
@@ -153,18 +154,18 @@ class _ReplicaGroup(Accelerated):
         )
         accelerator.register_load_state_pre_hook(self._load_place)
         manager.register_state_dict_fn(
-            "saves", self._load_saves, lambda: {"saves": self._saves.iteration}
+            "saves", self._load_saves, lambda: {"saves": self._project.iteration}
         )
 
     @property
-    def _saves(self) -> Any:
+    def _project(self) -> Any:
         """accelerate's project configuration. Its `iteration` counts the saved checkpoints."""
         return self._accelerator.project_configuration
 
     def _load_saves(self, state: dict[str, Any]) -> None:
-        self._saves.iteration = state["saves"]
+        self._project.iteration = state["saves"]
 
-    def _count_processes(self, count: int) -> None:
+    def _set_num_processes(self, count: int) -> None:
         """Set the number of processes that accelerate believes in.
 
         A script makes its schedule for one process, and accelerate advances it `count` times in
@@ -174,7 +175,7 @@ class _ReplicaGroup(Accelerated):
             state.num_processes = count
 
     def look_who_is_first(self, *_: object) -> None:
-        """Ask the Manager whether this is the main process, and if so open waiting trackers."""
+        """Ask the Manager whether this is the main process, and if so open deferred trackers."""
         self.note_first(bool(self.manager.is_main))
         if self.is_first and self._open_trackers is not None:
             open_trackers = self._open_trackers
@@ -195,24 +196,24 @@ class _ReplicaGroup(Accelerated):
             self._loader = _TrainingLoader(self, self._accelerator, loader)
             return self._loader
         processes = self._accelerator.num_processes
-        self._count_processes(1)
+        self._set_num_processes(1)
         try:
             return own(loader, **more)
         finally:
-            self._count_processes(processes)
+            self._set_num_processes(processes)
 
     def save_state(self, own: Callable[..., Any], *args: Any, **more: Any) -> Any:
         """Save a checkpoint and return its folder in the main process. Elsewhere return None."""
         if not self.is_first:
             # Count along, so that this group continues the numbering if it becomes the first.
-            self._saves.iteration += 1
+            self._project.iteration += 1
             return None
         assert self._loader is not None
         with self.manager.section("checkpoint"):
             folder = own(*args, **more)
             place = self.manager.state_dict() | {
                 "samples": self._loader.position(),
-                "saves": self._saves.iteration,
+                "saves": self._project.iteration,
             }
             Path(folder, PLACE_FILE).write_text(json.dumps(place))
         return folder
@@ -224,7 +225,7 @@ class _ReplicaGroup(Accelerated):
             assert self._loader is not None
             place = json.loads(file.read_text())
             self.manager.load_state_dict(place)
-            self._saves.iteration = place.get("saves", self._saves.iteration)
+            self._project.iteration = place.get("saves", self._project.iteration)
             self._loader.go_on(place["samples"])
 
     def skip_first_batches(self, own: Callable[..., Any], loader: Any, num_batches: int = 0) -> Any:

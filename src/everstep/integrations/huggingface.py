@@ -3,9 +3,10 @@
     prepare(trainer)
     trainer.train()
 
-The Trainer believes that it trains alone, in one process. This module does what it would get wrong
-then: it picks this group's samples, averages the gradients, names the state that a joiner takes
-over, and decides who writes and logs.
+The Trainer believes that it trains alone, in one process. This module adds what several groups
+need: it picks this group's samples, averages the gradients, and registers the state that a joining
+group takes over. Only the *first* group, the one with rank 0 among those that made the last step,
+writes checkpoints and logs.
 """
 
 import json
@@ -81,10 +82,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._trainer = trainer
         self._loader: SharedLoader | None = None
         # The position in the data, from the checkpoint that the job resumes from.
-        self._samples: dict[str, Any] | None = None
+        self._resume_position: dict[str, Any] | None = None
         self._has_opened_loggers = False
         self._saved_step = 0
-        # This is rank 0 of its replica group.
+        # Whether this process is rank 0 of its replica group.
         self._is_leader = True
         # The training has reached its regular end.
         self._is_done = False
@@ -126,7 +127,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             resume_from_checkpoint = _newest_checkpoint(self._trainer.args.output_dir)
         if resume_from_checkpoint:
             state = json.loads(Path(resume_from_checkpoint, STATE_FILE).read_text())
-            self._samples = state["stateful_callbacks"].get(SAMPLES, {"epoch": state["epoch"]})
+            self._resume_position = state["stateful_callbacks"].get(
+                SAMPLES, {"epoch": state["epoch"]}
+            )
             self.manager.load_state_dict(
                 {"step": state["global_step"], "batches_committed": state["global_step"]}
             )
@@ -140,8 +143,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             args = self._trainer.args
             seed = args.seed if args.data_seed is None else args.data_seed
             self._loader = SharedLoader(self.manager, own(), seed=seed)
-            if self._samples is not None:
-                self._loader.go_on(self._samples)
+            if self._resume_position is not None:
+                self._loader.go_on(self._resume_position)
         return self._loader
 
     def get_resumed_dataloader(self, _: object, loader: Any, __: int) -> Any:
@@ -168,7 +171,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     ) -> Any:
         """Make the scheduler for Everstep's optimizer, and not for accelerate's wrapper of it.
 
-        Everstep's optimizer takes back the scheduler's move after an aborted step.
+        Everstep's optimizer undoes the scheduler's `step()` after an aborted step.
         """
         return own(num_training_steps, optimizer or self._trainer.optimizer.optimizer)
 
@@ -234,8 +237,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         step_before_join = state.global_step
         self.manager.start_step()
         if state.global_step != step_before_join:
-            # The others have evaluated at their start. The groups count their evaluations, so this
-            # one must not make an extra one.
+            # The other groups have evaluated at their start. All groups must count the same number
+            # of evaluations, so a joiner must not add one.
             args.eval_on_start = False
         self._trainer._globalstep_last_logged = state.global_step
         self._trainer._initial_global_step = state.global_step
@@ -262,7 +265,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         control = own(args, state, control)
         control.should_epoch_stop |= self._loader.is_at_end
         if not is_committed:
-            # The step's number has not changed. What is due at this number was done already.
+            # The step number has not changed, so logging, evaluating and saving were done already.
             control.should_log = control.should_evaluate = control.should_save = False
         return control
 
@@ -367,7 +370,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             and self._trainer.state.global_step > self._saved_step
         )
         if state is not None and self.is_first and is_wanted and not self._is_done:
-            # Asking for the state takes the schedule back to the last committed step.
+            # As a side effect, `state()` rewinds the scheduler to the last committed step.
             state()
             self._save(self._trainer.model, None)
 

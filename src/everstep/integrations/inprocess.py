@@ -106,8 +106,8 @@ class Wrapper:
     """Decorates a function, so that it is called again within its process after a failure.
 
     A rank may make no progress for `soft_timeout`. After that it has `hard_timeout - soft_timeout`
-    to end the function. Raises TypeError for an argument that NVIDIA's Wrapper does not have
-    either.
+    to end the function. Raises TypeError for an argument that neither this class nor NVIDIA's
+    Wrapper has.
     """
 
     def __init__(

@@ -2,9 +2,12 @@
 
     Trainer(strategy=EverstepStrategy(), callbacks=[FaultToleranceCallback()])
 
-The Trainer believes that it trains alone, on one device. In a joiner, the progress of the other
-groups is loaded into the Trainer's loops. To the Trainer that looks like a run that resumes from a
-checkpoint in the middle of an epoch.
+The Trainer believes that it trains alone, on one device. When a group joins the running job, the
+progress of the other groups is loaded into its Trainer's loops. To the Trainer that looks like a
+run that resumes from a checkpoint in the middle of an epoch.
+
+Only the *first* group, the one with rank 0 among those that made the last step, writes checkpoints
+and logs. Lightning sees that group's rank 0 as its global rank 0.
 """
 
 import contextlib
@@ -84,7 +87,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         # The checkpoint that the job resumes from. It is dropped once the loader has its position.
         self._checkpoint: dict[str, Any] = {}
         self._has_joined = False
-        # This is rank 0 of its replica group.
+        # Whether this process is rank 0 of its replica group.
         self._is_leader = True
         self._sigterm: Any = None  # Everstep's handler
         self._error: BaseException | None = None
@@ -112,7 +115,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         """Tell Lightning whether this process writes and logs, and hand the logs over."""
         has_changed = self._has_joined and is_first != self.is_global_zero
         if has_changed and not is_first:
-            # Write what the loggers still hold back. Lightning allows that only on global rank 0.
+            # Flush the loggers now, since Lightning allows that only on global rank 0.
             for logger in self._trainer.loggers:
                 logger.save()
         self.global_rank = 0 if is_first else 1
@@ -387,7 +390,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             and callback is not None
             and callback.save_last
         ):
-            # Asking for the state takes the schedules back to the last committed step.
+            # As a side effect, `state()` rewinds the schedulers to the last committed step.
             state()
             self._trainer.save_checkpoint(
                 os.path.join(callback.dirpath, f"{callback.CHECKPOINT_NAME_LAST}.ckpt")
@@ -408,12 +411,12 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
 
 
 def _is_whole(part: Any) -> bool:
-    """Say whether a Trainer's setting means the whole epoch. 1.0 does, but 1 means one batch."""
+    """Return whether a Trainer's setting means the whole epoch. 1.0 does, but 1 means one batch."""
     return isinstance(part, float) and part == 1.0
 
 
 class _SharedCsv(_ExperimentWriter):  # type: ignore[misc]  # untyped base
-    """Writes the file of a CSVLogger, and keeps the lines of the groups that were first before."""
+    """Writes the file of a CSVLogger, and keeps the lines that other groups wrote earlier."""
 
     def _check_log_dir_exists(self) -> None:
         """Do nothing. Lightning's method would delete what other groups have written."""
@@ -431,7 +434,7 @@ class FaultToleranceCallback(_Callback):  # type: ignore[misc]  # untyped base
 
     It opens these sections: `setup` until the first batch, `step` around each batch, `validation`
     around each validation, and `checkpoint` around each save. With `calculate_timeouts`, what was
-    learned about their lengths is saved with the checkpoints, and restored from them.
+    learned about their durations is saved with the checkpoints, and restored from them.
 
     The other arguments of NVIDIA's callbacks are accepted and ignored. In particular, no file marks
     that `fit` has ended: exit codes tell a launcher whether to start the job again.

@@ -67,7 +67,7 @@ ROUND_OVER_NEWS_S = 1.0
 STORE_CONNECT_TIMEOUT = datetime.timedelta(seconds=10)
 # How long an operation of that store may take. This is torch's default.
 STORE_TIMEOUT = datetime.timedelta(seconds=300)
-# How often a node that waits for keys looks whether they are set.
+# The interval at which a node polls for the keys that it waits for.
 KEY_POLL_S = 0.01
 
 log = logging.getLogger("everstep.torchrun")
@@ -196,9 +196,9 @@ class EverstepRendezvousHandler(RendezvousHandler):
         """Close the rendezvous for all and leave it. Return whether the others could be told."""
         closed = self._shut_down()
         if self._was_spare and isinstance(sys.exc_info()[1], AttributeError):
-            # torch's agent takes RendezvousGracefulExitError for a good end, and returns None. Its
-            # launcher then asks that None whether it has failed, which raises AttributeError (torch
-            # 2.13, launcher/api.py). The launcher calls us from its `finally`, so end well instead.
+            # torch's agent treats RendezvousGracefulExitError as success, and returns None. Its
+            # launcher then calls `is_failed()` on that None, which raises AttributeError (torch
+            # 2.13, launcher/api.py). The launcher calls us from its `finally`, so we exit with 0.
             log.info("this node was a spare, and the job is over")
             raise SystemExit(0)
         return closed
@@ -270,10 +270,10 @@ def _as_torch(error: EverstepError) -> Exception:
 class AgentStore(TCPStore):
     """A connection of torch's agent to the round's store, which the workers may use as well.
 
-    The agent with rank 0 hosts the store. The agents number their workers through it, and an agent
-    ends if an operation raises meanwhile. So if the round is dissolved just then, this class makes
-    up the answers. The agent starts its workers, and its next call of `num_nodes_waiting` takes
-    them to the next round.
+    The agent with rank 0 hosts the store. The agents assign their workers' ranks through it, and an
+    agent exits if an operation raises meanwhile. So if the round ends just then, this class returns
+    made-up answers. The agent starts its workers, and its next call of `num_nodes_waiting` makes it
+    restart them in the next round.
     """
 
     def __init__(self, client: NodeClient, info: RoundInfo) -> None:

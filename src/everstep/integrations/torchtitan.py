@@ -2,9 +2,10 @@
 
     --module everstep.integrations.torchtitan --config llama3.llama3_8b
 
-torchtitan's trainer believes that it trains alone, on the ranks of its group. This module does what
-it would get wrong then: it averages the gradients, picks the group's part of the data, repeats
-aborted steps, names the state that a joiner takes over, and decides who writes and logs.
+torchtitan's trainer believes that it trains alone, on the ranks of its group. This module adds what
+several groups need: it averages the gradients, picks the group's part of the data, repeats aborted
+steps, and registers the state that a joining group takes over. Only the *first* group, the one with
+rank 0 among those that made the last step, writes checkpoints and logs.
 """
 
 import contextlib
@@ -75,24 +76,24 @@ def over_groups(config: Any) -> Any:
         semi_sync_method: Literal["diloco", "local_sgd"] | None = None
         """Each group trains alone, and all average their weights now and then.
 
-        The settings below apply only with this one.
+        The settings below apply only if this is set.
         """
         sync_steps: int = 5
-        """The whole model is averaged once in so many steps."""
+        """The interval, in steps, at which the whole model is averaged."""
         num_fragments: int = 1
-        """The model is divided into so many parts, which take turns in being averaged."""
+        """The model is divided into this many parts, which take turns in being averaged."""
         module_fqns_per_model_fragment: list[list[str]] = dataclasses.field(default_factory=list)
         """This names the modules of each part, and replaces `num_fragments`.
 
         An example with two parts is `tok_embeddings,layers.0 layers.1,norm,lm_head`.
         """
         fragment_sync_delay: int = 0
-        """Training goes on for so many steps while a part is being averaged."""
+        """Training goes on for this many steps while a part is being averaged."""
         fragment_update_alpha: float = 0.0
         """How much of its own weights a group keeps when it takes over the others'."""
 
-    # torchtitan makes the class that has a Config as its attribute the `_owner` of that Config, and
-    # builds the owner. So defining this trainer is enough, although nothing here refers to it.
+    # When a class is defined with a `Config` attribute, torchtitan sets `Config._owner` to it, and
+    # later builds that class. So defining this trainer is enough, although nothing refers to it.
     types.new_class(
         "Trainer", (_ReplicaGroup, config._owner), exec_body=lambda own: own.update(Config=Config)
     )
@@ -127,7 +128,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             )
         # How many forward and backward passes the current step has made.
         self._passes = 0
-        # How many tokens the current step has in an average group.
+        # The number of tokens in the current step, averaged over the groups.
         self._tokens = torch.zeros((), device="cpu")
         # The trainer gets this group's share of the global batch size. -1 means that none is set.
         super().__init__(
@@ -141,8 +142,8 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
                 profiler=_ConfigWithBuild(config.profiler, self._build_profiler),
             )
         )
-        self._diloco = self._train_apart(config) if config.semi_sync_method else None
-        # So many of the trainer's steps make one step of the Manager.
+        self._diloco = self._set_up_diloco(config) if config.semi_sync_method else None
+        # The number of the trainer's steps in one step of the Manager.
         self._interval = self._diloco.interval if self._diloco else 1
         if not self._diloco:
             self._parts = [
@@ -181,7 +182,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         part._ddp_params_and_buffers_to_ignore = tables  # type: ignore[assignment]
         return DistributedDataParallel(self._manager, part, name=name, ranks="parts")
 
-    def _train_apart(self, config: Any) -> DiLoCo:
+    def _set_up_diloco(self, config: Any) -> DiLoCo:
         """Set up DiLoCo or LocalSGD, where each group trains alone between two averages."""
         submodule = self.model_parts[0].get_submodule
         named_fragments = [
@@ -218,7 +219,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             )
         self._manager.register("schedulers", self.lr_schedulers)
         self.optimizers = types.SimpleNamespace(
-            step=self._step_apart, zero_grad=self.optimizers.zero_grad
+            step=self._step_diloco, zero_grad=self.optimizers.zero_grad
         )
         # No gradients are averaged, so use the trainer's own method in place of ours.
         self.forward_backward_step = super().forward_backward_step  # type: ignore[method-assign]
@@ -241,7 +242,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
 
     def train(self) -> None:
         # `_join` enters the Manager on this stack, so the group leaves the job when training ends.
-        with contextlib.ExitStack() as self._life:
+        with contextlib.ExitStack() as self._exit_stack:
             super().train()
 
     def _join(self, step: int = -1) -> None:
@@ -256,7 +257,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             # The job has finished before, so there is nothing to join.
             self.step = newest * self._interval
             return
-        self._life.enter_context(self._manager)
+        self._exit_stack.enter_context(self._manager)
         self._manager.start_step()
         self.is_first = self._manager.participating_rank() == 0
         self.step = self._steps_made()
@@ -267,12 +268,12 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         since_last_average = self._diloco.made if self._diloco else 0
         return committed + since_last_average
 
-    def _step_apart(self) -> None:
+    def _step_diloco(self) -> None:
         """Make a step of DiLoCo. The trainer calls this in place of its optimizers' `step`."""
         assert self._diloco is not None
         average = self._diloco.step()
         if average is not None and not average.committed:
-            # The steps since the last average are made again, so take the schedules back.
+            # The steps since the last average are repeated, so rewind the schedulers.
             made = self.lr_schedulers.state_dict()["last_epoch"]
             self.lr_schedulers.load_state_dict({"last_epoch": made - self._interval})
 
@@ -288,9 +289,9 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
     def forward_backward_step(
         self, *, global_valid_tokens: torch.Tensor, **batch: Any
     ) -> torch.Tensor:
-        """Make one forward and backward pass. The gradients are averaged after a step's last.
+        """Make one forward and backward pass. A step's last pass averages the gradients.
 
-        The loss is divided by the tokens of an average group, so that each token counts alike.
+        The loss is divided by the groups' mean token count, so that each token has equal weight.
         """
         if not self._passes:
             self._tokens = global_valid_tokens.float()
@@ -414,9 +415,9 @@ class _Data(ShardedLoader[int]):
 
 
 def _without_pickle(loader: Any) -> Any:
-    """Make the loader give and take its state as torchdata does, and return it.
+    """Make the loader use torchdata's plain `state_dict` and `load_state_dict`, and return it.
 
-    torchtitan pickles that state. But other groups have to read it, and no pickle goes on a wire.
+    torchtitan pickles that state. But other groups have to read it, and we never send pickles.
     """
     stateful = importlib.import_module("torchdata.stateful_dataloader").StatefulDataLoader
     if isinstance(loader, stateful):

@@ -1,7 +1,8 @@
 """What the integrations of Hugging Face, accelerate and Lightning have in common.
 
 Each of these trainers believes that it trains alone. So it needs a loader that yields only this
-replica group's batches, and a way to let one group write checkpoints for all.
+replica group's batches, and a way to let one group write checkpoints for all. That is the *first*
+group: the one with rank 0 among those that take part in the step. It changes when that group dies.
 """
 
 import functools
@@ -65,7 +66,7 @@ def let_first_write(
     """Call `write` in the first replica group, and return in every group when it has written.
 
     All groups call this together. If the first group dies meanwhile, the next one writes.
-    `note_first` is told before `write` whether this group is the first by then.
+    Just before `write`, `note_first` is called with whether this group is the first by then.
     """
 
     def write_if_first(_: object) -> float:
@@ -126,7 +127,7 @@ class SharedLoader:
     def position(self) -> dict[str, Any]:
         """Return the job's position in the data, for a checkpoint.
 
-        It names no contributors, since other groups will draw the samples after a resume.
+        Its list of contributing groups is empty, since other groups may train after a resume.
         """
         return self._sampler.state_dict() | {"contributors": []}
 
@@ -178,5 +179,5 @@ class SharedLoader:
 
 
 def is_position(state: dict[str, Any]) -> bool:
-    """Say whether `SharedLoader.position` has made this state, in whichever release."""
+    """Return whether this state comes from `SharedLoader.position`, of any release."""
     return formats.KEY in state or "cursor" in state

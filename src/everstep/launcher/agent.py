@@ -4,9 +4,12 @@ The state machine in core/restarts/restart_policy.py decides, and this file carr
 in order. One loop on the calling thread feeds the machine with events from a queue. They come from
 the threads that watch workers, from the threads that wait for rendezvous rounds, and from signals.
 
-Each replica group of this node has its own link to the lighthouse. A plain world, as under
-torchrun, is handled as one group with an empty name. The workers go on while the lighthouse is
-away, and the links connect again by themselves.
+Each replica group of this node has its own *link* (connection) to the lighthouse. The workers keep
+running while the lighthouse is down, and the links reconnect by themselves.
+
+A *plain world* is a job without replica groups, as under torchrun. It is handled as one group with
+an empty name. A world is *regrouped* when its script asks for replica groups: the workers are
+stopped, and started again as groups (automatic_groups.py).
 """
 
 import collections
@@ -90,11 +93,11 @@ from everstep.monitor import agent_notes
 from everstep.monitor.events import WorkloadAction
 from everstep.monitor.reader import Monitor
 
-# The loop waits at most so long for an event. A signal that comes just before a wait does not end
-# that wait.
+# The timeout of the loop's wait for an event. It is needed because a signal that arrives just
+# before the wait does not interrupt it.
 WAIT_S = 1.0
 STANDBYS_MAX = 8
-# So many incidents are remembered, so that each is logged only once.
+# The number of recent incidents that are remembered, so that each is logged only once.
 INCIDENTS_MAX = 1024
 # This is the name of the only group of a plain world.
 WORLD = ""
@@ -107,8 +110,8 @@ _Event = Event | Failure | Incident | Order
 def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     """Run this node's share of the job to its end, and return the exit code.
 
-    If this is the main thread, signals drain the node. `budget` says how restarts are paced, while
-    the settings say how many there may be. Raises ConfigError.
+    If this is the main thread, signals drain the node. `budget` sets the pace of restarts, and
+    `settings` sets their maximum number. Raises ConfigError.
     """
     if settings.run_as is RunAs.SCRIPT:
         _check_script(settings.said.script)
@@ -152,7 +155,7 @@ def _run_as_group(
     access: Access,
     notifier: Notifier,
 ) -> int | None:
-    """Get this node's number among the nodes, and run the replica group of that name."""
+    """Wait until the lighthouse gives this node a group number (its seat), and run that group."""
     lighthouse = access.url
     seats = automatic_groups.seat_client(world, _link_target(world, lighthouse))
     with seats:
@@ -213,11 +216,11 @@ def _check_script(path: str) -> None:
 
 
 def _starter(settings: JobSettings) -> Starter:
-    """Return the starter of this node's workers, with up to one standby for each of them."""
+    """Return the Starter, with up to one standby (a preloaded interpreter) for each worker."""
     workers = settings.node.local_world_size * max(1, len(settings.replica_groups))
     preload = ["torch"]
     if settings.replica_groups:
-        # Their workers would take seconds to import these. Any optimizer needs torch._dynamo.
+        # Workers of replica groups need these slow imports. Every optimizer imports torch._dynamo.
         preload += ["everstep.train.manager", "torch._dynamo"]
     is_script = settings.run_as is RunAs.SCRIPT
     search_path = str(Path(settings.said.script).resolve().parent) if is_script else os.getcwd()
@@ -249,7 +252,8 @@ class Agent:
     ) -> None:
         """Prepare the agent. `scratch` is a folder for temporary files.
 
-        If this node is an automatic replica group, `seats` is the link that holds its number.
+        If this node is an automatic replica group, `seats` is the link that reserves the group's
+        number at the lighthouse.
         """
         self._seats = seats
         self._notifier = notifier
@@ -281,7 +285,7 @@ class Agent:
         )
         self._workers: dict[str, GroupWorkers] = {}
         self.stores = StoreHost(settings.environment, self._on_store_end)
-        # Each group has the failures since its latest start here.
+        # The failures of each group since its latest start on this node.
         self._failures: dict[str, list[Failure]] = {}
         # For each reason, these are the groups that have ended for it.
         self._ended_for: dict[str, list[str]] = {}
@@ -290,16 +294,17 @@ class Agent:
         # A notice is a signal that announces the end ahead of time (`sbatch --signal=USR1@120`).
         # Only replica groups can use it, since they leave at a step boundary.
         self._notices = (signal.SIGUSR1,) if settings.replica_groups else ()
-        # These signals have come so far. Notices are left out, but do set `_was_signalled`.
+        # The signals received so far. Notices are not listed, but do set `_was_signalled`.
         self._signals: list[int] = []
         self._was_signalled = False
         self._logged_incidents: collections.deque[Incident] = collections.deque(
             maxlen=INCIDENTS_MAX
         )
-        # This agent has logged this failure itself, since there was no lighthouse to tell.
+        # The last failure that this agent logged itself, because the lighthouse was unreachable. It
+        # is not logged again when the lighthouse sends it back as an incident.
         self._logged_failure = ""
         self._has_warned_of_manager = False
-        # In these groups a script has left its es.Manager by itself, and has exited cleanly.
+        # The groups in which a script closed its es.Manager without an error, and exited cleanly.
         self._done: dict[str, None] = {}
         # These groups have ended with their training complete.
         self._finished: list[str] = []
@@ -308,7 +313,7 @@ class Agent:
         # The other nodes have finished the job while this one was starting.
         self._is_too_late = False
         # These exceptions have been reported for workers that had not made a step yet.
-        self._told_causes: set[str] = set()
+        self._reported_causes: set[str] = set()
 
     # ---- the loop
 
@@ -319,7 +324,7 @@ class Agent:
             while self._code is None:
                 event = self._next_event()
                 now = time.monotonic()
-                self._look_at_groups()
+                self._poll_groups()
                 if isinstance(event, Closed) and self._is_world_regrouped():
                     self._is_regrouped = True
                     event = Closed.with_code(event.group, CODE_OK, event.reason)
@@ -342,7 +347,7 @@ class Agent:
         return self._conclude(self._code)
 
     def _conclude(self, code: int) -> int:
-        """Print how the job went, and turn the machine's exit code into that of this process."""
+        """Print how the job went. Return the exit code, given the state machine's `code`."""
         has_stepped = any(workers.steps.has_stepped for workers in self._workers.values())
         may_have_trained = has_stepped or (self._workers and self.settings.said.no_step_watch)
         if code not in (CODE_OK, CODE_DRAINED):
@@ -388,8 +393,8 @@ class Agent:
             rendezvous.start()
         self._perform(self._machine.start(time.monotonic()))
 
-    def _look_at_groups(self) -> None:
-        """Act on what comes without an event: a script's wish for groups, and news of the seats."""
+    def _poll_groups(self) -> None:
+        """Poll for what sends no event: a script's request for groups, and changes of the seat."""
         if WORLD in self._rendezvous and agent_notes.wants_groups(self.scratch):
             self._rendezvous[WORLD].regroup()
         if self._seats is None:
@@ -397,13 +402,13 @@ class Agent:
         group = self.settings.replica_groups[0]
         if self._seats.closed is not None:
             self._perform(self._machine.receive(JobFinished(), time.monotonic()))
-            if not self._is_too_late and not self._finds_manager():
+            if not self._is_too_late and not self._has_manager():
                 # Workers that are still loading would find no job, and begin a new one.
                 self._is_too_late = True
                 why = "the other nodes have finished the job while this one was starting"
                 log.info("%s", why)
                 self._queue.put(Closed.with_code(group, CODE_OK, why))
-        # A spare has got this node's group while this node was cut off.
+        # The seat changes if a spare took over this node's group while this node was cut off.
         seat = self._seats.seat
         if seat is not None and str(seat.number) != group:
             self._move(group, str(seat.number))
@@ -412,7 +417,7 @@ class Agent:
         return WORLD in self._rendezvous and self._rendezvous[WORLD].is_regrouped
 
     def _on_ill(self, why: str) -> None:
-        """Exclude this node for a fault that the quick checks have found, on their thread."""
+        """Exclude this node because a health check found a fault. The check's thread calls this."""
         if self.settings.meeting.is_alone:
             # No other machine could take this one's place.
             log.warning("this machine is in trouble: %s", why)
@@ -422,7 +427,7 @@ class Agent:
     def _move(self, old: str, new: str) -> None:
         """Leave the replica group `old`, of which no worker runs here, and join the group `new`."""
         if new in self._rendezvous:
-            # Another group of this node has taken that place by now, so this one waits again.
+            # This node has joined `new` in the meantime, so it goes back to waiting in `old`.
             new = old
         actions = self._machine.move(old, new)
         if not actions:
@@ -440,7 +445,7 @@ class Agent:
         moved.start()
         self._perform(actions)
 
-    def _finds_manager(self) -> bool:
+    def _has_manager(self) -> bool:
         """Return whether any worker has made an es.Manager, which writes into its steps file."""
         return any(file.stat().st_size for file in self.scratch.glob("steps-*"))
 
@@ -448,7 +453,7 @@ class Agent:
         """Warn once if several groups train without an es.Manager. Any thread may call this."""
         settings = self.settings
         may_be_several = bool(settings.replica_groups) and settings.replica_groups_total != 1
-        if may_be_several and not self._has_warned_of_manager and not self._finds_manager():
+        if may_be_several and not self._has_warned_of_manager and not self._has_manager():
             self._has_warned_of_manager = True
             log.warning(
                 "no replica group has made an es.Manager: if they train, each has a model of its "
@@ -457,7 +462,7 @@ class Agent:
             )
 
     def _next_event(self) -> _Event | None:
-        """Wait for an event. Return None at the machine's next deadline, or after WAIT_S."""
+        """Wait for an event. Return None at the state machine's next deadline, or after WAIT_S."""
         deadline = self._machine.next_deadline()
         timeout_s = WAIT_S if deadline is None else max(0.0, deadline - time.monotonic())
         with contextlib.suppress(queue.Empty):
@@ -574,7 +579,7 @@ class Agent:
                 self._perform(self._machine.receive(end, now))
 
     def _revive(self, group: str) -> None:
-        """Connect again for a group that had ended here, and forget why it had."""
+        """Reconnect a group that had ended on this node, and forget why it had ended."""
         self._ended_for = {
             why: others
             for why, groups in self._ended_for.items()
@@ -585,17 +590,17 @@ class Agent:
         revived.start()
 
     def _stop_workers(self, group: str, how: Stop) -> None:
-        # An es.Manager leaves at a step boundary on SIGTERM. Any other worker gets the signal that
-        # the agent has got, as under torchrun.
-        passes_signal_on = bool(self._signals) and group == WORLD and not self._finds_manager()
+        # A worker with an es.Manager gets SIGTERM, and leaves at a step boundary. Any other worker
+        # gets the signal that the agent received, as under torchrun.
+        passes_signal_on = bool(self._signals) and group == WORLD and not self._has_manager()
         number = self._signals[0] if passes_signal_on else signal.SIGTERM
-        # Workers that are regrouped have trained nothing, and only wait for their end.
+        # The workers of a regrouped world have trained nothing, and only wait to be killed.
         if self._is_regrouped:
             how = Stop.KILL
         self._workers[group].stop(how, number)
 
     def _tell_failure(self, failure: TellFailure) -> None:
-        """Report a failure to the lighthouse, which has every node of the job log it."""
+        """Report a failure to the lighthouse, which forwards it to every node for logging."""
         self.health.worker_failed(failure.why)
         who = f"group {failure.group}" if failure.group else "a worker"
         known = self._failures.get(failure.group)
@@ -625,12 +630,12 @@ class Agent:
             return failure.why
         if first is None or first.raised is None:
             return failure.why
-        is_new = first.cause not in self._told_causes
-        self._told_causes.add(first.cause)
+        is_new = first.cause not in self._reported_causes
+        self._reported_causes.add(first.cause)
         return failure.why if is_new else "of the same exception"
 
     def _on_incident(self, incident: Incident) -> None:
-        """Log an incident of the job and act on it, once. Each group's link brings a copy."""
+        """Log an incident of the job and act on it, once. Each group's link delivers a copy."""
         if incident in self._logged_incidents:
             return
         self._logged_incidents.append(incident)
@@ -664,7 +669,8 @@ class Agent:
             self._queue.put(JobFinished())
             if self._seats is not None:
                 self._seats.close("the training is complete")
-        # The final report tells of failures, and whoever has sent a signal knows of the drain.
+        # Only a drain that no signal caused is logged at INFO. Failures appear in the final report,
+        # and whoever sent a signal already knows of the drain.
         is_news = code == CODE_DRAINED and not self._was_signalled
         log.log(
             logging.INFO if is_news else logging.DEBUG,
@@ -714,7 +720,7 @@ class Agent:
     # ---- rendezvous
 
     def _make_rendezvous(self, group: str) -> GroupRendezvous:
-        """Return a group's link, not yet started, which answers for the group's current workers."""
+        """Return a group's link, not yet started. Its callbacks use the group's latest workers."""
         made = GroupRendezvous(self, group, self._target, self._queue.put)
         made.on_fence = lambda worker: (
             self._workers[group].fence(worker) if group in self._workers else None
@@ -733,7 +739,7 @@ class Agent:
 
 
 def _log_report(report: Report) -> None:
-    """Log the machine's report as "event: name value, name value", without the empty values."""
+    """Log the state machine's report as "event: name value, name value", without empty values."""
     fields = [
         f"{name} {value}" for name, value in report.fields.items() if value not in ("", False)
     ]

@@ -1,7 +1,10 @@
 """`--replica-groups auto`: each node is a replica group, or on a single node each worker is.
 
-The command line is torchrun's, so the settings begin as those of one world. This module turns them
-into those of groups. An agent does the same when a script in a world asks for it.
+The command line is torchrun's, so the settings first describe one *world*: all workers together,
+as under torchrun. This module converts them into settings for replica groups. The agent also uses
+it when a script that was started as a world asks for replica groups.
+
+With several nodes, the lighthouse gives each node a *seat*: the number of its replica group.
 """
 
 import contextlib
@@ -28,7 +31,7 @@ def has_several_nodes(world: JobSettings) -> bool:
 
 
 def described(world: JobSettings) -> str:
-    """Return what the groups are, for the log."""
+    """Describe how the job is divided into replica groups, for the log."""
     workers = world.node.local_world_size
     if has_several_nodes(world):
         ranks = "ranks" if workers > 1 else "rank"
@@ -78,7 +81,7 @@ def _as_groups(
 
 
 def seat_client(world: JobSettings, target: LinkTarget) -> SeatClient:
-    """Return this node's link to the other nodes, not yet started."""
+    """Return the client that asks the lighthouse for this node's seat. It is not started yet."""
     preferred = world.node.infrastructure_rank
     if preferred is None and world.meeting.hosts_lighthouse:
         preferred = 0
@@ -88,7 +91,7 @@ def seat_client(world: JobSettings, target: LinkTarget) -> SeatClient:
 
 @contextlib.contextmanager
 def leaving_on_signals(world: JobSettings) -> Iterator[None]:
-    """Exit at a signal that would drain this node. Within the block the node has no workers."""
+    """Exit at once on a signal that would drain this node. Use it only while no workers run."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return

@@ -39,7 +39,7 @@ def parse(arguments: Sequence[str], prog: str) -> dict[str, str | tuple[str, ...
 
 
 def make_parser(prog: str = "everstep run", *, shows_all: bool = False) -> argparse.ArgumentParser:
-    """Make a parser like torchrun's. Values stay text, and the script may be left to a file."""
+    """Make a parser like torchrun's. Values stay text, and a config file may name SCRIPT."""
     parser = _Parser(prog, shows_all)
     parser.add_argument("-h", "--help", HELP_ALL, action="help")
     if prog == SHOW:
@@ -76,13 +76,13 @@ class _Parser(argparse.ArgumentParser):
             parts.append(_section("torchrun's options", "torchrun", True))
             parts.append(_section("Rank monitoring", "ft_launcher", True))
             needless = ", ".join(option.flag for option in OPTIONS if not option.has_effect)
-            parts.append(_filled(f"Accepted without effect: {needless}"))
+            parts.append(_wrapped(f"Accepted without effect: {needless}"))
         else:
             parts.append(f"{TORCHRUN_IN_ONE_LINE}\n{WHERE_TO_READ_ON}")
         return "\n\n".join(parts) + "\n"
 
     def _get_option_tuples(self, option_string: str) -> list[Any]:
-        """Let an abbreviation that torchrun understands mean the same, whatever options we add."""
+        """Expand an abbreviation. torchrun's options win, so ours never make one ambiguous."""
         matches = {match[0].dest: match for match in super()._get_option_tuples(option_string)}
         of_torchrun = [
             match
@@ -95,7 +95,7 @@ class _Parser(argparse.ArgumentParser):
         return candidates if len(candidates) == 1 else []
 
     def error(self, message: str) -> NoReturn:
-        """Add the nearest options to argparse's complaint about unknown ones."""
+        """Add "did you mean" suggestions to argparse's error about unknown options."""
         if message.startswith("unrecognized arguments: "):
             flags = [flag for option in OPTIONS for flag in option.flags]
             unknown = [word.partition("=")[0] for word in message.split() if word.startswith("--")]
@@ -110,7 +110,7 @@ class _Parser(argparse.ArgumentParser):
 
 
 def completion(shell: str) -> str:
-    """Return a script with which this shell completes the options of `everstep run`, and files."""
+    """Return this shell's tab-completion script for `everstep run`: options and file names."""
     flags = " ".join(flag for option in OPTIONS if option.has_effect for flag in option.usual_flags)
     if shell == "tcsh":
         return f"complete everstep 'C/-/({flags})/' 'n/*/f/'\n"
@@ -152,11 +152,11 @@ def _entry(option: Option, in_full: bool) -> str:
     head = f"  {', '.join(option.usual_flags)} {option.value}".rstrip()
     indent = " " * HELP_COLUMN
     if len(head) + 2 > HELP_COLUMN:
-        return f"{head}\n{_filled(text, indent, indent)}"
-    return _filled(text, head.ljust(HELP_COLUMN), indent)
+        return f"{head}\n{_wrapped(text, indent, indent)}"
+    return _wrapped(text, head.ljust(HELP_COLUMN), indent)
 
 
-def _filled(text: str, first_indent: str = "", indent: str = "") -> str:
+def _wrapped(text: str, first_indent: str = "", indent: str = "") -> str:
     width = min(max(shutil.get_terminal_size().columns, HELP_WIDTH_MIN), HELP_WIDTH_MAX)
     return textwrap.fill(
         text, width, initial_indent=first_indent, subsequent_indent=indent, break_on_hyphens=False

@@ -1,10 +1,10 @@
-"""Tells the scheduler of a node that the job has excluded, so that it starts no new work there.
+"""Asks Slurm or Kubernetes to schedule no new work on a node that the job has excluded.
 
 Slurm calls that draining, and Kubernetes cordoning. Work that runs on the node is left alone.
 
 A wrong health check fails on every node that the scheduler tries, and would take a whole cluster
 out of service. So only the first `--cordon-nodes` of a job's excluded nodes are cordoned. The
-lighthouse keeps their order, and without its answer nothing is done.
+lighthouse records the order of the exclusions. If it does not answer, no node is cordoned.
 """
 
 import contextlib
@@ -24,7 +24,7 @@ from everstep.link.operate import job_status
 from everstep.settings import spelling
 from everstep.settings.slurm import slurm_task
 
-# The lighthouse and `scontrol` each have so long to answer.
+# The timeout for a request to the lighthouse, and for a run of `scontrol`.
 ANSWER_S = 10.0
 
 log = logging.getLogger("everstep.launcher")
@@ -34,10 +34,10 @@ class ScheduledNode(Protocol):
     """This machine, as its scheduler knows it."""
 
     def cordon(self, reason: str) -> None:
-        """Keep new work off this machine. Raises OSError with what the scheduler has said."""
+        """Keep new work off this machine. Raises OSError with the scheduler's error message."""
 
     def cordon_command(self, reason: str) -> str:
-        """Return the command with which an operator does the same."""
+        """Return the shell command with which an operator cordons the machine by hand."""
 
     def undo_command(self) -> str:
         """Return the command with which an operator returns the machine to service."""
@@ -78,7 +78,7 @@ class SlurmNode:
 
 @contextlib.contextmanager
 def cordon_if_excluded(settings: JobSettings, target: Callable[[], LinkTarget]) -> Iterator[None]:
-    """Cordon this node after the block, if that is asked for and the job has excluded it.
+    """After the block, cordon this node if `--cordon-nodes` is set and the job has excluded it.
 
     `target` is called after the block, since failover may change the lighthouse's address.
     Raises ConfigError before the block if there is no scheduler to tell.
@@ -115,7 +115,7 @@ def _scheduled_node(settings: JobSettings) -> ScheduledNode:
 
 
 def _cordon(node: ScheduledNode, settings: JobSettings, target: LinkTarget) -> None:
-    """Tell the scheduler. A failure is only logged, and never changes the agent's exit code."""
+    """Cordon the node if it is excluded. A failure is logged, and never changes the exit code."""
     try:
         excluded: dict[str, str] = job_status(target)["excluded_nodes"]
     except EverstepError as error:

@@ -1,9 +1,10 @@
 """Notices the death of a worker as early as possible, and clears away what it leaves behind.
 
-Waiting for a process returns only when the kernel has taken back its memory, which takes 0.05 to
-0.25 s for each GB. So each worker has a thread that looks into /proc every 10 ms to see whether the
-process is ending. That thread then kills the rest of the worker's process group, and reaps the
-worker.
+wait(2) returns only when the kernel has freed the process's memory, which takes 0.05 to 0.25 s for
+each GB. So each worker has a thread that polls /proc every 10 ms to see whether the process is
+exiting. That thread then kills the rest of the worker's process group, and reaps the worker.
+
+In this file, a "group" is a Unix process group or a cgroup, never a replica group.
 """
 
 import contextlib
@@ -22,18 +23,18 @@ from everstep.monitor.processes import has_signal, in_group, process, stat
 
 _log = logging.getLogger("everstep.launcher")
 
-# The rest of a dead worker's process group has so long to end. Only a process in an
+# The timeout for the rest of a dead worker's process group to end. Only a process in an
 # uninterruptible wait needs longer.
 GROUP_END_S = 15.0
 # These helpers remove what a dead worker has left in shared memory, and then end by themselves.
-# They are spared for the first CLEAN_S of that time.
+# They are killed only if they still run after CLEAN_S.
 CLEANERS = (b"multiprocessing.resource_tracker", b"torch_shm_manager")
 CLEAN_S = 5.0
 GROUP_POLL_S = 0.005
-# The watching thread looks so often whether its worker is ending. One look takes 20 us.
+# The interval at which the watching thread polls whether its worker is exiting. A poll takes 20 us.
 LOOK_S = 0.01
 
-# These are places among the fields that follow the name in /proc/PID/stat.
+# Indexes into the fields that follow the name in /proc/PID/stat.
 _STATE_FIELD = 0
 _FLAGS_FIELD = 6
 # The kernel sets this flag on a thread that is exiting.
@@ -81,13 +82,13 @@ class WatchedProcess:
 
     def __init__(self, pid: int, started_at: float) -> None:
         self.pid = pid
-        # The worker was sent on to its script at this time, on the monotonic clock.
+        # `time.monotonic()` when the worker was told to run its script.
         self.started_at = started_at
-        # Whoever ends the worker for a fault of its own sets this text first. People read it.
+        # Why the agent ended the worker, for people. Code that kills a faulty worker sets it first.
         self.why_ended = ""
         self._oom_kills_at_start = oom_kills()
-        # The lock keeps signals and reaping apart. Once the worker is reaped, its id and that of
-        # its group may belong to another process.
+        # The lock ensures that no signal is sent during or after reaping. Once the worker is
+        # reaped, its pid and its process group's id may belong to another process.
         self._lock = threading.Lock()
         self.is_reaped = False
         self._is_killed_by_us = False
@@ -124,7 +125,7 @@ class WatchedProcess:
                     os.killpg(self.pid, number)
 
     def state(self) -> str:
-        """Return the state of the process, as a letter of /proc, or "" if it is gone."""
+        """Return the process's state letter from /proc (R, S, D, ...), or "" if it is gone."""
         with self._lock:
             return "" if self.is_reaped else process(self.pid).state
 
@@ -134,7 +135,7 @@ class WatchedProcess:
         while not (_is_ending(f"/proc/{self.pid}/stat") and is_dying(self.pid)):
             time.sleep(LOOK_S)
         on_death(time.monotonic())
-        # The killing comes second, since every millisecond counts for `on_death`.
+        # Kill the process group only after `on_death`, for which every millisecond counts.
         self._kill_rest()
         with contextlib.suppress(ChildProcessError):
             os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
@@ -165,7 +166,7 @@ class WatchedProcess:
             return ExitStatus()
         if result.si_code == os.CLD_EXITED:
             return ExitStatus(code=result.si_status)
-        # A SIGKILL that we did not send is put down to memory if the kernel's count has risen.
+        # A SIGKILL that we did not send is blamed on the OOM killer if its counter has risen.
         is_killed_by_others = result.si_status == signal.SIGKILL and not self._is_killed_by_us
         is_oom_killed = is_killed_by_others and oom_kills() > self._oom_kills_at_start
         return ExitStatus(signal=result.si_status, is_oom_killed=is_oom_killed)
@@ -190,7 +191,8 @@ def is_dying(pid: int) -> bool:
 def _kill_members(leader: int) -> int:
     """Kill the processes that a dead worker leaves in its group, except for the CLEANERS.
 
-    Those are DataLoader workers and other subprocesses. Returns how many processes were found.
+    This kills DataLoader workers and other subprocesses. Returns how many processes were found,
+    including the CLEANERS.
     """
     members = [pid for pid in in_group(leader) if pid != leader]
     for pid in members:
@@ -198,7 +200,7 @@ def _kill_members(leader: int) -> int:
         with contextlib.suppress(OSError):
             command = Path(f"/proc/{pid}/cmdline").read_bytes()
             # A process without a command is a zombie, or is in the middle of an exec. It may be
-            # about to become one of the CLEANERS, so the next look decides.
+            # about to become one of the CLEANERS, so it is left for the next call.
             if command and not any(word in command for word in CLEANERS):
                 os.kill(pid, signal.SIGKILL)
     return len(members)
@@ -232,7 +234,7 @@ def _is_ending(path: str) -> bool:
     return bool(int(fields[_FLAGS_FIELD]) & _PF_EXITING)
 
 
-# ---- the kernel's count of processes that it has killed for want of memory
+# ---- the kernel's counter of out-of-memory (OOM) kills
 
 
 @functools.cache
@@ -244,7 +246,7 @@ def _own_counter() -> str | None:
 
 
 def oom_kills(path: str | None = None) -> int:
-    """Return how many processes the kernel has killed for want of memory, or 0 if it does not say.
+    """Return how many processes the OOM killer has killed, or 0 if the counter is unreadable.
 
     `path` is the file that counts them. By default it is that of this process's memory cgroup.
     """
@@ -268,7 +270,7 @@ def find_counter(groups: str, mounted_at: str = "/sys/fs/cgroup") -> str | None:
         name = "memory.events"
     else:
         return None
-    # In a container the mount often begins at the container's own group, whatever the path says.
+    # In a container the mount often begins at the container's own cgroup, whatever the path says.
     for place in (f"{root}{group}/{name}", f"{root}/{name}"):
         if os.access(place, os.R_OK):
             return place

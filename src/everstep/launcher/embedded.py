@@ -1,7 +1,7 @@
 """Runs a lighthouse on a thread of the agent, for a job that is given no other one.
 
-That lighthouse dies with the agent. Its clients then tell the next one all that it has known. When
-the job ends, its web page is kept for `everstep report`.
+That lighthouse dies with the agent. The next lighthouse rebuilds its state from what the clients
+report. When the job ends, the job's web page is saved for `everstep report`.
 """
 
 import contextlib
@@ -24,20 +24,20 @@ from everstep.link.local_lighthouses import LocalLighthouse
 from everstep.link.operate import job_report
 from everstep.settings.config import LighthouseSettings, is_loopback
 
-# When this agent is done, the other nodes have so long to hear of the end and to disconnect.
+# When this agent is done, this is the timeout for the other nodes to learn of it and disconnect.
 OTHERS_S = 5.0
-# A finished node keeps its lighthouse this long for nodes that still work, as torchrun waits.
+# How long a finished node keeps its lighthouse up for nodes that still work. torchrun waits too.
 LAST_NODES_S = 300.0
 LOOK_S = 0.02
 
-# A lighthouse that runs in this agent, or may come to.
+# A lighthouse that runs in this agent or, under failover, may do so later.
 Hosted = Lighthouse | FailoverNode
 
 log = logging.getLogger("everstep.launcher")
 
 
 def with_token(settings: JobSettings) -> JobSettings:
-    """Add this user's own token, if there is none and the lighthouse is in a local agent of theirs.
+    """Default to this user's own token, if one of their agents here hosts a local lighthouse.
 
     With that token, a group that is started by hand can join the user's job on this machine. Raises
     ConfigError.
@@ -91,14 +91,14 @@ def lighthouse_settings(settings: JobSettings) -> LighthouseSettings:
 
 
 def target_of(settings: JobSettings, url: str) -> LinkTarget:
-    """Return how this agent's job is asked at the URL."""
+    """Return the LinkTarget for requests about this job to the lighthouse at `url`."""
     credentials = Credentials(job_id=settings.job_id, token=settings.token)
     return LinkTarget(url=url, credentials=credentials, token_file=settings.token_file)
 
 
 @contextlib.contextmanager
 def announced(settings: JobSettings, url: str, *, is_logged: bool = True) -> Iterator[None]:
-    """Tell this user's other commands of the lighthouse at this agent's URL, and log it too."""
+    """Register `url` for this user's other `everstep` commands, and log how to watch the job."""
     meeting = settings.meeting
     is_private = is_loopback(meeting.lighthouse_bind)
     with contextlib.ExitStack() as stack:
@@ -114,7 +114,7 @@ def announced(settings: JobSettings, url: str, *, is_logged: bool = True) -> Ite
 
 
 def _say_how_to_watch(settings: JobSettings, url: str) -> None:
-    # People get the addresses at which other machines reach it, too.
+    # Printed commands use the addresses that also work from other machines.
     public = ",".join(f"http://{endpoint}" for endpoint in settings.meeting.endpoints)
     shown = target_of(settings, public or settings.meeting.lighthouse or url)
     log.info("to see this job's status, run: %s", shown.command("status"))
@@ -127,7 +127,7 @@ def _say_how_to_watch(settings: JobSettings, url: str) -> None:
 
 def see_job_end(hosted: Hosted, target: LinkTarget) -> None:
     """Give the other nodes a moment to hear of the end, and keep the job's web page."""
-    _is_left_within(hosted, OTHERS_S)
+    _wait_for_disconnects(hosted, OTHERS_S)
     # The lighthouse knows no job, and has no report, if no script has made a Manager.
     with contextlib.suppress(ConfigError, LighthouseUnreachable):
         report = job_report(target)
@@ -142,18 +142,18 @@ def wait_for_other_nodes(hosted: Hosted) -> None:
     """Keep the lighthouse for nodes whose workers still run, after this node's have finished.
 
     A node that came back during the last steps may still be loading. Only the lighthouse can tell
-    it that the job is over. Without one it would wait for a job that never returns.
+    that node that the job is over. Otherwise the node would keep waiting for the finished job.
     """
-    if not _is_left_within(hosted, OTHERS_S):
+    if not _wait_for_disconnects(hosted, OTHERS_S):
         log.info(
             "this node has finished, and other nodes are still at work: their lighthouse stays "
             "here for at most %.0f s",
             LAST_NODES_S,
         )
-        _is_left_within(hosted, LAST_NODES_S)
+        _wait_for_disconnects(hosted, LAST_NODES_S)
 
 
-def _is_left_within(lighthouse: Hosted, timeout_s: float) -> bool:
+def _wait_for_disconnects(lighthouse: Hosted, timeout_s: float) -> bool:
     """Wait until no node or member is connected any more. Return False if the time runs out."""
     deadline = time.monotonic() + timeout_s
     while lighthouse.links > 0:
@@ -167,8 +167,8 @@ def url_for_workers(url: str, hosted: Hosted, local_addr: str | None) -> str:
     """Return the URL by which this node's workers reach the lighthouse that is in its agent.
 
     Workers listen at the address by which they reach the lighthouse. On Debian and Ubuntu a
-    machine's own name stands for a loopback address, at which no other node would reach them. So
-    they get `--local-addr`, or the address at which other nodes have arrived here.
+    machine's own name resolves to a loopback address, at which no other node would reach them. So
+    the URL has `--local-addr`, or the address to which other nodes have connected.
     """
     from_outside = (host for host in hosted.own_hosts if host and not is_loopback(host))
     host = local_addr or next(from_outside, None)

@@ -1,10 +1,12 @@
 """Finds the job's lighthouse for an agent, with failover or without.
 
-Without failover, the lighthouse is where the command says (embedded.py). With it, the agent joins
-the job's council, and its workers reach the lighthouse through the agent's own door.
+Without failover, the command line says where the lighthouse is (embedded.py). With failover, the
+agent joins the job's *council*: the agents that elect one of themselves to run the lighthouse. Its
+workers connect to the agent's *door*, a port that leads to the current lighthouse.
 
-A world may turn out to be replica groups, and has failover from then on. Until then only the
-endpoint's agent is in the council. The others just ask where the job is, and connect there.
+A plain world (a job as under torchrun) may be restarted as replica groups, and has failover from
+then on. Until then only the agent at `--rdzv-endpoint` is in the council. The other agents just ask
+where the lighthouse is, and connect to it directly.
 """
 
 import contextlib
@@ -31,17 +33,17 @@ from everstep.link.known_nodes import KnownNodes
 from everstep.settings.config import is_loopback
 from everstep.settings.host_lists import scheduled_hosts
 
-# Each of several endpoints gives the one before it so long to found the council.
+# With several endpoints, each waits this much longer than the previous one to found the council.
 FOUND_AFTER_S = 10.0
 LOOK_S = 0.02
-# A name that is unknown is looked up again after this time.
+# The interval between retries for a host name that does not resolve.
 RESOLVE_S = 0.5
 
 log = logging.getLogger("everstep.launcher")
 
 
 class Access:
-    """This agent's way to its job's lighthouse. `access_to_lighthouse` makes it."""
+    """How this agent reaches its job's lighthouse. `access_to_lighthouse` creates this object."""
 
     def __init__(self, settings: JobSettings, stack: contextlib.ExitStack) -> None:
         self._settings = settings
@@ -60,7 +62,7 @@ class Access:
 
     @property
     def meeting(self) -> Meeting:
-        """The meeting, with the part that this node has really got in it."""
+        """The settings' Meeting, corrected for what this node has turned out to host."""
         meeting = dataclasses.replace(
             self._settings.meeting,
             hosts_lighthouse=self.is_at_endpoint,
@@ -119,7 +121,7 @@ class Access:
             self._stack.enter_context(stack.pop_all())
 
     def _config(self, port: Port, known: KnownNodes, *, volunteers: bool) -> CouncilConfig:
-        """Work out who this agent is, and whom it asks. Raises LighthouseUnreachable."""
+        """Find this agent's own address, and the peers to contact. Raises LighthouseUnreachable."""
         settings = self._settings
         endpoints = settings.meeting.endpoints
         listed = (*self._found_at, *_listed(settings))
@@ -148,7 +150,7 @@ class Access:
     def _watch(
         self, stack: contextlib.ExitStack, node: FailoverNode, config: CouncilConfig, is_quiet: bool
     ) -> CouncilNews:
-        """Log the council's news until the stack ends, and forget the job then if it has ended."""
+        """Log changes in the council until `stack` closes. Then forget the job, if it has ended."""
         settings = self._settings
         known = KnownNodes(
             job_id=settings.job_id,
@@ -210,8 +212,8 @@ def _listed(settings: JobSettings) -> list[str]:
 def _wait_for_leader(node: FailoverNode, settings: JobSettings) -> Standing:
     """Wait until an agent leads, or until an endpoint turns out to have no failover.
 
-    A council that has no leader is waited for as long as other nodes would be. Raises
-    LighthouseUnreachable.
+    The timeout is the join timeout if a council exists but has no leader, and otherwise the connect
+    timeout. Raises LighthouseUnreachable.
     """
     began_at = time.monotonic()
     endpoints = settings.meeting.endpoints

@@ -1,4 +1,7 @@
-"""Tells people which nodes their job needs, and has this machine remember where the job is."""
+"""Logs which node a job cannot do without, and stores its voters' addresses on this machine.
+
+Under failover, the agents form a *council*. Its *voters* elect the agent that runs the lighthouse.
+"""
 
 import contextlib
 import dataclasses
@@ -19,9 +22,9 @@ from everstep.link.dial import LinkTarget
 from everstep.link.known_nodes import KnownNodes
 
 LOOK_S = 0.25
-# The voters are named when they have stayed the same for so many looks. They change one at a time.
+# Voters change one at a time, so they are logged only after this many polls without a change.
 STEADY_LOOKS = 4
-# After this long without a leader, it is no mere election.
+# A warning is logged after this time without a leader, which is more than an election takes.
 LEADERLESS_S = 4.0
 
 log = logging.getLogger("everstep.launcher")
@@ -54,7 +57,7 @@ class CouncilNews:
         self._node = node
         self._target = target
         self._known = known
-        # A world that may never become replica groups has no failover to tell of.
+        # True for a plain world, which has no failover to report unless it becomes replica groups.
         self.is_quiet = False
         self._leader: Peer | None = None
         self._voters: tuple[Peer, ...] = ()
@@ -80,7 +83,7 @@ class CouncilNews:
             thread.join()
 
     def forget_job(self, *, finished_with: str) -> None:
-        """Note that the job has ended. Call this after the watch."""
+        """Note that the job has ended. Call this after the `watching` block."""
         self._store(msgspec.structs.replace(self._known, voters=(), finished_with=finished_with))
 
     def _look(self, standing: Standing) -> None:

@@ -1,7 +1,7 @@
 """Works out where an agent listens under failover, and by which address the others reach it.
 
 Every node listens at the port of `--rdzv-endpoint`. An agent takes a free port instead if another
-program has that one, or if it is not the endpoint's agent but shares a machine with that.
+program has that port, or if it runs on the endpoint's machine without being the endpoint's agent.
 """
 
 import dataclasses
@@ -44,7 +44,7 @@ def open_port(settings: JobSettings) -> Port:
         try:
             return Port(_listener(bind, meeting.lighthouse_port), None)
         except OSError:
-            # Another job has the port on this machine. The others learn this agent's from itself.
+            # Another job has the port here. Any port will do: this agent tells its peers which.
             pass
     try:
         return Port(_listener(bind, 0), None)
@@ -53,7 +53,7 @@ def open_port(settings: JobSettings) -> Port:
 
 
 def own_address(settings: JobSettings, port: Port, others: Iterable[str]) -> str | None:
-    """Return this agent's host:port, or None while no address of the `others` leads anywhere.
+    """Return this agent's host:port, or None while there is no route to any of the `others`.
 
     The host is the one from which this machine reaches the others, as it is for the workers.
     """
@@ -64,7 +64,8 @@ def own_address(settings: JobSettings, port: Port, others: Iterable[str]) -> str
     host = settings.said.local_addr or next(filter(None, routes), None)
     if host is not None:
         return joined((host, port.number))
-    # On Debian and Ubuntu a machine's own name stands for a loopback address. Others know better.
+    # On Debian and Ubuntu a machine resolves its own name to a loopback address. Other machines
+    # resolve it correctly, so use the name itself.
     names = (host_and_port(endpoint)[0] for endpoint in settings.meeting.endpoints)
     name = (
         host_and_port(port.endpoint)[0]

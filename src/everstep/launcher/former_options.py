@@ -1,7 +1,7 @@
-"""Options of `everstep run` that release 0.1.0 had under other names, and its files in TOML.
+"""Supports the old names of `everstep run` options, and the TOML config files, of release 0.1.0.
 
-They are read like all others: from the command line, a variable or a file. The help does not show
-them, and whoever gives one is told what to write now.
+The old options are read like all others: from the command line, a variable or a file. The help does
+not show them. Using one gives a warning that names its replacement.
 """
 
 import datetime
@@ -35,7 +35,7 @@ FORMER_OPTIONS = (NO_TEMPLATE, RANK_ASSIGNMENT)
 
 
 def translated(said: Mapping[str, "Said"]) -> dict[str, "Said"]:
-    """Return what was said, also under today's names. Raises ConfigError."""
+    """Return the given options, with each old one added under its new name. Raises ConfigError."""
     found = dict(said)
     if no_template := said.get(NO_TEMPLATE.name):
         NO_TEMPLATE.kind.of(no_template.value, _named(NO_TEMPLATE, no_template))

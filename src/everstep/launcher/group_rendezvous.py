@@ -38,11 +38,11 @@ if TYPE_CHECKING:
     from everstep.launcher.agent import Agent
 
 REASON_CHARS_MAX = 1000
-# One wait for news of the round lasts at most so long. Then the next one begins.
+# The timeout of one wait for a change in the round. When it expires, the thread just waits again.
 WATCH_S = 3600.0
-# At its end, the agent waits so long for this node to leave the rendezvous.
+# How long an exiting agent waits for this node to leave the rendezvous.
 LEAVE_S = 10.0
-# An unhealthy node waits so long for the lighthouse, to tell it that it stays out.
+# How long an unhealthy node waits for a link to the lighthouse, in order to report its exclusion.
 EXCLUDE_S = 10.0
 
 log = logging.getLogger("everstep.launcher")
@@ -50,7 +50,7 @@ log = logging.getLogger("everstep.launcher")
 
 @dataclasses.dataclass(frozen=True)
 class NeededIn:
-    """This node waits in vain in `group`, while the replica group `needed_in` lacks a node."""
+    """This node gets no round in `group`, and should move to `needed_in`, which lacks a node."""
 
     group: str
     needed_in: str
@@ -62,7 +62,7 @@ Event = RestartEvent | NeededIn
 class GroupRendezvous(NodeClient):
     """This node's link to the rendezvous of one group. Its thread calls `tell` with each event."""
 
-    # This is the latest round. It is set before the round's Joined event is told.
+    # The latest round. It is set before the agent gets the round's Joined event.
     round: RoundInfo
 
     def __init__(
@@ -81,7 +81,7 @@ class GroupRendezvous(NodeClient):
         # the thread.
         self._wanted: queue.SimpleQueue[int | None] = queue.SimpleQueue()
         # These events describe the current round as the agent knows it.
-        self._told: list[RestartEvent] = []
+        self._reported_events: list[RestartEvent] = []
         self._is_leaving = False
         self._thread = threading.Thread(
             target=self._run, name=f"everstep-rounds-{group}", daemon=True
@@ -92,7 +92,7 @@ class GroupRendezvous(NodeClient):
         self._thread.start()
 
     def join_next(self, restarts: int) -> None:
-        """Ask for the next round. An event brings the answer."""
+        """Ask to join the next round. The answer arrives as an event."""
         self._wanted.put(restarts)
         self.poke()
 
@@ -101,7 +101,7 @@ class GroupRendezvous(NodeClient):
         with self._changed:
             if self.closed is not None:
                 return
-            self._say(self._machine.close(reason[:REASON_CHARS_MAX], exit_code))
+            self._send(self._machine.close(reason[:REASON_CHARS_MAX], exit_code))
         if not self.is_open:
             log.warning(
                 "rendezvous not closed group=%r: the lighthouse cannot be reached", self.group
@@ -110,7 +110,7 @@ class GroupRendezvous(NodeClient):
     def regroup(self) -> None:
         """Have all nodes of this world go on as replica groups. Does nothing without a link."""
         with self._changed:
-            self._say(self._machine.regroup())
+            self._send(self._machine.regroup())
 
     @property
     def is_regrouped(self) -> bool:
@@ -147,7 +147,7 @@ class GroupRendezvous(NodeClient):
         self.shutdown()
 
     def _open_store(self) -> str:
-        """Open the store of this group's workers, or keep a port for it. Return its HOST:PORT."""
+        """Open the workers' TCPStore, or reserve a port for it. Return its HOST:PORT."""
         settings = self._agent.settings
         host, port = settings.meeting.store or (self._address(), 0)
         if shares_store(settings):
@@ -174,7 +174,7 @@ class GroupRendezvous(NodeClient):
 
     def _stay_out(self, why: str) -> None:
         """Exclude this node from the job, instead of joining a round."""
-        # Without a link nobody would hear of the exclusion.
+        # Wait for the link, or the lighthouse would never learn of the exclusion.
         self.wait_changed(lambda _: self.is_registered, EXCLUDE_S)
         self.report(ExcludeNode(why))
         self._tell_agent(JoinFailed(self.group, CODE_DRAINED, self.left_out(why)))
@@ -191,16 +191,16 @@ class GroupRendezvous(NodeClient):
 
     def _watch(self) -> None:
         """Tell the agent what changes in this round, until it is over or the next one is wanted."""
-        self._told = [LinkChanged(self.group, True)]
-        while not isinstance(self._told[-1], RoundOver):
+        self._reported_events = [LinkChanged(self.group, True)]
+        while not isinstance(self._reported_events[-1], RoundOver):
             self.wait_changed(
-                lambda _: not self._wanted.empty() or self._look() != self._told, WATCH_S
+                lambda _: not self._wanted.empty() or self._look() != self._reported_events, WATCH_S
             )
             if not self._wanted.empty():
                 return
-            before = self._told
-            self._told = self._look()
-            for event in self._told:
+            before = self._reported_events
+            self._reported_events = self._look()
+            for event in self._reported_events:
                 if event not in before:
                     self._tell_agent(event)
 

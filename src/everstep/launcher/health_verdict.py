@@ -18,14 +18,15 @@ from collections.abc import Callable, Iterable, Mapping
 from everstep.launcher.node_health import Finding, Subject
 from everstep.settings.spelling import OFF
 
-# The user's command has so long to end.
+# The timeout of the user's `--health-check` command.
 CHECK_S = 120.0
-# If the command fails, the log gets so much of the end of its output.
+# If the command fails, at most this many bytes from the end of its output are logged.
 LOGGED_BYTES = 1 << 20
-# The verdict quotes less of it, since the lighthouse keeps only 200 characters of a reason.
+# The verdict quotes fewer bytes, since the lighthouse keeps only 200 characters of a reason.
 OUTPUT_BYTES = 150
 HOUR_S = 3600.0
-# The checks pause so long, since what ended processes have held may not be free at once.
+# The pause before a background check, and before a failed check is repeated. The resources of
+# processes that have just ended may not be free at once.
 PAUSE_S = 5.0
 
 log = logging.getLogger("everstep.launcher")
@@ -36,8 +37,8 @@ class NodeHealth:
 
     All groups of a node share one, and any thread may use it.
 
-    The quick checks hold up only the first join. They do not hold up even that on a node that is
-    alone, since no other machine could take its place. At all other times they run on a thread.
+    The quick checks block only the first join. Later they run on a background thread. On a node
+    that is alone they never block, since no other machine could take its place.
 
     Two faults are only logged, once. One is an error that a GPU had before this agent began, since
     otherwise no job could ever begin on it. The other is a wrong clock, since the lighthouse's
@@ -59,7 +60,7 @@ class NodeHealth:
 
         `command` is for /bin/sh. It is "" if there is none, and OFF turns off the quick checks,
         too. `failures_max` failures within an hour exclude the node, and 0 allows any number.
-        `find` makes the quick checks. `on_ill` is told of the faults that they find on a thread.
+        `find` runs the quick checks. `on_ill` is called when a background check finds a fault.
         """
         self._command = command
         self._environment = environment
@@ -76,7 +77,7 @@ class NodeHealth:
         self._background_lock = threading.Lock()
         # A thread has been started for the quick checks, and has not begun them yet.
         self._is_due = False
-        # The first check has found these faults, which are only logged. It is None before that.
+        # Clock and GPU faults of the first check, which are only logged. None before that check.
         self._tolerated: set[Finding] | None = None
         self._verdict = ""
 
@@ -88,7 +89,7 @@ class NodeHealth:
             self._must_check = self._command != OFF
 
     def verdict(self) -> str:
-        """Return why this node must not join, or "" if it may. A verdict against it is final."""
+        """Return why this node must not join, or "" if it may. A refusal is final."""
         with self._lock:
             if self._must_check and not self._verdict:
                 self._must_check = False
@@ -100,10 +101,10 @@ class NodeHealth:
             return self._verdict
 
     def _check(self) -> str:
-        """Make or start the quick checks, and run the user's command. Return what is wrong."""
+        """Run the quick checks (now or on a thread) and the user's command. Return any fault."""
         is_first = self._tolerated is None
         if is_first and not self._is_alone:
-            if fault := self._find_lasting():
+            if fault := self._find_lasting_faults():
                 return fault
         elif not self._is_due:
             self._is_due = True
@@ -121,20 +122,20 @@ class NodeHealth:
         with self._background_lock:
             time.sleep(self._pause_s)
             self._is_due = False
-            if ill := self._find_lasting():
+            if ill := self._find_lasting_faults():
                 self._on_ill(ill)
 
-    def _find_lasting(self) -> str:
+    def _find_lasting_faults(self) -> str:
         """Describe the faults that the quick checks find twice, with a pause in between."""
-        faulty = {finding.what for finding in self._find_ill()}
+        faulty = {finding.what for finding in self._find_faults()}
         if not faulty:
             return ""
         time.sleep(self._pause_s)
         # The texts may differ between the checks, as when a GPU's count of errors rises.
-        lasting = [f"{it.what}: {it.said}" for it in self._find_ill() if it.what in faulty]
+        lasting = [f"{it.what}: {it.said}" for it in self._find_faults() if it.what in faulty]
         return f"health check: {'; '.join(sorted(lasting))}" if lasting else ""
 
-    def _find_ill(self) -> set[Finding]:
+    def _find_faults(self) -> set[Finding]:
         """Make the quick checks once, and return the faults that count against this node."""
         fatal = {finding for finding in self._find() if finding.is_fatal}
         if self._tolerated is None:

@@ -1,4 +1,4 @@
-"""Marks the node of this pod as excluded, at Kubernetes' API and with the pod's service account.
+"""Marks this pod's node as excluded, using the Kubernetes API and the pod's service account.
 
 A taint keeps new pods off the node. A condition tells people, and tools that repair nodes, why.
 The account needs `get` and `patch` on `nodes`, and `patch` on `nodes/status`.
@@ -24,7 +24,7 @@ ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TAINT = "everstep/excluded"
 CONDITION = "EverstepExcluded"
 REQUEST_S = 10.0
-# Others change the node too. A change that collides with theirs is tried so many times.
+# The maximum number of tries for an update that conflicts with another client's update of the node.
 TRIES_MAX = 5
 
 
@@ -70,7 +70,8 @@ class KubernetesNode:
         node, now = self._request("GET", "")
         taints = node["spec"].get("taints", [])
         if all(taint["key"] != TAINT for taint in taints):
-            # A patch replaces the whole list. With the version, it cannot undo somebody's change.
+            # A patch replaces the whole list. With `resourceVersion`, it fails instead of undoing a
+            # concurrent change.
             version = {"resourceVersion": node["metadata"]["resourceVersion"]}
             taints = [*taints, {"key": TAINT, "effect": "NoSchedule"}]
             self._request("PATCH", "", {"metadata": version, "spec": {"taints": taints}})
@@ -86,7 +87,10 @@ class KubernetesNode:
         self._request("PATCH", "/status", {"status": {"conditions": [condition]}})
 
     def _request(self, method: str, part: str, patch: object = None) -> tuple[dict[str, Any], str]:
-        """Return the node, and the time by the server's clock. This machine's may be the fault."""
+        """Send one request, and return the node object and the server's time.
+
+        The local time is not used, since a wrong clock may be why this node is excluded.
+        """
         # Kubernetes renews the token in this file, so it is read for each request.
         token = (ACCOUNT / "token").read_text(encoding="utf-8").strip()
         headers = {

@@ -1,4 +1,4 @@
-"""Tells the lighthouse how a group was started, so that people get the whole command to copy."""
+"""Describes how a group was started, so that the lighthouse can show a command to restart it."""
 
 import os
 import re
@@ -11,7 +11,7 @@ from everstep.launcher.option_table import OPTIONS
 from everstep.launcher.settings import JobSettings
 
 # These options say where a node meets the others, and which groups it runs.
-_OF_THE_PLACE = (
+_PLACEMENT_OPTIONS = (
     "lighthouse",
     "token_file",
     "tls_ca",
@@ -27,7 +27,7 @@ _OF_THE_PLACE = (
     "nproc_per_node",
     "config",
 )
-# The value of a script's option with such a name is not shown.
+# If the name of a script's option matches this, its value is hidden.
 _SECRET = re.compile(
     r"-*((.*[-_.])?((hf|hub|auth|access|api)[-_]token|secret|password|(api|secret)[-_]?key)|token)",
     re.IGNORECASE,
@@ -46,7 +46,7 @@ def launched(settings: JobSettings, group: str) -> Launched:
 
 
 def script_line(settings: JobSettings) -> str:
-    """Return the script and its arguments, without those that look like secrets."""
+    """Return the script and its arguments, with SECRET in place of values that look secret."""
     words = [settings.said.script]
     for argument in settings.said.script_args:
         name, equals, _ = argument.partition("=")
@@ -67,7 +67,11 @@ def _for_one_group(settings: JobSettings, group: str) -> Advice:
         nproc_per_node=settings.node.local_world_size,
         max_restarts="auto" if settings.has_automatic_restarts else None,
     )
-    without = (*_OF_THE_PLACE, "max_restarts") if settings.has_automatic_restarts else _OF_THE_PLACE
+    without = (
+        (*_PLACEMENT_OPTIONS, "max_restarts")
+        if settings.has_automatic_restarts
+        else _PLACEMENT_OPTIONS
+    )
     others = shell_command(*_given_options(settings, without))
     devices = ""
     if settings.devices:

@@ -1,6 +1,6 @@
 """Recognises the exception with which a worker ends because another rank has died.
 
-Its traceback says nothing about the cause, and would bury the line that does. So the worker prints
+Its traceback does not show the cause, and would bury the output that does. So the worker prints
 one line instead. The whole exception is still in its error file (monitor/error_file.py).
 """
 

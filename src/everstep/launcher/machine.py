@@ -14,9 +14,9 @@ from pathlib import Path
 
 from everstep.settings.config import is_loopback
 
-# The process that asks torch for the CPUs near each GPU has so long to answer.
+# The timeout of the subprocess that imports torch and asks it for the CPUs near each GPU.
 IMPORT_S = 600.0
-# An address needs some port to be probed. Nothing is sent to it.
+# `is_this_host` needs a port to connect a UDP socket to. Any will do, since nothing is sent.
 PROBE_PORT = 9
 
 log = logging.getLogger("everstep.launcher")
@@ -35,7 +35,7 @@ class Machine:
     accelerator: str
     # A process here sees these devices. They are named as in CUDA_VISIBLE_DEVICES.
     devices: tuple[str, ...]
-    # It says whether a host name or an address is one of this machine's.
+    # Returns whether a host name or an address is one of this machine's.
     is_here: Callable[[str], bool]
 
 
@@ -59,7 +59,7 @@ def cuda_devices(environ: Mapping[str, str], root: Path = Path("/")) -> tuple[st
     # A container has all of the machine's devices in /proc, but only its own in /dev.
     present = list((root / "dev").glob("nvidia[0-9]*"))
     if not present:
-        # A machine whose driver sleeps has its devices only in /proc.
+        # While the driver is inactive, the devices appear only in /proc.
         present = list((root / "proc/driver/nvidia/gpus").glob("*:*"))
     if not present:
         return ()
@@ -87,7 +87,7 @@ def torch_accelerator() -> str:
 def cpus_near_gpus(mode: str, environ: Mapping[str, str]) -> tuple[frozenset[int], ...]:
     """Return, for each GPU, the CPUs that torchrun would bind its worker to.
 
-    Another process asks torch. If torch cannot say, this logs a warning and returns nothing.
+    A subprocess asks torch. If that fails, this logs a warning and returns an empty tuple.
     """
     code = (
         "from everstep.collectives.torch_private import cpus_near_gpus as near; "

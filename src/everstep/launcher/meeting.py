@@ -2,6 +2,7 @@
 
 With `--lighthouse`, all nodes meet there. Without it, one node runs a lighthouse in its agent:
 
+    which node                when
     the only node             with `--standalone`, or with one node and no address
     node 0                    with the static backend, where nodes have ranks
     the node of the endpoint  otherwise
@@ -23,9 +24,9 @@ from everstep.settings.config import is_ipv6, is_loopback, lighthouse_url
 from everstep.settings.spelling import FLAG, bare
 
 # With the static backend the given port belongs to the workers' store, as under torchrun. The
-# lighthouse listens so many ports away from it.
+# lighthouse listens this far below that port, or this far above it if the port is 20000 or less.
 PORT_DISTANCE = 10_000
-# Each backend has a default for an address that names no port.
+# The default port of each rendezvous backend.
 PORTS = {"static": 29500, "c10d": 29400, "everstep": 29520}
 # With fewer nodes, no majority is left when one has died.
 FAILOVER_NODES_MIN = 3
@@ -52,7 +53,7 @@ class Meeting:
     hosts_only_if_free: bool = False
     lighthouse_bind: str = "127.0.0.1"
     lighthouse_port: int = 0  # 0 takes any free port
-    # The workers' store listens here. With None it takes another free port in each round.
+    # The workers' store listens here. With None it takes a new free port in each round.
     store: tuple[str, int] | None = None
     # No other node can ever join.
     is_alone: bool = False
@@ -241,7 +242,7 @@ def _address_to_bind(host: str) -> str:
 
 
 def _address(values: Values, endpoint: str) -> tuple[str, int]:
-    """Return the endpoint's host and port, or else those of the static backend's options."""
+    """Return the endpoint's host and port, else `--master-addr` and `--master-port` if static."""
     default_port = PORTS[values.rdzv_backend]
     if endpoint:
         host, port = addresses.ADDRESS.of(endpoint, values.named("rdzv_endpoint"))

@@ -2,6 +2,9 @@
 
 This serves `--replica-groups N` and `--replica-group-id`. automatic_groups.py serves
 `--replica-groups auto`. Options that contradict each other raise a ConfigError.
+
+A node's *number* (NodeNumber) is the index that the scheduler or `--node-rank` has given it. A
+*spare* is a node beyond those that the groups need.
 """
 
 import dataclasses
@@ -21,9 +24,9 @@ def group_ids(
 ) -> tuple[str, ...]:
     """Return the names of this node's replica groups, or nothing for a plain world.
 
-    A name that was given comes first. Without one the groups are numbered if this node is alone or
-    has a rank. A Slurm job that is only a part of the training job names them after itself, and
-    any other node after its host.
+    `--replica-group-id` wins. Without it, the groups are numbered if this node is alone or has a
+    number. In a Slurm job that is only a part of the training job, they are named after the Slurm
+    job. On any other node they are named after the host.
     """
     count = _groups_on_node(values)
     if count == 0:
@@ -37,12 +40,12 @@ def group_ids(
         if is_few and number.tasks == nodes_max and _expects_other_groups(values, count):
             name = f"job-{number.job}" if number.job else hostname
         elif is_few and (values.num_replica_groups or count) <= count:
-            # The job has no other groups than those of this node.
+            # This node's groups are all the groups of the job.
             first = 0
         elif number.number is not None and nodes_min == nodes_max:
             # With N nodes to a group, nodes 0 to N - 1 make up the first groups, and so on.
             first = number.number // nodes_max * count
-            # The nodes that are left over begin at 0 again, and are spares of those groups.
+            # Leftover nodes wrap around to group 0, and become spares of the existing groups.
             if values.num_replica_groups:
                 first %= values.num_replica_groups
         elif nodes_max == 1:
@@ -65,7 +68,7 @@ def group_ids(
 def _expects_other_groups(values: Values, count: int) -> bool:
     """Return whether the job has more groups than the `count` of this node.
 
-    If nobody has said how many there are, a single group is taken to be one of several.
+    Without `--num-replica-groups`, a single group is assumed to be one of several.
     """
     total = values.num_replica_groups
     return total > count if total else count == 1
@@ -108,8 +111,8 @@ def groups_in_total(values: Values, meeting: Meeting, groups: int) -> int:
 def may_change_group(values: Values, number: NodeNumber, groups: tuple[str, ...]) -> bool:
     """Return whether this node may move to another replica group that lacks a node.
 
-    It may if its group follows only from its number. A node with several groups moves only if each
-    of them needs no other node.
+    It may move if its group was derived from its number, and not named explicitly. A node with
+    several groups may move only if each group consists of a single node.
     """
     if not groups or number.number is None or values.is_given("replica_group_id"):
         return False
@@ -122,8 +125,9 @@ def may_change_group(values: Values, number: NodeNumber, groups: tuple[str, ...]
 def groups_to_choose_from(values: Values, number: NodeNumber, groups: tuple[str, ...]) -> int:
     """Return the job's number of groups if another node may have this node's number, or else 0.
 
-    Each Job of Kubernetes and each step of Slurm counts from 0. Slurm says how many it has started,
-    so a step that has all groups of the job is known to be the only one. Kubernetes does not.
+    Each Kubernetes Job and each Slurm step numbers its nodes from 0, so numbers may collide. Slurm
+    reports how many tasks a step has, so a step that covers all groups is known to be the only one.
+    Kubernetes reports no such count.
     """
     total = values.num_replica_groups or 0
     if number.number is None or values.is_given("node_rank"):
@@ -139,7 +143,7 @@ def number_in_group(
 ) -> NodeNumber:
     """Turn this node's number in the job into its number in its group.
 
-    `ranks` is the key of that name in `--rdzv-conf`.
+    `ranks` is the value of `--rdzv-conf ranks=...`, or "" if it is not given.
     """
     nodes_max = values.nnodes[1]
     if groups and number.number is not None:

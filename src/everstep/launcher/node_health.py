@@ -21,20 +21,20 @@ from everstep.errors import ConfigError, LighthouseRefused
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import connect, request
 
-# With less free room than this, a finding has a remedy.
+# With less free space than this, the finding recommends a remedy.
 SHARED_MEMORY_MIB = 1024
 DISK_MIB = 1024
 PROBE_BYTES = 4096
 FULL = (errno.ENOSPC, errno.EDQUOT)
 BROKEN = (errno.EIO, errno.EROFS)
 
-# Clocks may differ by so much. One of these seconds is the resolution of HTTP's Date header.
+# The tolerated clock skew. It includes one second for the resolution of HTTP's Date header.
 CLOCK_S = 3.0
-# Beyond this difference, certificates and the times of files mislead, too.
+# A larger skew is fatal, since it also affects certificate checks and file timestamps.
 CLOCK_BROKEN_S = 60.0
 CLOCK_WAIT_S = 10.0
 
-# nvidia-smi has so long to answer. Without persistence mode it must start the driver first.
+# The timeout of nvidia-smi. Without persistence mode it must start the driver first.
 GPU_WAIT_S = 60.0
 GPU_FIELDS = "index,name,ecc.errors.uncorrected.volatile.total,clocks_throttle_reasons.hw_slowdown"
 
@@ -62,7 +62,7 @@ class Finding:
 
 
 def quick(devices: Sequence[str], target: LinkTarget) -> Iterator[Finding]:
-    """Make an agent's checks. Its workers use `devices`, and its lighthouse is `target`."""
+    """Run the agent's quick checks. `devices` are its workers' GPUs, `target` its lighthouse."""
     if (found := clock(target)) is not None:
         yield found
     yield disk()
@@ -72,8 +72,8 @@ def quick(devices: Sequence[str], target: LinkTarget) -> Iterator[Finding]:
 
 
 def shared_memory() -> Finding:
-    """Check /dev/shm. A small one serves many jobs, but a full one breaks DataLoaders and NCCL."""
-    free, error = _room("/dev/shm")
+    """Check /dev/shm. Small is enough for many jobs, but full breaks DataLoaders and NCCL."""
+    free, error = _probe_free_space("/dev/shm")
     remedy = ""
     if free < SHARED_MEMORY_MIB:
         remedy = (
@@ -90,7 +90,7 @@ def disk() -> Finding:
     except OSError as no_folder:
         said = str(no_folder.strerror)
         return Finding("disk", said, "free space there, or set TMPDIR", is_fatal=True)
-    free, error = _room(folder)
+    free, error = _probe_free_space(folder)
     if error:
         said = f"{folder} cannot be written: {os.strerror(error)}"
         return Finding("disk", said, "free space there, or set TMPDIR", is_fatal=error in BROKEN)
@@ -98,7 +98,7 @@ def disk() -> Finding:
     return Finding("disk", f"{free} MiB free in {folder}", remedy)
 
 
-def _room(folder: str) -> tuple[int, int]:
+def _probe_free_space(folder: str) -> tuple[int, int]:
     """Try to write into the folder. Return its free MiB, and the errno, which is 0 on success."""
     try:
         with tempfile.TemporaryFile(dir=folder) as file:
@@ -110,7 +110,7 @@ def _room(folder: str) -> tuple[int, int]:
 
 
 def clock(target: LinkTarget) -> Finding | None:
-    """Compare this machine's clock with the lighthouse's. Return None if that tells no time."""
+    """Compare this machine's clock with the lighthouse's. Return None if that cannot be read."""
     try:
         with contextlib.closing(connect(target, target.urls[0], CLOCK_WAIT_S)) as connection:
             date = request(connection, target, "GET", "/healthz", "read").headers["Date"]
@@ -157,7 +157,7 @@ def gpus(devices: Sequence[str] = ()) -> Iterator[Finding]:
         yield Finding("GPUs", f"nvidia-smi fails: {why}", remedy, is_fatal=True)
         return
     for row in answer.stdout.splitlines():
-        # A line with another number of cells is a warning of the driver.
+        # A line with a different number of fields is a warning from the driver.
         if row.count(",") == GPU_FIELDS.count(","):
             yield _one_gpu(row)
 

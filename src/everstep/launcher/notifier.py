@@ -1,7 +1,8 @@
 """`everstep run --notify`: asks the lighthouse which alarms are due, and has them sent.
 
 The lighthouse gives each alarm to one agent only (core/status/alarms.py). It also gives each agent
-a turn, so that one of them tells when the lighthouse itself is gone.
+a *turn*, for the case that the lighthouse itself goes down. The agent with turn 0 then sends the
+notification, the agent with turn 1 a reminder an hour later, and so on.
 """
 
 import contextlib
@@ -24,10 +25,10 @@ from everstep.link.dial import LinkTarget
 from everstep.link.notify import Notification, Sender, explained, page_line
 from everstep.link.operate import due_alarms
 
-# A lighthouse may be away for so long, to restart or to be replaced, before anybody is told.
+# How long the lighthouse may be unreachable (it may be restarting) before a notification is sent.
 GONE_S = 30.0
 REQUEST_S = 5.0
-# When no group trains any more, an agent that ends waits so long for the others to end too.
+# When no group trains any more, this is how long an exiting agent waits for the others to end too.
 OTHERS_S = 10.0
 LOOK_S = 0.2
 
@@ -49,19 +50,22 @@ class Notifier:
         self._thread = threading.Thread(target=self._run, name="everstep-alarms", daemon=True)
         # This is the lighthouse's last answer.
         self._answer: Answer | None = None
-        # The lighthouse has not answered since this instant, for this reason.
+        # `time.monotonic()` when the lighthouse stopped answering, and the latest error.
         self._gone_since: float | None = None
         self._why_gone = ""
         self._told_gone_at: float | None = None
-        # The group that ended last on this node did so with this exit code, for this reason.
+        # The exit code and the reason of the group that ended last on this node.
         self._code: int | None = None
         self._why_ended = ""
-        # The lighthouse was told of that, so it can have another agent tell of the job's end.
+        # Whether the lighthouse knows of that end. If so, another agent can send the notification.
         self._is_end_known = False
 
     @contextlib.contextmanager
     def running(self) -> Iterator["Notifier"]:
-        """Notify while the block runs, and then of the job's end. The lighthouse must outlive this."""
+        """Send alarms while the block runs, and a notification of the job's end after it.
+
+        The lighthouse must outlive this context manager.
+        """
         if self._sender is None:
             yield self
             return
@@ -123,7 +127,7 @@ class Notifier:
             log.warning("--notify gets no alarms from the lighthouse: %s", error)
         self._why_gone = str(error)
         if not isinstance(error, LighthouseUnreachable):
-            # It is there, but of release 0.2.0, or it does not know the job yet.
+            # The lighthouse answers, but it is of release 0.2.0 or does not know the job yet.
             self._gone_since = None
             self._answer = None
 
@@ -142,7 +146,7 @@ class Notifier:
         if self._gone_since is None or self._answer is None:
             return
         gone_s = now - self._gone_since
-        # Each agent tells once of one absence, so the others' turns make the hourly reminders.
+        # Each agent reports an outage only once. Agents with later turns send the hourly reminders.
         told_at = self._told_gone_at
         has_told = told_at is not None and (told_at > self._gone_since or now < told_at + HOUR_S)
         if has_told or gone_s < GONE_S + self._turn * HOUR_S:
@@ -154,11 +158,11 @@ class Notifier:
             "lighthouse is back. Start it, or the node that ran it, again."
         )
         self._send(
-            Alarm(AlarmCause.LIGHTHOUSE_GONE, title), self._own_words(self._why_gone, advice)
+            Alarm(AlarmCause.LIGHTHOUSE_GONE, title), self._compose_body(self._why_gone, advice)
         )
 
-    def _own_words(self, *lines: str) -> str:
-        """Return a text of this agent's own, with what the lighthouse has said last."""
+    def _compose_body(self, *lines: str) -> str:
+        """Compose a notification without the lighthouse. In an outage, add its last headline."""
         settings = self._settings
         first = f"job {settings.job_id}: {script_line(settings)}, seen from {socket.gethostname()}"
         paragraphs = ["\n".join(explanation.one_line(line) for line in (first, *lines) if line)]
@@ -180,12 +184,13 @@ class Notifier:
         if is_answered:
             self._ask(is_last=True)
             return
-        # A lighthouse that has heard of this end, and has ended since, has had it told.
+        # Only the agent with turn 0 notifies. It need not if the lighthouse learned of this end
+        # before it exited, since the lighthouse then had the notification sent.
         if self._code is None or self._turn or (self._is_end_known and self._answer is not None):
             return
         how = {CODE_OK: "has finished", CODE_DRAINED: "was stopped"}.get(self._code, "has failed")
         alarm = Alarm(AlarmCause.ENDED, f"the job {how} on a node that has no lighthouse to ask")
-        self._send(alarm, self._own_words(self._why_ended, self._why_gone))
+        self._send(alarm, self._compose_body(self._why_ended, self._why_gone))
 
 
 def _is_ending(summary: dict[str, Any]) -> bool:

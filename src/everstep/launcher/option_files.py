@@ -15,8 +15,9 @@ from everstep.settings.spelling import NO_BREAK_SPACE, OFF, Written
 
 SECTION = "fault_tolerance"
 FILE_BYTES_MAX = 16 << 20
-# Web pages have no-break spaces where YAML needs blanks: before a line's first word, and behind its
-# first colon or dash. YAML would take them for letters, and an indented key for a top-level one.
+# Text pasted from a web page may have no-break spaces where YAML needs spaces: in the indentation,
+# and after a line's first colon or dash. YAML would treat them as letters, and so would read an
+# indented key as a top-level one.
 PASTED_SYNTAX = re.compile(r"(?m)^[ \xa0]*(?:(?:[\w-]+:|-)[ \xa0]+)?")
 NULL_WORDS = ("null", "Null", "NULL", "~")
 
@@ -24,13 +25,13 @@ log = logging.getLogger("everstep.launcher")
 
 
 class Unquoted(str):
-    """A value that stands in the file without quotes, so that `null` is YAML's word and no text."""
+    """A value that has no quotes in the file. Only here does `null` mean YAML's null, not text."""
 
     __slots__ = ()
 
 
 def config_file(path: str) -> dict[str, Written]:
-    """Return what the file of `--config` says, by the options' names. Raises ConfigError."""
+    """Return the values in the file of `--config`, by option name. Raises ConfigError."""
     where = f"--config {path}"
     parse = toml_table if path.lower().endswith(".toml") else _yaml
     table = parse(_text(path, where), where)
@@ -48,7 +49,7 @@ def config_file(path: str) -> dict[str, Written]:
 
 
 def ft_file(path: str, may_lack_section: bool) -> dict[str, Written]:
-    """Return what the section `fault_tolerance` of a file says. Raises ConfigError."""
+    """Return the values in a file's section `fault_tolerance`. Raises ConfigError."""
     where = f"--ft-cfg-path {path}"
     table = _yaml(_text(path, where), where)
     section = _find_section(table)
@@ -109,7 +110,7 @@ def _written(name: str, value: object, where: str) -> Written | None:
         # For a limit, null is a value of its own, as in NVIDIA's launcher: there is no limit.
         return "null" if kind is spelling.LIMIT else None
     if kind is option_kinds.HEALTH_CHECK and isinstance(value, Unquoted):
-        # A program that rewrites a YAML file makes `false` of `off`.
+        # A program that rewrites a YAML file turns `off` into `false`.
         return OFF if value.lower() == "false" else str(value)
     if isinstance(value, str):
         return str(value)
@@ -126,7 +127,7 @@ def _written(name: str, value: object, where: str) -> Written | None:
 
 
 def _table(table: Mapping[str, str], has_limits: bool, where: str) -> dict[str, str]:
-    """Return a value that is a table. Null drops a key, unless the values are limits."""
+    """Return a table's entries. Null drops a key, or with `has_limits` means "no limit"."""
     found = {}
     for key, value in table.items():
         # To YAML, {step: 1,5} is a table with the second key 5.

@@ -1,4 +1,4 @@
-"""The kinds of values that only `everstep run` has. The usual ones are in spelling.py."""
+"""Parsers (`Kind`s) for values that only `everstep run` has. settings/spelling.py has the rest."""
 
 import collections
 import logging
@@ -42,7 +42,7 @@ def _ranks(text: str) -> frozenset[int] | None:
 
 
 def _streams(text: str) -> Mapping[int, int]:
-    """Return the streams of each local rank. Any rank may be looked up."""
+    """Parse `--tee` or `--redirects` into stream bits by local rank. Any rank may be looked up."""
     if ":" in text:
         return _streams_by_rank(spelling.pairs(text, ":"))
     of_all = _stream(text)
@@ -102,7 +102,7 @@ def _optional_host(text: str) -> str:
 
 
 def _health_check(text: str) -> str:
-    """Return a command as it stands. Words that switch the check off are no commands."""
+    """Return the command unchanged, OFF for a word that disables all checks, or "" for none."""
     said = spelling.word(text)
     if said in (OFF, "no", "0", "disabled"):
         return OFF

@@ -55,7 +55,7 @@ class Option:
     """One option. Its name is also its key in a file, and its attribute of `options.Values`."""
 
     name: str = ""
-    # The option comes from "torchrun", "everstep" or "ft_launcher".
+    # The tool that defines the option: "torchrun", "everstep" or "ft_launcher" (NVIDIA's).
     of: str = ""
     kind: Kind[object]
     help: str
@@ -63,7 +63,7 @@ class Option:
     default: str | None = None
     # The help shows this in place of the value, for example HOST:PORT.
     value: str = ""
-    # This says in words what holds without the option, if `default` does not say it.
+    # The default behaviour in words, for the help, where `default` does not explain it.
     otherwise: str = ""
     # Only `--help-all` and the documents show these details.
     more: str = ""
@@ -76,12 +76,12 @@ class Option:
 
     @property
     def flag(self) -> str:
-        """Return the spelling that people are told of."""
+        """Return the main spelling, such as `--max-restarts`, which messages use."""
         return f"--{self.name.replace('_', '-')}"
 
     @property
     def flags(self) -> tuple[str, ...]:
-        """Return all spellings: with dashes, with underscores, and as ft_launcher has had them."""
+        """Return all spellings: with dashes, with underscores, and ft_launcher's variants."""
         found = [SHORT_FLAGS.get(self.name), self.flag, f"--{self.name}"]
         found.append(OTHER_FLAGS.get(self.name))
         if self.name.startswith("ft_"):
@@ -98,7 +98,7 @@ class Option:
 
     @property
     def variable(self) -> str | None:
-        """Return the variable that gives the value where the command line does not."""
+        """Return the environment variable that is read if the command line lacks the option."""
         if self.name in OTHER_VARIABLES:
             return OTHER_VARIABLES[self.name]
         if self.name.startswith("ft_"):
@@ -108,12 +108,12 @@ class Option:
 
     @property
     def is_switch(self) -> bool:
-        """Say whether it stands on the command line without a value."""
+        """Whether the option takes no value on the command line."""
         return self.kind is FLAG and self.default is not None
 
     @property
     def explained(self) -> str:
-        """Return all that there is to say about it."""
+        """Return the full help text: `help` and `more`."""
         return f"{self.help} {self.more}".strip()
 
 
@@ -291,7 +291,7 @@ class EverstepOptions:
 
 
 class TorchrunOptions:
-    """The options of torchrun, with its defaults. Their variables begin with PET_, as there."""
+    """The options of torchrun, with its defaults and its environment variables (PET_*)."""
 
     nnodes: tuple[int, int] = option(
         kinds.NODES,
@@ -432,7 +432,7 @@ class TorchrunOptions:
 
 
 class FtLauncherOptions:
-    """The options of NVIDIA's ft_launcher, and ours of the same subject: finding hung ranks."""
+    """The options of NVIDIA's ft_launcher, and our own options for detecting hung ranks."""
 
     workers_stop_timeout: float | None = option(SECONDS, "Another name for --shutdown-timeout.")
     term_timeout: float | None = option(

@@ -1,7 +1,7 @@
-"""The value of each option of `everstep run`, and where it was said.
+"""Reads the value of each option of `everstep run`, and records where it came from.
 
-The command line wins over the environment, that over the files, and those over the default. A
-value stays text until that is decided. One that its option cannot have is a ConfigError.
+The order of precedence is: command line, environment, config files, default. Only the winning value
+is parsed, and an invalid one raises ConfigError. In names here, "said" means "given by the user".
 option_table.py lists the options. No torch is needed.
 """
 
@@ -31,7 +31,7 @@ from everstep.settings import receiver, spelling
 from everstep.settings.spelling import Written
 
 COMMAND_LINE = "command line"
-# What these loggers say is of no interest to people who train.
+# These loggers report protocol details. Below WARNING they are shown only with `--log-level debug`.
 PROTOCOL_LOGGERS = ("everstep.lighthouse", "everstep.link", "everstep.rendezvous")
 
 
@@ -95,7 +95,7 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
 def read(
     arguments: Sequence[str], environ: Mapping[str, str], prog: str = "everstep run"
 ) -> Values:
-    """Read the command line, the variables and the files that those name. Raises ConfigError."""
+    """Read the command line, the environment and any config files. Raises ConfigError."""
     direct = _in_environment(environ) | _from(command_line.parse(arguments, prog), COMMAND_LINE)
     in_files: dict[str, Said] = {}
     if "config" in direct:
@@ -141,7 +141,7 @@ def _check_that_nodes_can_meet(values: Values, environ: Mapping[str, str]) -> No
 
 
 def show(arguments: Sequence[str], environ: Mapping[str, str]) -> None:
-    """Print each value as `everstep run` would understand it, and where it was said."""
+    """Print each value as `everstep run` would understand it, and where it came from."""
     values = read(arguments, environ, command_line.SHOW)
     switches = command_line.parse(arguments, command_line.SHOW)
     if "json" in switches:
@@ -171,7 +171,7 @@ def _show_as_json(values: Values, with_origin: bool) -> None:
 
 
 def _as_json(values: Values, option: Option) -> object:
-    """Return a number, a flag or a list of texts as it was understood, and all else as text."""
+    """Return the parsed value of a number, a flag or a list of strings, and all else as text."""
     value = getattr(values, option.name)
     if value is None and not values.is_given(option.name):
         return option.default
@@ -189,7 +189,7 @@ def _as_json(values: Values, option: Option) -> object:
 
 
 def _shown(value: object, written: Written) -> str:
-    """Return a simple value as it was understood, and any other as it was written."""
+    """Format a simple value as it was parsed, and any other as the user wrote it."""
     if isinstance(value, bool):
         return str(int(value))
     if isinstance(value, float):

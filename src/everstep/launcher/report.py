@@ -1,8 +1,8 @@
 """Tells people why workers failed: each cause in one line, and torchrun's table of failures.
 
-The root cause is the failure that came first. An exception counts from when the worker wrote its
-error file (monitor/error_file.py, or torch's `@record`). Any other death counts from when the agent
-saw it.
+The root cause is the failure that came first. The time of an exception is when the worker wrote its
+error file (monitor/error_file.py, or torch's `@record`). The time of any other death is when the
+agent saw it.
 """
 
 import contextlib
@@ -28,7 +28,7 @@ NOT_AVAILABLE = "<N/A>"
 WIDTH = 60
 FRAME = re.compile(r'^[ |]*File "(.+)", line (\d+).*\n', re.MULTILINE)
 TRACEBACK = re.compile(r"Traceback \(most recent call last\):.*")
-# torch begins with these words when it raises the exception of a DataLoader's worker again.
+# torch's message begins with these words when it re-raises the exception of a DataLoader's worker.
 RELAYED = re.compile(r"\W*Caught \w+ in ")
 # This matches the module before the name of an exception, as in "json.decoder.JSONDecodeError".
 MODULE = re.compile(r"^(\w+\.)+(?=[A-Z]\w*(:|$))")
@@ -150,9 +150,9 @@ def read_error(path: str) -> Raised | None:
 def _without_quoted_frames(stack: str, text: str) -> str:
     """Return the stack without the frames that the exception's own `text` quotes.
 
-    Such frames would make the quoted exception look like the last one, and what the script's
-    exception says before them (which file it could not read, say) would be lost. Only a
-    DataLoader's exception says nothing of its own.
+    An exception's message may quote another traceback. `_cause_in` would then report the quoted
+    exception, and lose the start of the message (which file could not be read, for example). The
+    frames are kept for an exception that a DataLoader re-raises, since its message adds nothing.
     """
     stack = stack.rstrip()
     text = text.rstrip()
@@ -181,7 +181,7 @@ def _cause_in(stack: str) -> str:
     said = MODULE.sub("", said).removeprefix("SystemExit: ")
     if said.isdigit():
         said = f"exit code {said}"
-    # A long message loses its middle. It says first what is wrong, and last what to do.
+    # Cut a long message in the middle: its start has the problem, and its end the remedy.
     if len(said) > CAUSE_CHARS_MAX:
         said = f"{said[: CAUSE_CHARS_MAX // 2]} … {said[-CAUSE_CHARS_MAX // 2 :]}"
     where = own_line([(frame[1], frame[2]) for frame in reversed(frames)])
@@ -222,7 +222,7 @@ def hand_on_error_file(failure: Failure, target: str) -> None:
 
 
 def _described(number: int, failure: Failure, root: Failure | None) -> str:
-    """Return one entry of the table. `root` is the root cause, or None if this failure is that."""
+    """Return one entry of the table. `root` is the root cause, or None in its own entry."""
     status = failure.status
     code = -status.signal if status.signal is not None else status.code
     shown_code = NOT_AVAILABLE if code is None else code

@@ -9,7 +9,7 @@ The agent and this process talk over a SOCK_SEQPACKET socket, the channel:
     READY     to the agent    This process has imported the modules that it was asked to preload.
     GO        from the agent  It carries four descriptors: a file that says what to run, and the
                               three standard streams. If the channel closes instead, this process
-                              exits, since nobody knows of it.
+                              exits, since the agent has no use for it.
     GOING     to the agent    The script is about to begin.
     IMPORTED  to the agent    The script imports torch. The message names the environment
                               variables that the script has changed until then.
@@ -56,7 +56,7 @@ COMMAND = "command"
 NOT_RUN = 126
 
 PR_SET_PDEATHSIG = 1
-# These are the places of `arg_start` and `arg_end` among the fields that follow the name in
+# These are the indexes of `arg_start` and `arg_end` among the fields that follow the name in
 # /proc/self/stat. proc(5) numbers them 48 and 49.
 ARG_START_FIELD = 45
 ARG_END_FIELD = 46
@@ -108,8 +108,8 @@ def _tie_child_to_parent() -> None:
     parent_pid, parent_main_thread = _own_ids
     forking_thread = threading.get_ident()
     _own_ids = (os.getpid(), forking_thread)
-    # The signal comes when the forking thread ends. Any thread but the main one may end while the
-    # parent lives on.
+    # The kernel sends the parent-death signal when the forking thread ends. Any thread but the main
+    # one may end while the parent lives on, which would kill the child too early.
     if forking_thread == parent_main_thread:
         with contextlib.suppress(OSError):
             die_with_parent(parent_pid)
@@ -118,7 +118,7 @@ def _tie_child_to_parent() -> None:
 def die_with_parent(pid: int) -> None:
     """Have the kernel kill this process when the thread that started it ends.
 
-    `pid` is the process that this thread belongs to.
+    `pid` is the parent: the process to which that starting thread belongs.
     """
     if _prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
@@ -129,7 +129,7 @@ def die_with_parent(pid: int) -> None:
 
 
 def _preload(modules: str, search_path: str) -> None:
-    """Import the modules of a standby, whose names are separated by commas. Raises ImportError."""
+    """Import the comma-separated `modules` ahead of time, as a standby. Raises ImportError."""
     if not modules:
         return
     set_first_path(search_path)
@@ -185,9 +185,9 @@ class _AwaitTorch:
         # only when torch is really imported.
         if name.startswith("torch."):
             sys.meta_path.remove(self)
-            # A forked child says nothing, since its variables may differ from the worker's.
+            # A forked child sends nothing, since its variables may differ from the worker's.
             if os.getpid() == self._pid:
-                _say_imported(self._channel, self._changed_variables())
+                _send_imported(self._channel, self._changed_variables())
             self._channel.close()
         return None
 
@@ -198,7 +198,7 @@ class _AwaitTorch:
         ]
 
 
-def _say_imported(channel: socket.socket, changed: list[str]) -> None:
+def _send_imported(channel: socket.socket, changed: list[str]) -> None:
     with contextlib.suppress(OSError):
         channel.send(IMPORTED + json.dumps(changed).encode())
 
@@ -212,8 +212,8 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     """
     flags = ["-u", "-m"] if run_as == MODULE else ["-u"]
     set_title([sys.executable, *flags, target, *args])
-    # A program gets no handlers, since they do not survive an exec. The signal that asks for the
-    # stacks would kill it.
+    # Install no signal handlers for a program (`--no-python`). They would not survive the exec, and
+    # the signal that requests a stack dump would then kill the program.
     if run_as != COMMAND:
         show_stacks_on_request()
         # With this, a crash in C shows the lines of Python that led there.
@@ -289,8 +289,9 @@ def _write_whole_lines_if_shared() -> None:
 def _report_import_of_torch(channel: socket.socket) -> None:
     """Send IMPORTED at once if torch is imported already, and otherwise when the script does it."""
     if "torch" in sys.modules:
-        # This is a standby. An earlier start of the script has shown that it may use one.
-        _say_imported(channel, [])
+        # This process was a standby. An earlier start has shown that the script sets no variable
+        # that matters to the import of torch.
+        _send_imported(channel, [])
         channel.close()
     else:
         sys.meta_path.insert(0, _AwaitTorch(channel))

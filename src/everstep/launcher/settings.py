@@ -66,21 +66,23 @@ class JobSettings:
     python: str
     # Workers inherit these variables.
     environment: Mapping[str, str] = dataclasses.field(repr=False)
-    # Standbys are off with --no-standby, with another interpreter than ours, and for a program.
+    # Whether preloaded interpreters are kept for restarts (starter.py). They are not with
+    # --no-standby, with an interpreter other than the agent's, or with --no-python.
     use_standbys: bool
 
-    # Its nonce is empty here, since each group's rendezvous makes its own.
+    # What this node tells the lighthouse about itself. The nonce is empty here, since each group's
+    # rendezvous makes its own.
     node: NodeSpec
     # This node has ranks of these replica groups. Without any, it is part of a plain world, as
     # under torchrun.
     replica_groups: tuple[str, ...]
-    # The first step waits for so many groups (NUM_REPLICA_GROUPS). It is 0 if that is not known.
+    # The number of groups that the first step waits for (NUM_REPLICA_GROUPS), or 0 if unknown.
     replica_groups_total: int
     # Each of `replica_groups` has its CUDA_VISIBLE_DEVICES here, if the devices are split.
     devices: tuple[tuple[str, ...], ...]
 
-    # Nodes or workers are the groups. Until automatic_groups.py has made them, the other fields
-    # describe one world.
+    # True with `--replica-groups auto`: each node, or each worker, is a group. The other fields
+    # describe one world until automatic_groups.py has converted them.
     has_automatic_groups: bool = False
 
     restart_policy: RestartPolicyName
@@ -92,12 +94,12 @@ class JobSettings:
     rendezvous: RendezvousConf
     token: bytes | None = dataclasses.field(repr=False)
 
-    # Without it, logs go to a temporary folder.
+    # With None, logs go to a temporary folder.
     log_dir: Path | None
     # This template may use ${role_name}, ${rank}, ${local_rank} and ${hostname}.
     log_line_prefix: str | None
 
-    # A worker has so long between the first signal and SIGKILL. With 0 it is killed at once.
+    # The grace period between the first signal and SIGKILL. With 0 a worker is killed at once.
     shutdown_timeout_s: float
     monitor: MonitorSettings
     notify: receiver.Receiver | None = None
@@ -189,7 +191,7 @@ def job_settings(values: Values, machine: Machine) -> JobSettings:
 
 
 def _max_restarts(values: Values) -> int:
-    """Return the number of restarts, and check the options that let a hang use them."""
+    """Return the maximum number of restarts, and check the options around --restart-on-hang."""
     if values.restart_on_hang and values.no_step_watch:
         raise ConfigError(
             f"{values.named('restart_on_hang')} needs the steps that "
@@ -211,7 +213,7 @@ def _inherited_environment(conf: RendezvousConf, environ: Mapping[str, str]) -> 
     a script may change its folder.
     """
     inherited = dict(environ)
-    # Scripts print and upload their environment, and this is a secret.
+    # EVERSTEP_NOTIFY is a secret, and scripts often print or upload their environment.
     inherited.pop(receiver.VARIABLE, None)
     if conf.token_file:
         inherited["EVERSTEP_TOKEN_FILE"] = os.path.abspath(conf.token_file)

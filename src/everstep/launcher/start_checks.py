@@ -1,4 +1,4 @@
-"""Looks, before an agent starts, for mistakes in how a scheduler or a container has started it."""
+"""Checks at the agent's start for mistakes in how a scheduler or a container has launched it."""
 
 import logging
 import os

@@ -30,11 +30,11 @@ from everstep.launcher.death_watch import WatchedProcess
 from everstep.launcher.settings import RunAs
 from everstep.net.memory_file import memory_file
 
-# A new interpreter has so long to begin. Thousands may load from a shared file system at once.
+# The timeout for a new interpreter to start. Thousands may load from a shared file system at once.
 READY_S = 120.0
-# A standby has so long to import its modules.
+# The timeout for a standby to import its modules.
 IMPORT_S = 600.0
-# After GO, the script or program has so long to reach its first instruction.
+# The timeout from the GO message (see script.py) until the script or program begins.
 EXEC_S = 30.0
 # This argument makes room for the worker's title in `ps`, which overwrites the arguments.
 PADDING = "." * 4096
@@ -104,8 +104,8 @@ class Standbys:
     preload: tuple[str, ...] = ("torch",)
     # This folder stands first in `sys.path` while the modules are imported.
     search_path: str = ""
-    # Standbys load one after the other, and so long after a worker has imported torch. Until then
-    # the workers that have just begun need the processors more.
+    # The delay from a worker's import of torch until its standby begins to load. Until then the
+    # workers that have just started need the CPUs more. Standbys load one at a time.
     after_s: float = 5.0
 
 
@@ -128,8 +128,8 @@ class Starter:
     def __init__(self, python: str = sys.executable, standbys: Standbys | None = None) -> None:
         self._python = python
         self._settings = standbys or Standbys()
-        # One lasting thread starts all interpreters. The signal that makes them die with the agent
-        # comes as soon as the thread ends that has started them.
+        # One long-lived thread starts all interpreters. They are to die with the agent, but the
+        # kernel sends that signal (PR_SET_PDEATHSIG) as soon as the starting *thread* ends.
         self._parent = concurrent.futures.ThreadPoolExecutor(1, "everstep-starter")
         self._lock = threading.Lock()
         self._standbys: list[_Interpreter] = []
@@ -231,7 +231,7 @@ class Starter:
             _send_go(interpreter, launch.cpus, fds)
             _expect(interpreter, script.GOING, EXEC_S)
             if launch.run_as is RunAs.COMMAND:
-                # The exec closes the channel, so its end means that the program has begun.
+                # The exec closes the channel, so end-of-file means that the program has begun.
                 _expect(interpreter, b"", EXEC_S)
         except WorkerNotStarted:
             self._discard(interpreter)
@@ -370,7 +370,7 @@ def _descriptors(launch: Launch) -> Iterator[tuple[int, ...]]:
         "cwd": launch.cwd,
     }
     with contextlib.ExitStack() as stack:
-        # It takes a file, since an environment can be larger than a message may be.
+        # A file is needed, since an environment can exceed the maximum size of a message.
         fd = memory_file("everstep-work")
         file = stack.enter_context(os.fdopen(fd, "wb"))
         file.write(json.dumps(work).encode())

@@ -25,9 +25,9 @@ from everstep.monitor.reader import Monitor
 from everstep.monitor.step_probe import StepProbe, sights_of
 
 LOOK_S = 1.0
-# The shortest limit spans so many looks at least.
+# The polling interval is shortened so that the shortest stall limit spans this many polls.
 LOOKS_MIN = 10
-# So many steps without a Manager show that a script trains without one.
+# After this many steps without a Manager, the script is assumed to train without one.
 STEPS_OF_TRAINING = 10
 
 # This module lets torch call the hook in a program that `--no-python` runs. That program's Python
@@ -87,7 +87,7 @@ class StepWatch:
         self._ended: set[str] = set()
         self._has_started = False
         self._is_over = threading.Event()
-        # The workers are being ended, so their steps are not missed.
+        # The workers are being stopped, so a lack of steps is not a stall.
         self._is_excused = False
         self._stall: Stall | None = None
         self._has_logged_stacks = False
@@ -97,7 +97,7 @@ class StepWatch:
         self.on_training: Callable[[], None] | None = None
 
     def add(self, name: str, number: int, steps_file: Path) -> None:
-        """Watch the worker that is about to start with this page of the monitor."""
+        """Watch a worker that is about to start. `number` identifies it in the rank monitor."""
         found = self._monitor.page_of(number)
         if not self._is_wanted or found is None:
             return
@@ -117,17 +117,18 @@ class StepWatch:
             threading.Thread(target=self._run, name="everstep-steps", daemon=True).start()
 
     def remove(self, name: str) -> None:
-        """Stop watching a worker. This never waits, since the news of its end must not be late."""
+        """Stop watching a worker. This never blocks, so that its exit is reported at once."""
         rank = self._ranks.get(name)
         if rank is None:
             return
         self._ended.add(name)
-        # A short script may end between two looks.
+        # A short script may end between two polls.
         self._tell_steps(rank, rank.probe.stepped().steps)
         if self._has_started and len(self._ended) == len(self._ranks):
             self._is_over.set()
 
     def excuse(self) -> None:
+        """Report no more stalls, because the workers are being stopped."""
         self._is_excused = True
 
     def end_hung(self) -> None:
@@ -170,7 +171,7 @@ class StepWatch:
         self._stall = stall
         self._tell_steps(running[next(iter(stepped))], self._judge.steps)
         # Ranks that stand still here may only wait for busy ones on another node. So with several
-        # nodes the lighthouse decides, which hears from all of them.
+        # nodes the decision is left to the lighthouse, which gets reports from all of them.
         if stall is None or not stall.is_overdue:
             return
         if self._round.size == 1 or self._judge.is_overdue_anywhere(stall):
@@ -188,7 +189,7 @@ class StepWatch:
             on_training()
 
     def _log(self, stall: Stall | None) -> None:
-        """Say when a stall begins, when its ranks stand still, and when it ends."""
+        """Log and report a stall's start and end. Log the stacks once, when ranks seem stuck."""
         suspect = self._judge.suspect
         if stall is None:
             if self._stall is not None:
@@ -227,8 +228,9 @@ class StepWatch:
 def with_plugin(environment: dict[str, str], scratch: Path) -> dict[str, str]:
     """Return an environment in which `import torch` counts the steps, in any program's Python.
 
-    torch loads the entry points of the group `torch.backends`, and PYTHONPATH gets a folder with
-    one. Everstep's own package declares none, since every process that imports torch would load it.
+    torch loads all `torch.backends` entry points at import, so this adds a folder to PYTHONPATH
+    that declares one. Everstep's own package declares none, since every process that imports torch
+    would load it.
     """
     folder = scratch / "plugin"
     about = folder / f"{_PLUGIN}-0.dist-info"

@@ -21,7 +21,7 @@ from everstep.errors import ConfigError
 from everstep.settings.config import is_ipv6, is_loopback
 
 BACKLOG = 1024
-# A group's previous store has so long to free its port. Its process may still be loading torch.
+# The timeout for a group's previous store to free its port. Its process may still be loading torch.
 FREED_S = 60.0
 LOOK_S = 0.01
 MESSAGE_BYTES_MAX = 65536
@@ -36,13 +36,13 @@ class StoreHost:
     def __init__(self, environment: Mapping[str, str], on_end: Callable[[str], None]) -> None:
         self._environment = environment
         self._on_end = on_end
-        # The lock guards the process, the socket that takes orders to it, and the reserved ports.
+        # The lock guards the process, the socket for commands to it, and the reserved ports.
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
         self._orders: socket.socket | None = None
         # These groups have had a store before.
         self._opened: set[str] = set()
-        # Each of these sockets keeps a port for the rank 0 of a group.
+        # Bound sockets, by group. Each reserves a port for the store that rank 0 will open.
         self._reserved: dict[str, socket.socket] = {}
 
     @property
@@ -132,8 +132,8 @@ class StoreHost:
 
     def listen(self, group: str, host: str, port: int) -> socket.socket:
         """Return a socket that listens for the group's store. Raises ConfigError."""
-        # This mostly binds all interfaces. A machine may resolve its own name to a loopback
-        # address, and may not have the address by which the others reach it.
+        # In most cases this binds all interfaces. A machine may resolve its own name to a loopback
+        # address, and the address by which others reach it may be on none of its interfaces.
         is_address = ":" in host or host.replace(".", "").isdigit()
         bind = host if is_loopback(host) or (is_address and not port) else ""
         deadline = time.monotonic()

@@ -11,8 +11,9 @@ file itself would end with an OSError when the disk is full. This way it only lo
 agent warns once. A worker that writes faster than the disk waits once the pipe is full.
 
 If the console is a terminal, each worker gets a pseudo-terminal whose output the agent passes on.
-With several replica groups, each line begins with the group's name. So the agent knows what a
-worker wrote last in this case, too. The lighthouse's page and the report of a failure show it.
+That lets the agent record the end of the output, the worker's *last words*, even without a log
+file. The lighthouse's web page and the report of a failure show them. With several replica groups,
+each line on the terminal begins with the group's name.
 """
 
 import contextlib
@@ -37,11 +38,11 @@ CHUNK_BYTES = 1 << 16
 PIPE_BYTES = 1 << 20
 # A line that grows longer than this is shown in several pieces.
 LINE_BYTES_MAX = 1 << 16
-# This matches what is no text on a terminal: the older states of a progress bar, and colours.
+# This matches what a terminal does not show as text: overwritten progress bars, and colour codes.
 NOT_SEEN = re.compile(r"^.*\r(?=[^\r\n])|\x1b\[[\d;?]*[A-Za-z]", re.MULTILINE)
-# A restart waits so long for a stream to deliver a dead worker's last words.
+# How long a restart waits for a stream to deliver the end of a dead worker's output.
 LAST_WORDS_S = 0.1
-# The output of workers that have ended has so long to come through.
+# The timeout for copying the remaining output of workers that have ended.
 DRAIN_S = 2.0
 # These are the descriptors of the streams, and also their bits in `--tee` and `--redirects`.
 STREAM_NUMBERS = {"stdout": 1, "stderr": 2}
@@ -93,7 +94,7 @@ class WorkerFiles:
     log: str = ""
     # The console shows the worker's stderr.
     is_shown: bool = True
-    # These of the worker's streams pass through the agent. stderr comes last.
+    # The worker's streams that pass through the agent. stderr comes last.
     streams: "tuple[_Stream, ...]" = ()
 
     def last_words(self) -> str:
@@ -236,7 +237,7 @@ class WorkerLogs:
         return folder
 
     def _prefix(self, local_rank: int, is_tee: bool) -> bytes:
-        """Return what stands before each of the worker's lines on the console."""
+        """Return the prefix of the worker's lines on the console."""
         settings = self._settings
         if settings.log_line_prefix:
             fields = {
@@ -349,7 +350,7 @@ class _Stream(threading.Thread):
             _write_console(self._console, chunk)
             return
         lines = (self._unfinished_line + chunk).splitlines(keepends=True)
-        # A carriage return at the end may be half of a line's end.
+        # A final carriage return may be the first half of a CRLF, so that line is held back.
         is_whole = not lines or lines[-1].endswith(b"\n") or len(lines[-1]) > LINE_BYTES_MAX
         self._unfinished_line = b"" if is_whole else lines.pop()
         shown = [self._prefix + line.rstrip(b"\r\n") + self._end_of(line) for line in lines]

@@ -93,7 +93,7 @@ def _devices_of(settings: JobSettings, group: str) -> tuple[str, ...]:
 
 
 def place_on_node(settings: JobSettings, group: str, local_rank: int) -> int:
-    """Return the LOCAL_RANK of the worker that is number `local_rank` of its group on this node.
+    """Return a worker's LOCAL_RANK. `local_rank` is its index within its group on this node.
 
     A worker that is an automatic group by itself keeps the LOCAL_RANK that torchrun would give it.
     """

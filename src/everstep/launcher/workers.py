@@ -1,7 +1,10 @@
 """Starts the workers of one group on this node, stops them, and reports how each has ended.
 
 A worker's end is reported twice. The thread that sees it die tells the lighthouse at once. The
-agent gets the exit status later, once the kernel has taken back the worker's memory.
+agent gets the exit status later, once the kernel has freed the worker's memory.
+
+To *fence* a worker is to kill it because the other groups have gone on without it. To *vouch* for
+a worker is to tell the lighthouse the state of its process.
 
 worker_variables.py says which environment variables the workers get.
 """
@@ -44,11 +47,11 @@ if TYPE_CHECKING:
     from everstep.launcher.agent import Agent
 
 STDERR = 2
-# A worker that the others have left out gets so long to say that it is cleaning up.
+# The grace period for a fenced worker to write its error file, which shows that it is cleaning up.
 FENCE_GRACE_S = 0.2
-# The output of at most so many workers of a node is shown at a time.
+# The maximum number of workers whose output `log_ends` returns.
 LOGS_MAX = 16
-# This is the place of the exit status among the fields that follow the name in /proc/PID/stat.
+# This is the index of the exit status among the fields that follow the name in /proc/PID/stat.
 EXIT_CODE_FIELD = 49
 
 log = logging.getLogger("everstep.monitor")
@@ -108,8 +111,8 @@ class GroupWorkers:
                 started.append(worker)
         self.logs.started()
         self.steps.start()
-        # Watching begins when all have started. Otherwise a worker that ends at once would have
-        # its siblings told to end while they are still starting.
+        # Watch the workers only once all have started. Otherwise a worker that exits at once would
+        # cause the others to be stopped while they are still starting.
         for worker in started:
             worker.process.watch(
                 functools.partial(self._on_death, worker), functools.partial(self._on_exit, worker)
@@ -133,7 +136,7 @@ class GroupWorkers:
                 worker.process.signal_group(signal.SIGCONT)
 
     def kill_as_failure(self, why: str) -> None:
-        """Kill one worker without a warning, so that all that follows is as after a real death."""
+        """Kill one worker without warning, so that the job reacts as it would to a real crash."""
         for worker in self._running()[:1]:
             worker.process.why_ended = why
             worker.process.signal_group(signal.SIGKILL)
@@ -144,15 +147,19 @@ class GroupWorkers:
         return [worker for worker in workers if not worker.process.is_reaped]
 
     def fence(self, name: str) -> None:
-        """End the worker of this name, if it is one of these. The others went on without it."""
+        """End the named worker, if it belongs to this start. The job has gone on without it."""
         worker = self._workers.get(name)
         if worker is not None:
             log.debug("worker fenced worker=%s: the others went on without it", name)
-            # The worker has been told, too. It may yet say that it cleans up after an exception.
-            _later(FENCE_GRACE_S, self._end_left_out, worker)
+            # The worker has been notified too. It may still write its error file, which shows that
+            # it is cleaning up after an exception.
+            _later(FENCE_GRACE_S, self._kill_fenced, worker)
 
-    def _end_left_out(self, worker: _Worker) -> None:
-        """Kill a fenced worker, unless it restarts in its process or is cleaning up."""
+    def _kill_fenced(self, worker: _Worker) -> None:
+        """Kill a fenced worker, unless it restarts in-process.
+
+        A worker that is cleaning up after an exception gets `shutdown_timeout_s` first.
+        """
         if self._agent.monitor.restarts_itself(worker.number):
             return
         if os.path.exists(worker.files.error_file):
@@ -164,7 +171,7 @@ class GroupWorkers:
             worker.process.signal_group(signal.SIGKILL)
 
     def vouch(self, name: str) -> str:
-        """Return the state of the worker's process, as a letter of /proc, or "" if it is gone."""
+        """Return the worker's state letter from /proc (R, S, D, ...), or "" if it is gone."""
         worker = self._workers.get(name)
         return worker.process.state() if worker is not None else ""
 
@@ -261,7 +268,7 @@ class GroupWorkers:
         return worker
 
     def _cpus(self, place: int) -> frozenset[int]:
-        """Return the CPUs to bind the worker with this LOCAL_RANK to, if any: those near its GPU."""
+        """Return the CPUs near the GPU of the worker with this LOCAL_RANK. Empty means unbound."""
         settings = self._agent.settings
         cpus_by_gpu = self._agent.cpus
         gpu = place
@@ -316,7 +323,7 @@ class GroupWorkers:
         self._client.worker_ended(worker.name, self._failure_of(worker).cause, is_clean=is_clean)
 
     def _on_exit(self, worker: _Worker, status: ExitStatus) -> None:
-        """Tell the agent that the worker has been reaped, and how far it had come."""
+        """Tell the agent that the worker has been reaped, and how far it had trained."""
         self.steps.remove(self._name(worker.local_rank))
         self._agent.monitor.remove_rank(worker.number)
         worker.status = status

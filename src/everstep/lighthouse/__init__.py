@@ -1,8 +1,12 @@
 """The lighthouse as a server. Its decisions are made in `core/lighthouse` and `core/rendezvous`.
 
+The lighthouse coordinates a job: it decides which replica groups train together. A *link* is a
+client's WebSocket to it, and a *journal* is the stored record from which it resumes a job.
+
 - `app` is the aiohttp app, and `listener` serves it on one port.
 - `jobs` and `rendezvous` pass each link's messages to the right state machine, which `job` runs.
 - `journal` stores what must survive a restart in files, and `etcd` stores it in etcd.
-- `failover` lets any agent run it, behind a `door`, with the journal in `council_state`.
+- `failover` lets any node's agent run the lighthouse. `door` is the agent's port that leads to it,
+  and `council_state` replicates the journal among the agents.
 - `event_stream` and `site` show the jobs to programs and to people.
 """

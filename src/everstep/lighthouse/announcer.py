@@ -1,6 +1,6 @@
 """`everstep lighthouse --notify`: sends the alarms of all jobs that this lighthouse serves.
 
-Unlike an agent, it can tell of a job whose nodes have all died. If agents name the same receiver,
+Unlike an agent, it can report a job whose nodes have all died. If agents name the same receiver,
 each alarm is still sent once.
 """
 

@@ -5,7 +5,7 @@
     /api/v1/events        a job's event log, as server-sent events
     /api/v1/watch         summaries for the web page, as server-sent events
     /api/v1/report        ?job=: the job's web page in one file
-    /api/v1/log           ?job=&group=: the last words of a group that failed, or with &now=1 the
+    /api/v1/log           ?job=&group=: the stack traces of a group that failed, or with &now=1 the
                           end of what its workers have written until now
     /api/v1/drain         POST ?job=&group=: let a group leave at a step boundary
     /api/v1/stop          POST ?job=: let every group leave at one step boundary
@@ -169,7 +169,7 @@ class Lighthouse:
     async def behind_door(
         self, state: Journals, doors: Callable[[], tuple[str, ...]]
     ) -> AsyncIterator[Callable[[], asyncio.Protocol]]:
-        """Serve under failover, without a port. Yield what makes each connection's protocol.
+        """Serve under failover, without a port. Yield the protocol factory that door.py uses.
 
         `doors` returns the HOST:PORT that lead to this lighthouse, its own agent's first.
         """
@@ -231,7 +231,7 @@ class Lighthouse:
         return runner
 
     def _address_for_people(self, listener: socket.socket) -> str:
-        """Return the value of --lighthouse in the commands that people are told."""
+        """Return the value of --lighthouse for the commands that messages suggest to people."""
         host, port = listener.getsockname()[:2]
         is_everywhere = ipaddress.ip_address(host).is_unspecified
         address = f"{socket.gethostname()}:{port}" if is_everywhere else self.address

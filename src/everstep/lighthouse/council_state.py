@@ -1,7 +1,8 @@
-"""Keeps a job's journal with its voters, for one term of one leader.
+"""Under failover, stores a job's journal by replicating it with Raft, for one term of one leader.
 
-It is used as a StateDir or an EtcdState is. A record counts as written when a majority of the
-voters holds it, so a leader that is cut off sends nothing that rests on a new one.
+The *voters* are the agents that run Raft (core/failover/council.py). CouncilState is used like a
+StateDir or an EtcdState. A record counts as written when a majority of the voters holds it, so a
+leader that is cut off sends no message that depends on a new record.
 """
 
 import asyncio
@@ -60,7 +61,7 @@ class CouncilState:
 
 
 class CouncilJournal:
-    """The job's journal with its voters. It is used like a `journal.Journal`."""
+    """The job's journal, as the voters replicate it. It is used like a `journal.Journal`."""
 
     remedy = "see to the other nodes"
 

@@ -1,18 +1,19 @@
 """An agent's port under failover. It leads to the job's lighthouse, on whichever node that runs.
 
-The first bytes of a connection say where it goes:
+The agents elect a *leader*, which runs the lighthouse (core/failover/council.py). The first bytes
+of a connection decide where it goes:
 
-    a connection for letters            to this agent's part in the council
+    a connection between agents         to this agent's part in the election (link/letters.py)
     the operator's `force-lead`         to this agent's own pages
     anything else                       to the lighthouse: directly if it runs here, and otherwise
                                         through a relay to the leader's door
 
-Workers, agents, `everstep status`, browsers and Prometheus may so use any node's address. A node
-that loses power closes no connection, so its peers would wait for TCP's timeouts. The door knows
-better: it cuts its relays as soon as another agent leads, and their clients connect again.
+So workers, agents, `everstep status`, browsers and Prometheus may use any node's address. A node
+that loses power closes no connection, so its peers would wait for TCP's timeouts. To avoid that,
+the door cuts its relays as soon as another agent leads, and their clients connect again.
 
-While nobody leads, a connection is held back. A link is closed in the end, and any other request
-gets this agent's own pages, which say why.
+While nobody leads, a new connection waits for a few seconds. After that a link (the WebSocket of a
+worker or an agent) is closed, and any other request gets this agent's own pages, which say why.
 """
 
 import asyncio
@@ -35,9 +36,9 @@ RELAYED = b"RELAYED "
 HOLD_S = 3.0
 HOLD_LINK_S = 9.0
 RETRY_S = 0.1
-# So many connections may be waiting to be sorted or led on. One more cuts the oldest.
+# The maximum number of connections that wait to be routed. Beyond it the oldest is cut.
 VISITORS_MAX = 1024
-# So many bytes are enough to sort a connection, and every request has more.
+# This many bytes are enough to route a connection, and every request has more.
 _HEAD_BYTES = 24
 
 NewProtocol = Callable[[], asyncio.Protocol]
@@ -83,9 +84,10 @@ class Door:
         await asyncio.gather(*self._visitors, return_exceptions=True)
 
     def lead_to(self, destination: Here | Peer | None) -> None:
-        """Say where the lighthouse is, or with None that this is not known.
+        """Set where the lighthouse is. None means that this is not known.
 
-        A relay outlasts a mere doubt. If it were cut, a living lighthouse would evict its group.
+        None cuts no relay. The lighthouse may still be alive, and would evict the group whose
+        connection was cut.
         """
         if destination == self._destination:
             return
@@ -101,7 +103,7 @@ class Door:
             oldest = next(iter(self._visitors))
             del self._visitors[oldest]
             oldest.cancel()
-        task = asyncio.get_running_loop().create_task(self._show_in(visitor))
+        task = asyncio.get_running_loop().create_task(self._route(visitor))
         self._visitors[task] = None
 
         def forget(_: object) -> None:
@@ -110,7 +112,7 @@ class Door:
 
         task.add_done_callback(forget)
 
-    async def _show_in(self, visitor: "_Visitor") -> None:
+    async def _route(self, visitor: "_Visitor") -> None:
         await asyncio.wait({visitor.has_spoken}, timeout=REQUEST_S)
         if not visitor.has_spoken.done() or visitor.transport.is_closing():
             return
@@ -238,7 +240,7 @@ class _RelayEnd(asyncio.Protocol):
 
     @property
     def _onward(self) -> asyncio.Transport | None:
-        """The other connection, while it is open."""
+        """The relay's other connection, or None if that is not open."""
         other = self._other
         is_open = other is not None and other._is_made and not other.transport.is_closing()
         return other.transport if other is not None and is_open else None

@@ -50,13 +50,13 @@ REQUEST_S = 1.0
 RECORDS_A_PAGE = 4
 TRIES_MAX = 5
 PORT = 2379
-# etcd marks these refusals by no code of their own. They come if it has `auth enable`.
+# etcd refuses with these texts if it has `auth enable`. They have no error code of their own.
 WANTS_A_USER = ("user name is empty", "CommonName of client sending a request against gateway")
 NO_USERS = (
     "Everstep cannot log in as a user of etcd; use an etcd without `auth enable`, and let it ask "
     "for client certificates (&cert=FILE&key=FILE)"
 )
-# A certificate may list its uses, and a client's is one. These are both identifiers, in DER.
+# Two object identifiers in DER: a certificate's list of allowed uses, and the use as a client.
 EXTENDED_KEY_USAGE = bytes.fromhex("0603551d25")
 CLIENT_AUTH = bytes.fromhex("06082b06010505070302")
 
@@ -115,7 +115,7 @@ class Etcd:
                 if self._members[0] == member:
                     # Move this member to the end, so that the next call does not wait for it.
                     self._members = [*self._members[1:], member]
-        # One member's setup is no reason to give up while another may only be down.
+        # Raise WrongSetup only if all members gave it. Another member may just be down for now.
         passing = [error for error in errors if not isinstance(error, WrongSetup)]
         raise (passing or errors)[-1]
 
@@ -142,7 +142,7 @@ class Etcd:
         """Return whether a failed request is explained by the server's certificate.
 
         The gateway passes each request on to its own server, as a client. An etcd that is merely in
-        trouble answers with the same status, but does not call itself healthy.
+        trouble answers with the same status, but then its /health fails too.
         """
         is_only_for_servers = (
             EXTENDED_KEY_USAGE in reply.certificate and CLIENT_AUTH not in reply.certificate
@@ -297,7 +297,7 @@ class EtcdState:
         if not answer.get("succeeded"):
             return False  # the lease ends by itself
         self._elected_at = answer["header"]["revision"]
-        # Counted from before the request, the lease ends here no later than it does in etcd.
+        # The lease is counted from before the request, so it ends here no later than in etcd.
         self._leads_until = asked_at + LEASE_S
         return True
 

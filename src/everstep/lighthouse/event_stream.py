@@ -27,7 +27,7 @@ from everstep.core.status.summary import summary
 READERS_MAX = 1000
 BATCH = 256
 KEEPALIVE_S = 10.0
-# A reader that takes no data for so long is cut.
+# A reader that reads no data for this long is disconnected.
 WRITE_S = 30.0
 
 Snapshot = Callable[[str], "dict[str, object] | None"]
@@ -94,7 +94,7 @@ class EventStreams:
         return summary(job_id, status, self._feeds[job_id].chronicle, time.time(), rows_max)
 
     def last_words(self, job_id: str, group: str) -> str:
-        """Return the last words of the group's last failure. Raises LookupError."""
+        """Return the stack traces of the group's last failure. Raises LookupError."""
         feed = self._feeds.get(job_id)
         record = feed.chronicle.groups.get(group) if feed is not None else None
         if record is None:
@@ -108,7 +108,7 @@ class EventStreams:
         }
 
     def forget(self, job_id: str) -> None:
-        """Drop the log of a job that was dropped. If it has readers, the last one to go does so."""
+        """Drop the log of a dropped job. If it has readers, `handle` does so after the last one."""
         feed = self._feeds.get(job_id)
         if feed is not None and not feed.readers:
             del self._feeds[job_id]

@@ -1,7 +1,10 @@
 """Runs an agent's part in the failover on a thread: its council, its door, and its lighthouse.
 
-The machine in core/failover/council.py decides. While it leads, a lighthouse runs here, which
-begins from the council's newest record. Each term has a lighthouse of its own.
+The *council* is the job's agents, which elect a leader with Raft. The *door* is this agent's port,
+which leads to the lighthouse on whichever node that runs (door.py).
+
+The state machine in core/failover/council.py decides. While this agent leads, a lighthouse runs
+here, which begins from the council's newest record. Each Raft term has a lighthouse of its own.
 """
 
 import asyncio
@@ -33,7 +36,7 @@ from everstep.link.letters import Letters
 from everstep.link.operate import NOBODY_LEADS
 from everstep.settings.config import LighthouseSettings
 
-# An agent that ends waits at most so long for the others to go on without its vote.
+# An agent that ends waits at most this long for the others to go on without its vote.
 LEAVE_S = 3.0
 LOOK_S = 0.01
 
@@ -191,7 +194,7 @@ class FailoverNode:
             self._crashed(error)
 
     def _crashed(self, error: Exception) -> None:
-        """Go on as a new agent would, which remembers nothing but the voters' addresses."""
+        """After a bug, start over as a new agent that remembers only the voters' addresses."""
         log.error("the failover has met a bug; this node joins it anew", exc_info=error)
         self._driver.close()
         if self._state is not None:
@@ -331,7 +334,7 @@ class FailoverNode:
 
 
 def _last_answer(status: int, text: str) -> web.Response:
-    """Return a response that ends its connection, so that the door sorts the next request anew."""
+    """Return a response that ends its connection, so the door routes the next request anew."""
     response = web.Response(status=status, text=text + "\n")
     response.force_close()
     return response

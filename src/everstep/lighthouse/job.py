@@ -1,8 +1,10 @@
 """Runs the state machine of one job or rendezvous: writes its journal, and keeps effects in order.
 
-The effects after a Persist wait until that record is on disk. Writes run in an executor, one at a
-time. Of the records that arrive meanwhile only the newest is written, since each replaces the one
-before. Other jobs do not wait.
+An *effect* is an action that the machine returns, such as a message to send. The effect Persist
+writes a record to the journal, and all later effects wait until that record is on disk.
+
+Writes run in an executor, one at a time. Of the records that arrive meanwhile only the newest is
+written, since each replaces the one before. Other jobs do not wait.
 """
 
 import asyncio
@@ -35,8 +37,8 @@ from everstep.link.server import LinkServer
 from everstep.settings.config import LighthouseSettings
 
 WRITE_RETRY_S = 0.5
-# With several lighthouses, members try to connect more often. So a member that others say is gone
-# is waited for only this long after a restart.
+# With several lighthouses, members try to connect more often. So a lighthouse that has just started
+# waits only this long for a member that the others report as gone.
 GONE_RETURN_OF_SEVERAL_S = 0.5
 _REMEDIES = dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free the disk")
 # The Unix time at which 2026 began. An epoch that is taken from the clock counts seconds from then.
@@ -117,7 +119,7 @@ class Job(Generic[MachineT]):
         self._on_event = on_event
         self._driver: Driver[Any] = Driver(machine, self._perform, on_crash=self._crashed)
         # The effects that wait for their turn. A number stands for the Persist with that number,
-        # and holds up all behind it until it is durable. A future is resolved when its turn comes.
+        # and blocks the queue until its record is durable. A future is resolved when it is reached.
         self._queue: collections.deque[Effect | int | asyncio.Future[None]] = collections.deque()
         # The numbers of the newest Persist, and of the newest one that is durable.
         self._persists = 0

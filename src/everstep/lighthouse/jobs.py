@@ -32,9 +32,9 @@ from everstep.settings.config import LighthouseSettings
 
 # An operator's request waits this long for the journal to be written.
 DURABLE_S = 5.0
-# So many journals can be written at the same time.
+# The number of journals that can be written at the same time.
 WRITERS = 4
-# Alarms are judged from a summary of so many groups, those in trouble first.
+# Alarms are judged from a summary of at most this many groups, those in trouble first.
 ALARM_ROWS_MAX = 20
 
 NewMachine = Callable[[str, LighthouseSettings, JournalRecord | None, bool], LighthouseMachine]
@@ -45,7 +45,7 @@ log = logging.getLogger("everstep.lighthouse")
 
 
 class NotDurable(Exception):
-    """The job knows the request, but its journal does not yet."""
+    """The job has accepted the request, but has not written it to its journal yet."""
 
 
 class Jobs:
@@ -121,7 +121,7 @@ class Jobs:
         return {**summary, "history": history(status), "doors": status["doors"]}
 
     def alarms(self, job_id: str, ask: Ask) -> Answer:
-        """Return the job's alarms that are due, and count them as told. Raises LookupError."""
+        """Return the job's alarms that are due, and count them as sent. Raises LookupError."""
         status = self._status_of(job_id)
         if status is None:
             raise LookupError(f"no job {job_id!r} here; jobs: {', '.join(self._jobs) or 'none'}")

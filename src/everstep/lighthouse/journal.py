@@ -1,5 +1,7 @@
 """Stores each job's last record in a file of its own, so that it survives the lighthouse.
 
+A *record* holds all that a restarted lighthouse needs to know of a job, and replaces earlier ones.
+
 Each record gets a new file, which takes the old one's place once it is on disk. So a crash leaves
 one of them, and it is whole. journal_formats.py defines the bytes.
 
@@ -172,7 +174,7 @@ class Journal:
         return record
 
     def write(self, record: JournalRecord) -> None:
-        """Return when the record is on disk. After an OSError either it or the one before is."""
+        """Write and fsync the record. After an OSError the file holds it or the previous record."""
         payload = encode_record(record)
         if len(payload) > RECORD_BYTES_MAX:
             raise OSError(f"a record of {len(payload)} bytes exceeds {RECORD_BYTES_MAX}")
@@ -201,7 +203,7 @@ class Journal:
         self.doubt = ""
 
     def _place_aside(self) -> Path:
-        """Return the first name that is free of NAME.damaged, NAME.damaged.2 and so on."""
+        """Return the first unused path among NAME.damaged, NAME.damaged.2 and so on."""
         endings = itertools.chain([""], (f".{number}" for number in itertools.count(2)))
         places = (self.path.with_name(f"{self.path.name}.damaged{ending}") for ending in endings)
         return next(place for place in places if not place.exists())

@@ -42,7 +42,7 @@ class TooNew(Exception):
 
 
 def framed(payload: bytes, written_at: float) -> bytes:
-    """Return the content of a file with this encoded record. The time decides nothing."""
+    """Return the content of a file with this encoded record. `written_at` is only informative."""
     return FORMAT + _HEADER.pack(_checksum(written_at, payload), written_at) + payload
 
 
@@ -95,7 +95,7 @@ def _last_frame(body: bytes) -> bytes:
     """Return the last whole record.
 
     A crash in the middle of an append left a torn frame at the end. It is ignored, since nothing
-    that rests on a record was sent before the record was on disk. No crash explains other damage.
+    that depends on a record was sent before the record was on disk. No crash explains other damage.
     """
     last = None
     at = 0

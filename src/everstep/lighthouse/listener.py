@@ -23,7 +23,7 @@ from aiohttp.typedefs import Middleware
 from everstep.net.peer_auth import tune
 
 BACKLOG = 4096
-# A connection must begin a request this often, or it is cut. Links and event streams are exempt.
+# A connection that begins no request within this time is cut. Links and event streams are exempt.
 REQUEST_S = 15.0
 # This limits one request. On a link it limits all that comes before the proof of the job token.
 REQUEST_BYTES_MAX = 32 << 10
@@ -34,7 +34,7 @@ TOO_LARGE = (
 # Most clients send all of a request before they read, and would lose the answer if they were cut at
 # once. So the rest of a request that is too large is received and dropped for this long.
 DROP_S = 5.0
-# So many descriptors are kept free for the journals and whatever else the process opens later.
+# This many descriptors are kept free for the journals and whatever else the process opens later.
 FDS_RESERVED = 64
 LOG_REPEAT_S = 60.0
 # The handlers of these paths look after their connections themselves.
@@ -65,7 +65,7 @@ class Connection(web.RequestHandler):
         # How many bytes the client may still send.
         self._allowance: float = REQUEST_BYTES_MAX
         self.is_refused = False
-        # The other end is another agent's door, which speaks for an unknown client (door.py).
+        # True if another agent relays this connection (door.py), so the real client is unknown.
         self.is_relayed = False
         self.lost = asyncio.Event()
 
@@ -105,7 +105,7 @@ class Connection(web.RequestHandler):
         self._timer = asyncio.get_running_loop().call_later(DROP_S, self.transport.abort)
 
     def trust(self) -> None:
-        """Lift the limit on bytes for a link that is authenticated. Its frames have their own."""
+        """Lift the limit on bytes for an authenticated link. Its frames have their own limit."""
         self._allowance = math.inf
 
     def expect_nothing(self) -> None:
@@ -131,7 +131,7 @@ class Connection(web.RequestHandler):
 def connections(
     runner: web.AppRunner, request_s: float = REQUEST_S
 ) -> Callable[[], asyncio.Protocol]:
-    """Return what makes the protocol for each new connection to the runner's app."""
+    """Return the protocol factory for new connections to the runner's app."""
     server = runner.server
     assert server is not None
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -192,7 +192,7 @@ async def look_after(
     if (request.content_length or 0) > REQUEST_BYTES_MAX:
         connection.refuse_as_too_large()
     if connection.is_refused:
-        # It has its answer. aiohttp would send a second one and close, so wait until it is cut.
+        # The 413 is sent. aiohttp would send a second response and close, so wait for the cut.
         await connection.lost.wait()
         return web.Response()
     if request.path in _LONG_LIVED:

@@ -1,6 +1,7 @@
 """Passes an operator's requests on to the agents, which alone can end and start processes.
 
-An order goes only to agents that have said how they were started (core/status/node_news.py).
+An *agent* is a node's `everstep run`. An order goes only to agents that have reported how they were
+started (core/status/node_news.py).
 """
 
 import asyncio
@@ -34,7 +35,7 @@ class Orders:
             self._sweep.cancel()
 
     def heard(self, link: int, news: NodeNews) -> None:
-        """Note an agent's news. If all nodes of its group hang, have the one to blame act."""
+        """Note an agent's news. If its whole group hangs and it is to blame, send it END_HUNG."""
         now = time.monotonic()
         self.book.heard(link, news, now)
         if news.stall is None or not news.stall.is_overdue:
@@ -114,7 +115,7 @@ class Orders:
             self._send(order, self.book.links_of(name))
 
     def job_ended(self, look: Callable[[], Status | None], grace_s: float) -> None:
-        """End, after the rest of the grace, the groups that still compute without any state.
+        """Start a timer, within the grace period, that ends groups which compute without any state.
 
         Such a group cannot hear that the job is over, and its agent would wait for it for ever.
         """
@@ -145,6 +146,7 @@ def _short_s(status: Status, grace_s: float) -> float | None:
 
 
 def _strangers(status: Status) -> set[str]:
+    """Return the groups outside of the quorum whose state is not known to be outdated."""
     return {row["group"] for row in status["strangers"]}
 
 

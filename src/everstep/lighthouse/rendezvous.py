@@ -1,4 +1,7 @@
-"""The rendezvous of all jobs. Each (job, group) has one, which starts with its first node."""
+"""Serves the rendezvous of all jobs, in which nodes agree on their ranks and their store.
+
+Each (job, replica group) has one rendezvous, which starts when its first node connects.
+"""
 
 import asyncio
 import functools
@@ -60,7 +63,7 @@ class RendezvousServer:
         self._links: LinkServer | None = None
         # The job of each open link, by the link's number.
         self._job_of: dict[int, str] = {}
-        # The rendezvous of each link that has said NodeHello.
+        # The rendezvous of each link that has sent NodeHello.
         self._rendezvous_of: dict[int, Rendezvous] = {}
         self._open: dict[tuple[str, str], Rendezvous] = {}  # by job and group
         # For each job, what the rendezvous of all its groups share.

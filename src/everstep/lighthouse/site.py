@@ -3,8 +3,8 @@
     /, /jobs/NAME              the page, which holds no secret, so that anybody may load it
     /api/v1/watch?job=NAME     summaries of one job, or without `job` of all, about one a second
 
-However many pages are open, each job is summed up at most once a second. All of that takes at most
-BUILD_SHARE of one core, so with very many groups the pages lag a little instead.
+However many pages are open, each job's summary is built at most once a second. Building takes at
+most BUILD_SHARE of one core, so with very many groups the pages are updated less often.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from everstep.lighthouse.jobs import Jobs
 
 INTERVAL_S = 1.0
 BUILD_SHARE = 0.01
-# The page shows so many groups of one job, those in trouble first.
+# The page shows at most this many groups of one job, those in trouble first.
 ROWS_MAX = 100
 JOBS_MAX = 100
 READERS_MAX = 200
@@ -75,7 +75,7 @@ class Site:
     def report(self, summary: Mapping[str, object], words: Mapping[str, str]) -> str:
         """Return the page of one job as it is now, in one file that needs no lighthouse.
 
-        `words` has the last words of each group.
+        `words` has each group's *last words*: the stack traces of its last failure.
         """
         page, script, style = (self._files[name].decode() for name in FILES)
         # With "<" escaped, no text from a training script can end the element that holds the data.

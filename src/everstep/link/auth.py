@@ -30,7 +30,7 @@ HANDSHAKE_BYTES_MAX = 4096
 HANDSHAKE_S = 5.0
 # A "member" speaks for a replica group. A "node" is an agent that takes part in a rendezvous.
 ROLES = ("member", "node")
-# A refusal quotes only so much of an unknown role, since it must fit into a handshake frame.
+# A refusal quotes at most this many characters of an unknown role, to fit into a handshake frame.
 ROLE_CHARS_SHOWN = 40
 
 # Each side signs its own label, so that the proof of one side cannot serve as that of the other.
@@ -63,7 +63,7 @@ class Accepted(msgspec.Struct, frozen=True, tag="accepted"):
     """The server accepts the client, and gives its own proof. The client may now say Hello."""
 
     mac: str = ""
-    # With failover, each of these HOST:PORT leads to this lighthouse. Its own comes first.
+    # With failover, the HOST:PORT addresses that lead to this lighthouse, its own agent's first.
     doors: tuple[str, ...] = ()
 
 

@@ -1,7 +1,8 @@
 """A member's end of the link: one connection to the lighthouse, which is always reopened.
 
 The link has its own thread and event loop, so that it answers while the training thread computes.
-While the link is down nothing is queued, since the next Hello carries the member's whole state.
+While the link is down nothing is queued, since Hello, the first message on the next connection,
+carries the member's whole state.
 """
 
 import asyncio
@@ -35,13 +36,13 @@ RETRY_MAX_S = 2.0
 RETRY_MAX_OF_SEVERAL_S = 0.25
 # After a link that has lived this long, the pauses begin at RETRY_FIRST_S again.
 STABLE_S = 1.0
-# A try to connect gets at least this time, so that we learn why it fails. The connect timeout
-# may be exceeded by as much.
+# A try to connect gets at least this time, so that we learn why it fails. So the connect timeout
+# may be exceeded by up to this time.
 LAST_DIAL_S = 1.0
 QUEUE_MESSAGES_MAX = 1024
 URLS_MAX = 16
 # A warning is logged if the first connection takes longer. A lighthouse that starts together with
-# this process is there by then.
+# this process is listening by then.
 SAY_AFTER_S = 2.0
 
 log = logging.getLogger("everstep.link")
@@ -97,7 +98,7 @@ class LinkClient(Generic[MessageT]):
         # Setting a reason as the result of this future ends the open link.
         self._ending: asyncio.Future[str] | None = None
         self._was_open = False
-        # The lighthouse is of a release that is too far from this one, so the link keeps trying.
+        # True once the lighthouse has refused this release's version. The link keeps trying.
         self.waits_for_upgrade = False
         # The last message was a refusal. The handler reports it, so the link's end is not logged.
         self._is_refused = False
@@ -105,7 +106,7 @@ class LinkClient(Generic[MessageT]):
         self._first = threading.Event()
         self._error: Exception | None = None
         self._last_reason = ""
-        # If the lost link is not open again at this time, the log says so.
+        # When to log a warning if the lost link has not reopened.
         self._say_lost_at: float | None = None
         self._has_said_lost = False
         self._thread: threading.Thread | None = None
@@ -117,7 +118,7 @@ class LinkClient(Generic[MessageT]):
         self._fd = -1
         # This host's address on the link that was opened last.
         self.local_host = ""
-        # Under failover, the lighthouse has said that these addresses lead to it too.
+        # Under failover, the agents' ports (*doors*) that lead to the lighthouse, as it sent them.
         self._doors: tuple[str, ...] = ()
 
     def __enter__(self) -> "LinkClient[MessageT]":
@@ -166,7 +167,7 @@ class LinkClient(Generic[MessageT]):
         return ""
 
     def close(self, goodbye: Goodbye | None = None, timeout_s: float = 2.0) -> bool:
-        """Say goodbye if the link is open, and end the link and its thread.
+        """Send `goodbye` if the link is open, and end the link and its thread.
 
         Return False if the link did not close within `timeout_s` and had to be cut.
         """
@@ -226,7 +227,7 @@ class LinkClient(Generic[MessageT]):
         self._handler.on_failed(error)
 
     async def _keep_connected(self) -> None:
-        """Open one link after the other. Only before the first one can this give up and raise."""
+        """Connect, and reconnect whenever the link ends. This raises only before the first link."""
         give_up_at = time.monotonic() + self._target.connect_timeout_s
         say_at = min(give_up_at, time.monotonic() + SAY_AFTER_S)
         delay = RETRY_FIRST_S
@@ -397,7 +398,7 @@ class LinkClient(Generic[MessageT]):
             self._ending.set_result(reason)
 
     def _report_once(self, reason: str, is_warning: bool = False) -> None:
-        """Log why there is no link. People are told only of a loss that lasts, and only once."""
+        """Log why there is no link. A lost link gets one warning, and only if the loss lasts."""
         if self._is_stopping:
             return
         if reason != self._last_reason:

@@ -22,9 +22,10 @@ CONNECT_S = 5.0
 # With several lighthouses, one that does not answer a ping within half of this time has stopped,
 # and another one may lead.
 PING_S = 3.0
-# After one lighthouse has answered, the others get this long to answer too, which they must not.
+# After one lighthouse has answered, we wait this long for the others. An answer from a second
+# lighthouse means a wrong setup, since only one may lead.
 SECOND_S = 0.1
-# The WebSocket's own goodbye may take this long.
+# The timeout of the WebSocket's closing handshake.
 CLOSE_S = 0.5
 
 Dialling = asyncio.Task[tuple[aiohttp.ClientWebSocketResponse, auth.Accepted]]
@@ -34,14 +35,15 @@ Dialling = asyncio.Task[tuple[aiohttp.ClientWebSocketResponse, auth.Accepted]]
 class LinkTarget:
     """The lighthouse's address and our credentials.
 
-    `url` is as in `config.lighthouse_url`: only one of several lighthouses leads and answers, or
-    all addresses are doors to one lighthouse.
+    `url` is as `config.lighthouse_url` returns it, and may list several URLs with commas. These are
+    either lighthouses of which only one leads and answers, or agents' ports (*doors*) that all lead
+    to the same lighthouse.
     """
 
     url: str
     credentials: auth.Credentials
     connect_timeout_s: float = 30.0
-    # People are told to correct this option or variable if nobody answers at the address.
+    # The option or variable that gave the address. The error names it if nobody answers there.
     named_by: str = "EVERSTEP_LIGHTHOUSE"
     tls_ca: Path | None = None
     # The file that the token is from, if it is from one.
@@ -190,7 +192,7 @@ async def _binary(websocket: aiohttp.ClientWebSocketResponse) -> bytes:
 
 
 def trust(target: LinkTarget) -> ssl.SSLContext | None:
-    """Return whom to trust at an https URL, or None for the system's. Raises ConfigError."""
+    """Return a TLS context that trusts `tls_ca`, or None if that is unset. Raises ConfigError."""
     if target.tls_ca is None:
         return None
     try:

@@ -64,7 +64,7 @@ class Driver(Generic[EventT]):
             self._arm()
 
     def close(self) -> None:
-        """Call `call`, such as the machine's `start`, with the time, and perform its effects."""
+        """Cancel the timer, and ignore all later events."""
         with self._lock:
             self._is_closed = True
             if self._timer is not None:
@@ -90,7 +90,8 @@ class Driver(Generic[EventT]):
     def _arm(self) -> None:
         """Have the timer ring at the machine's next deadline. The caller holds the lock.
 
-        A timer that rings too early is set again, so only an earlier deadline needs a new one.
+        A timer that rings before the deadline is set again. So a running timer is replaced only if
+        the deadline has moved earlier.
         """
         deadline = self._machine.next_deadline()
         if deadline is None or self._loop is None or self._is_closed:

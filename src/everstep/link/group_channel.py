@@ -1,5 +1,7 @@
 """The connections between a replica group's leader and its followers.
 
+The *leader* is rank 0 of the group, and the *followers* are its other ranks.
+
 Each follower has one connection, which is never reopened. First both ends prove that they know the
 group's key (net/peer_auth.py). The key consists of the job token and a secret that the leader has
 published with its address. Then they send the messages of core/member/replica_events.py in frames
@@ -30,15 +32,15 @@ FRAME_BYTES_MAX = 16 * 1024 * 1024
 PURPOSE = "replica group"
 RETRY_S = 0.05
 CLOSE_S = 5.0
-# A follower cuts off a leader that reads nothing for so long, or leaves a message half sent. A
-# leader that closes the channel waits so long for a follower to read.
+# A follower disconnects from a leader that reads nothing, or leaves a message half sent, for this
+# long. A leader that closes the channel waits this long for a follower to read.
 STALL_S = 2.0
-# Until all followers have come, the leader's thread looks so often whether it is to end.
+# Until all followers have connected, the leader's thread checks at this interval whether to end.
 LOOK_S = 0.2
 
 
 class Introduction(msgspec.Struct, frozen=True):
-    """What a follower says when it connects."""
+    """What a follower sends when it connects."""
 
     rank: int
     # This is the agent's name for the follower's process. It is empty without an agent.
@@ -48,7 +50,7 @@ class Introduction(msgspec.Struct, frozen=True):
 
 
 class _ChannelThread:
-    """The thread of one end of the channel. Children that are forked meanwhile lose `fds`."""
+    """The thread of one end of the channel. While it runs, forked children do not keep `fds`."""
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None
@@ -140,8 +142,8 @@ class GroupClient:
 
     def _call(self, host: str, port: int, key: bytes, deadline: float) -> socket.socket:
         about = msgspec.msgpack.encode(Introduction(self._rank, self._worker, __version__))
-        # A call gets a little time even at the deadline. It never gets much, because a new leader
-        # may listen elsewhere by now.
+        # A try gets at least RETRY_S, even at the deadline. It gets at most HANDSHAKE_S, because a
+        # new leader may listen at another address by now.
         now = time.monotonic()
         until = min(max(deadline, now + RETRY_S), now + HANDSHAKE_S)
         badge = Badge(secret=key, purpose=PURPOSE, about=about)

@@ -1,8 +1,8 @@
-"""What this machine remembers of the jobs with failover that it has been a node of.
+"""Files in which this machine remembers the node addresses of its jobs that have failover.
 
-An agent that starts again finds its job by this, though the node of `--rdzv-endpoint` may be dead.
-So does `everstep status`. The files are only hints: a node that has lost them is invited by the
-job's leader.
+With them a restarted agent, or `everstep status`, finds the job even if the node at
+`--rdzv-endpoint` is dead. The files are only hints: a node that has lost them is invited by the
+job's leader. *Voters* are the agents that elect the leader (core/failover/council.py).
 """
 
 import contextlib
@@ -26,7 +26,7 @@ class KnownNodes(msgspec.Struct, frozen=True, kw_only=True):
     voters: tuple[str, ...] = ()
     # The job's token is that of `local_lighthouses.own_token`.
     has_own_token: bool = False
-    # The job has finished, and this was the id of its council.
+    # The id of the job's council if the job has finished, and otherwise "".
     finished_with: str = ""
 
 
@@ -49,7 +49,7 @@ def recall(job_id: str, endpoints: tuple[str, ...]) -> KnownNodes:
 def last_seen_at(url: str, job_id: str) -> KnownNodes | None:
     """Return the job of this name if it has not ended, and one of the URLs has led to it."""
     given = {each.removeprefix("http://") for each in url.split(",")}
-    # No agent can have written into a folder that is of no use.
+    # If the folder is unusable, no agent can have written into it.
     with contextlib.suppress(ConfigError):
         for known in map(_read, local_lighthouses.newest_files("*.nodes")):
             is_running = known is not None and known.job_id == job_id and bool(known.voters)

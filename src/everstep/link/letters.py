@@ -1,4 +1,4 @@
-"""Carries letters (core/failover/letters.py) between the agents of a job.
+"""Carries *letters*, the failover's messages (core/failover/letters.py), between a job's agents.
 
 A connection begins as an HTTP request, so that a lighthouse without failover refuses it at once.
 Both ends then prove that they know the job's token and name, as in net/peer_auth.py:
@@ -42,11 +42,11 @@ SWITCHING = b"HTTP/1.1 101 Switching Protocols\r\n\r\n"
 CONNECT_S = 2.0
 # A connection on which nothing has arrived for this long is closed. The next letter opens another.
 IDLE_S = 5.0
-# An entry holds a journal's record, which grows with the job.
+# A letter may carry a Raft entry with the journal's record, which grows with the job.
 LETTER_BYTES_MAX = 64 << 20
-# Letters to a peer are dropped while so much waits for it.
+# Letters to a peer are dropped while its write buffer holds this many bytes.
 UNSENT_BYTES_MAX = 1 << 20
-# The newest letters wait while their connection is being made.
+# While a connection is being made, at most this many letters wait for it. Older ones are dropped.
 WAITING_MAX = 8
 HANDSHAKES_MAX = 1024
 
@@ -76,7 +76,8 @@ class Letters:
         self._proven: set[_Connection] = set()
         # The callers that have not proven themselves yet. The oldest comes first.
         self._unproven: dict[_Connection, None] = {}
-        # A letter takes the connection on which its address was last heard, whoever has opened it.
+        # For each address, the connection on which its last letter arrived, whichever side opened
+        # it. Letters to that address are sent on it.
         self._routes: dict[str, _Connection] = {}
         # These frames wait for the connections that are being made.
         self._waiting: dict[str, collections.deque[bytes]] = {}
@@ -195,7 +196,7 @@ class Letters:
         return self._badge.prove(side, self._badge.about, *nonces)
 
     async def _read(self, connection: _Connection) -> None:
-        """Deliver letters until the connection ends, or brings something else."""
+        """Deliver letters until the connection ends, or something arrives that is no letter."""
         tune(connection.writer.get_extra_info("socket"))
         connection.heard_at = time.monotonic()
         self._proven.add(connection)
@@ -211,7 +212,7 @@ class Letters:
                     self._routes[letter.sender.address] = connection
                     self._deliver(letter)
         except (OSError, ValueError):
-            # The peer is gone, or has sent what is no letter. Silence says both to the machine.
+            # The peer is gone, or has sent garbage. The state machine notices both as silence.
             pass
         finally:
             self._proven.discard(connection)
@@ -220,7 +221,10 @@ class Letters:
                     del self._routes[address]
 
     async def _close_idle_connections(self) -> None:
-        """Close them also because TCP would take minutes to find a healed path again."""
+        """Close connections on which nothing has arrived for IDLE_S.
+
+        One reason is that an old TCP connection takes minutes to recover after a network outage.
+        """
         while True:
             since = time.monotonic()
             await asyncio.sleep(IDLE_S)

@@ -44,7 +44,7 @@ def last_ended(job_id: str | None) -> Summary:
 
 
 def how_to_name(here: LocalLighthouse, among: Sequence[LocalLighthouse]) -> str:
-    """Return the options that choose this job, and its script and start as a shell's comment."""
+    """Return the options that select this job, with its script and start time in a `#` comment."""
     is_name_shared = sum(other.job_id == here.job_id for other in among) > 1
     # The name `default` is also what is meant where no job is named.
     needs_address = is_name_shared or here.job_id == "default"

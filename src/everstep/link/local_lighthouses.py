@@ -32,7 +32,8 @@ class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
     job_id: str
     # The process in which the lighthouse runs.
     pid: int = msgspec.field(default_factory=os.getpid)
-    # It listens on loopback only. Otherwise it is a node's door, and the user gave its token.
+    # True if the lighthouse listens on loopback only. Otherwise `url` is an agent's failover port
+    # (lighthouse/door.py), and the token is one that the user gave.
     is_private: bool = True
     # The agents of one job with failover each have an entry, with the same endpoints.
     endpoints: tuple[str, ...] = ()
@@ -85,7 +86,7 @@ def token_for(url: str) -> bytes | None:
     try:
         here = find(url)
     except ConfigError:
-        # No agent can have announced itself in a folder that is of no use.
+        # If the folder is unusable, no agent can have announced itself in it.
         return None
     # An agent that was killed leaves its entry, and another lighthouse may have the port by now.
     if here is None or not Path(f"/proc/{here.pid}").exists():

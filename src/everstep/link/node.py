@@ -1,5 +1,7 @@
 """A node's connection to its rendezvous: blocking calls over a link that has a thread of its own.
 
+A *round* is one agreement of the nodes on their ranks and their store, as in torchrun.
+
 An agent calls `next_round`, which blocks until there is a round. It then runs its workers until
 `needs_new_round` is true. Nothing is polled: the lighthouse sends its news by itself, and that
 wakes up `wait_changed`.
@@ -73,9 +75,9 @@ class NodeClient:
     - `on_fence(worker)` kills the worker. Its end is then reported like any other.
     - `vouch(worker)` returns the state of the worker's process: a letter as in /proc, or "" if the
       process is gone.
-    - `on_incident(incident)` is told of each failure in the job.
+    - `on_incident(incident)` is called for each failure in the job.
     - `on_order(order)` gets an operator's orders, if the node's spec says how it was `launched`.
-    - `show_logs()` returns the end of what the workers have written. It may take its time.
+    - `show_logs()` returns the end of what the workers have written. It may block.
 
     The first four run on the link's thread, and must not block or raise. The worker that they are
     asked about may belong to another node.
@@ -94,7 +96,7 @@ class NodeClient:
         self._client: LinkClient[ToNode] = LinkClient(target, self, codec.decode_to_node)
         self._beating: asyncio.Task[None] | None = None
         self._error: Exception | None = None
-        # The tokens of the workers that were started with a pid, by their names on the link.
+        # The EVERSTEP_WORKER of each worker that was started with a pid, by its name on the link.
         self._tokens: dict[str, str] = {}
         # When the link was lost. It is None while a link is open, and before the first one.
         self._closed_at: float | None = None
@@ -117,7 +119,7 @@ class NodeClient:
         """
         with self._changed:
             self._error = self._error or RendezvousEnded("this node has left")
-            self._say(self._machine.leave(reason))
+            self._send(self._machine.leave(reason))
             self._changed.notify_all()
 
     def shutdown(self, reason: str = "") -> None:
@@ -142,7 +144,7 @@ class NodeClient:
         with self._changed:
             self._raise_if_refused()
             self._raise_if_closed()
-            self._say(self._machine.join(restarts))
+            self._send(self._machine.join(restarts))
             has_warned = False
             while True:
                 self._raise_if_refused()
@@ -153,7 +155,7 @@ class NodeClient:
                     return self._machine.last
                 if self._machine.stage is NodeStage.IDLE:
                     # A round was complete and over before this thread woke up.
-                    self._say(self._machine.join())
+                    self._send(self._machine.join())
                 host = self._machine.host
                 if host is not None:
                     self._host(host, open_store)
@@ -203,10 +205,10 @@ class NodeClient:
             address = open_store()
         finally:
             self._changed.acquire()
-        self._say(self._machine.hosted(round_, address))
+        self._send(self._machine.hosted(round_, address))
 
     def _wait_max_s(self) -> float | None:
-        """Return how much longer a lost lighthouse is waited for, or None if none is lost.
+        """Return how much longer to wait for a lost lighthouse, or None if the link is not lost.
 
         Raises LighthouseUnreachable if it has been away for the whole join timeout.
         """
@@ -224,7 +226,7 @@ class NodeClient:
     def leave_round(self, reason: str = "") -> bool:
         """End this node's round, so that all may join the next. Return False without a link."""
         with self._changed:
-            self._say(self._machine.leave(reason))
+            self._send(self._machine.leave(reason))
             self._changed.notify_all()
             return self.is_open
 
@@ -238,7 +240,7 @@ class NodeClient:
         When all healthy nodes have FINISHED, the rendezvous is closed.
         """
         with self._changed:
-            self._say(self._machine.stand(health))
+            self._send(self._machine.stand(health))
 
     @property
     def is_registered(self) -> bool:
@@ -296,6 +298,7 @@ class NodeClient:
 
     @property
     def closed(self) -> RendezvousClosed | None:
+        """The message that closed the rendezvous, or None while it is open."""
         return self._machine.closed
 
     @takes_close_scope
@@ -304,7 +307,7 @@ class NodeClient:
         with self._changed:
             if self._machine.closed is not None:
                 return True
-            self._say(self._machine.close(reason))
+            self._send(self._machine.close(reason))
             if not self.is_open:
                 return False
             return self._changed.wait_for(lambda: self._machine.closed is not None, timeout_s)
@@ -322,7 +325,7 @@ class NodeClient:
         with self._changed:
             if name != worker:
                 self._tokens[name] = worker
-            self._say(self._machine.worker_started(name))
+            self._send(self._machine.worker_started(name))
 
     def worker_ended(self, worker: str, detail: str, *, is_clean: bool = False) -> None:
         """Report that a worker has ended for certain. Any thread may call this; it never blocks.
@@ -337,18 +340,18 @@ class NodeClient:
         with self._changed:
             name = next((name for name, token in self._tokens.items() if token == worker), worker)
             self._tokens.pop(name, None)
-            self._say(self._machine.worker_ended(WorkerEnded(name, detail, is_clean)))
+            self._send(self._machine.worker_ended(WorkerEnded(name, detail, is_clean)))
 
     def report(self, report: Report) -> bool:
         """Send a report for the job's event log and the logs of its nodes.
 
         An ExcludeNode keeps this node out from its next join on. Return False if there is no
-        lighthouse now; the next one then gets the report. Any thread may call this, and it never
-        blocks.
+        lighthouse now; the report is then sent after the next connect. Any thread may call this,
+        and it never blocks.
         """
         with self._changed:
             messages = self._machine.report(report)
-            self._say(messages)
+            self._send(messages)
             return bool(messages)
 
     def tell(self, news: NodeNews) -> bool:
@@ -369,7 +372,7 @@ class NodeClient:
     def on_open(self) -> None:
         with self._changed:
             self._closed_at = None
-            self._say(self._machine.link_up())
+            self._send(self._machine.link_up())
             self._changed.notify_all()
 
     def on_message(self, message: ToNode) -> None:
@@ -392,7 +395,7 @@ class NodeClient:
         """Pass a message to the state machine, and wake up whoever waits for a change."""
         with self._changed:
             was = self._machine.stage
-            self._say(self._machine.receive(message))
+            self._send(self._machine.receive(message))
             if isinstance(message, NodeWelcome):
                 self._stop_beating()
                 self._beating = asyncio.get_running_loop().create_task(
@@ -427,7 +430,7 @@ class NodeClient:
 
     # ---- under the lock
 
-    def _say(self, messages: list[FromNode]) -> None:
+    def _send(self, messages: list[FromNode]) -> None:
         for message in messages:
             self._client.send(message)
 

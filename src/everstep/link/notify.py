@@ -1,8 +1,8 @@
 """Sends notifications: as a POST to a chat's webhook, or to the standard input of a command.
 
 Names and error texts come from scripts and their data, and must stay text. A command gets them on
-its standard input only. In a POST they stand in a block of code, behind a first line of ours, and
-with the characters defused that a chat would take for a mention, a link or the end of that block.
+its standard input only. In a POST they are in a code block, after a first line of ours. Characters
+that a chat would read as a mention, a link or the end of that block are escaped.
 """
 
 import base64
@@ -30,7 +30,7 @@ from everstep.link.dial import LinkTarget, why
 from everstep.settings.config import is_loopback
 from everstep.settings.receiver import Receiver
 
-# A receiver has so long for one notification.
+# The timeout for delivering one notification.
 SEND_S = 20.0
 # A notification that has failed is sent again after these pauses.
 RETRY_PAUSES_S = (2.0, 30.0, 300.0)
@@ -214,7 +214,7 @@ def _post(url: str, content: dict[str, Any]) -> None:
 
 def _run_command(command: str, text: str) -> None:
     try:
-        # In a session of its own, it is spared the Ctrl-C that it is to tell of.
+        # In its own session the command is not killed by the Ctrl-C that it is to report.
         process = subprocess.Popen(
             command, shell=True, stdin=subprocess.PIPE, start_new_session=True
         )

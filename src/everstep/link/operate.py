@@ -5,7 +5,7 @@
         event = events.next(timeout_s=5.0)    # raises TimeoutError
         async for event in events: ...        # in an event loop
 
-A subscription brings every event once and in order, also across reconnects. A thread of its own
+A subscription yields every event once and in order, also across reconnects. A thread of its own
 reads from the lighthouse. When the user is slow, the thread pauses and the lighthouse keeps its
 place in the log. A user who falls behind the oldest event that is kept gets a `resync` event.
 """
@@ -37,18 +37,19 @@ from everstep.net.peer_auth import tune
 PATH = "/api/v1/events"
 # This is aiohttp's answer to a path that it does not know.
 NO_SUCH_ROUTE = "404: Not Found"
-# A door sets this header if it answers in place of a lighthouse, since none leads.
+# Under failover, an agent's port (lighthouse/door.py) sets this header when it answers by itself,
+# because no lighthouse leads.
 NOBODY_LEADS = "Everstep-Nobody-Leads"
 # One line must hold the `resync` event of a very large job.
 LINE_BYTES_MAX = 16 << 20
 QUEUE_MAX = 1024
 RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 2.0
-# A stream that is silent for so long is opened anew. The lighthouse sends a keepalive every 10 s.
+# A stream that is silent for this long is reopened. The lighthouse sends a keepalive every 10 s.
 SILENT_S = 30.0
 # A thread that waits on the queue checks this often whether it should go on waiting.
 LOOK_S = 1.0
-# Of several lighthouses, each but the last has so long to take the connection.
+# The connect timeout for each of several lighthouses but the last.
 NEXT_S = 1.5
 
 log = logging.getLogger("everstep.link")
@@ -60,11 +61,11 @@ def ask(target: LinkTarget, request: str, **query: str) -> str:
 
     - `drain` with `group` lets that group leave at a step boundary.
     - `stop` lets every group leave at a step boundary.
-    - `restart` and `kill` with `group` have its agent do that. `force=1` allows it for the only
-      group that has the job's state.
+    - `restart` and `kill` with `group` have the group's agent restart or kill its workers. If no
+      other group has the job's state, they need `force=1`.
     - `admit-node` with `node` lets that node in, although a script has excluded it.
     - `keep` with `group` chooses among rival states the one that this group holds.
-    - `force-lead` has that node run the lighthouse, though most voters are gone.
+    - `force-lead` has the node that gets it run the lighthouse, though most voters are gone.
     - `new-history` gives up the state that the job's members hold.
 
     Raises ConfigError if there is no such job, group or node, LighthouseRefused for a wrong token,
@@ -180,7 +181,7 @@ def _request(target: LinkTarget, method: str, path: str, scope: str) -> str:
                 text = response.read().decode(errors="replace").strip()
                 if response.getheader(NOBODY_LEADS) is None:
                     break
-                # This node may be cut off from the job's others.
+                # That node may be cut off from the job's other nodes, so try the next address.
                 reasons.append(text)
             finally:
                 connection.close()
@@ -287,13 +288,13 @@ class Subscription:
 
     async def __aiter__(self) -> AsyncIterator[JobEvent]:
         while True:
-            event = await asyncio.to_thread(self._look)
+            event = await asyncio.to_thread(self._poll)
             if event is None:
                 return
             if event:
                 yield event
 
-    def _look(self) -> JobEvent | Literal[False] | None:
+    def _poll(self) -> JobEvent | Literal[False] | None:
         """Return the next event, False if there is none yet, or None if there will be no more."""
         try:
             return self.next(LOOK_S)

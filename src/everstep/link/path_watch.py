@@ -18,8 +18,8 @@ from everstep.core.types import QuorumId
 LOOK_INTERVAL_S = 0.5
 # A probe waits at least this long, since the kernel sends its first packet again after 1 and 3 s.
 PROBE_S_MIN = 3.5
-# With more ranks than this, only the peers whose distance is a power of two are probed. They
-# include the neighbours in a ring.
+# With more ranks than this, only the peers whose rank differs from ours by a power of two are
+# probed. They include the neighbours in a ring.
 PROBES_MAX = 64
 # A connection attempt that fails with one of these errors has got no answer from the host.
 SILENT = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
@@ -67,7 +67,7 @@ class PathWatch:
                 continue
             due_s = wait.probe_after_s
             if probed is not None and _is_same_collective(probed, wait):
-                # Each probe comes twice as late, so that a long reduction is rarely disturbed.
+                # The wait doubles before each further probe, so a long reduction gets few probes.
                 due_s = 2 * probed.waited_s
             if wait.waited_s < due_s:
                 continue

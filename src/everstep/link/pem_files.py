@@ -21,14 +21,17 @@ def trusting(authorities: str | Path | None) -> ssl.SSLContext:
 
 
 def present(context: ssl.SSLContext, certificate: str | Path, key: str | Path | None) -> None:
-    """Let the context show this certificate. Without `key` the same file has it. Raises OSError."""
+    """Load the certificate and its key, which by default is in the same file. Raises OSError."""
     with _for_openssl(certificate) as chain, _for_openssl(key or certificate) as secret:
         context.load_cert_chain(chain, secret)
 
 
 @contextlib.contextmanager
 def _for_openssl(path: str | Path) -> Iterator[str]:
-    """Yield the path, or that of a plain copy in memory: PowerShell's `>` writes UTF-16."""
+    """Yield a path that OpenSSL can read: the given one, or that of a plain copy in memory.
+
+    A file may need the copy because PowerShell's `>` writes UTF-16, for example.
+    """
     content = b""
     # A pipe can be read only once, and is left to OpenSSL.
     if os.path.isfile(path):

@@ -16,7 +16,7 @@ log = logging.getLogger("everstep.launcher")
 class SeatClient(NodeClient):
     """Asks for a seat. Call `start`, and then `wait_for_seat`.
 
-    `close` tells all nodes that the training is complete.
+    The inherited `close` tells all nodes that the training is complete.
     """
 
     def __init__(
@@ -27,7 +27,7 @@ class SeatClient(NodeClient):
 
     @property
     def seat(self) -> Seat | None:
-        """The seat that this node was given last."""
+        """The seat that this node was given last, or None if it has not been given one."""
         wish = self._machine.wish
         return None if wish is None else wish.seat
 

@@ -25,12 +25,12 @@ from everstep.net import fork_guard
 from everstep.net.peer_auth import tune
 
 SEND_BYTES_MAX = 1 << 20
-# So many connections may be unauthenticated at once. One more cuts the oldest, since a real client
-# answers at once.
+# The maximum number of unauthenticated connections. Beyond it the oldest is cut, since a real
+# client answers at once.
 HANDSHAKES_MAX = 1024
 LINKS_MAX = 20_000
-# A link that sends no message for so long after it opened is dropped. The limit is generous, since
-# a member says Hello when its first step begins, and may have data to load before.
+# A link is dropped if its first message does not arrive within this time. The limit is generous,
+# since a member sends Hello when its first step begins, and may have data to load before.
 FIRST_WORD_S = 900.0
 # The other side has this time to read its last frames before a closed link is cut.
 CLOSE_GRACE_S = 0.5
@@ -66,10 +66,10 @@ class LinkListener(Protocol[MessageT]):
 class LinkServer:
     """Serves links, and gives each a number that is never reused.
 
-    `handle` is the aiohttp handler of their path. `listener` hears the links of members, and
-    `nodes` those of agents. `on_proven` gets the request of each client that was accepted.
+    `handle` is the aiohttp handler of the links' path. `listener` gets the events of members'
+    links, and `nodes` those of agents' links. `on_proven` gets the request of each accepted client.
     `may_speak` returns False when another lighthouse may lead, and then nothing more is sent.
-    `doors` returns the addresses that clients are told of in Accepted.
+    `doors` returns the addresses that lead to this lighthouse under failover, for Accepted.
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class LinkServer:
         try:
             await websocket.prepare(request)
         except (ConnectionError, RuntimeError):
-            # The client has gone, so nobody gets this response. uvloop says so by a RuntimeError.
+            # The client has gone, so nobody gets this response. uvloop raises RuntimeError then.
             return web.Response()
         transport = request.transport
         if transport is None or self._is_closed:
@@ -179,7 +179,7 @@ class LinkServer:
             self._write(link, frame)
 
     def close_link(self, number: int, reason: str) -> None:
-        """Close a link behind all that is queued. The listener is told after this call returns."""
+        """Close a link after its queued frames. `listener.closed` is called after this returns."""
         link = self._links.get(number)
         if link is not None:
             link.close(reason)

@@ -60,7 +60,7 @@ def subscribe_events(
 def subscribe_failures(**where: Any) -> Subscription:
     """Return a Subscription to this job's failures only.
 
-    It brings one `member-failed` event for each member that evidence speaks against, and the
+    It yields one `member-failed` event for each member with evidence of a failure, and the
     `resync` events. A graceful leave is no failure. The arguments are those of `subscribe_events`,
     except for `kinds`.
     """

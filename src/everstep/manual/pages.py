@@ -71,7 +71,7 @@ def _sections(page: str, path: Path) -> Iterator[Section]:
     """Yield the whole page first, and then its sections and their subsections."""
     lines = path.read_text(encoding="utf-8").splitlines()
     headings: list[tuple[int, int, str]] = []
-    for number, (line, is_code) in enumerate(_marked(lines)):
+    for number, (line, is_code) in enumerate(_with_code_flags(lines)):
         if not is_code and (heading := HEADING.fullmatch(line)):
             headings.append((number, len(heading[1]), heading[2]))
     for start, level, title in headings:
@@ -79,7 +79,7 @@ def _sections(page: str, path: Path) -> Iterator[Section]:
         yield Section(page, title, tuple(lines[start : next(ends, len(lines))]))
 
 
-def _marked(lines: list[str]) -> Iterator[tuple[str, bool]]:
+def _with_code_flags(lines: list[str]) -> Iterator[tuple[str, bool]]:
     """Yield each line, and whether it is in a block of code."""
     is_code = False
     for line in lines:
@@ -101,7 +101,7 @@ def _is_about(section: Section, topic: str) -> bool:
 def _laid_out(section: Section, width: int) -> str:
     lines = [line for line in section.lines if not line.startswith("<!--")]
     shown: list[str] = []
-    for is_table, run in itertools.groupby(_marked(lines), key=_is_row):
+    for is_table, run in itertools.groupby(_with_code_flags(lines), key=_is_row):
         block = [line for line, _ in run]
         shown += _as_list(block, width) if is_table else block
     return "\n".join(shown).strip()

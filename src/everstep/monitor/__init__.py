@@ -1,4 +1,6 @@
-"""The rank monitor: a worker writes heartbeats into shared memory, and its agent reads them.
+"""The rank monitor detects hung workers. They write heartbeats, and their agent reads them.
+
+Heartbeats go into the *page*, a block of memory that a worker shares with its agent (page.py).
 
     in the worker    beats.py, sections.py, track.py, client.py, agent_pipe.py, error_file.py,
                      step_hook.py

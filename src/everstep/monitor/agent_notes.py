@@ -1,7 +1,7 @@
 """Notes that workers leave in their agent's folder: `everstep run` acts on them, or prints them.
 
-They are files, so that they arrive also from a script that a shell has started, and outlive the
-worker. This module imports next to nothing, since every worker needs it.
+Notes are files, so that they outlive the worker, and work even if a shell stands between the agent
+and the script. This module imports next to nothing, since every worker needs it.
 """
 
 import contextlib
@@ -31,12 +31,12 @@ def leave_last_line(text: str) -> bool:
 
 
 def note_unsaved(text: str) -> None:
-    """Say why the job's last checkpoint is missing, or with "" that it has been written."""
+    """Record why the job's last checkpoint is missing. Pass "" once it has been written."""
     _write(_UNSAVED, text)
 
 
 def note_saved(step: int) -> None:
-    """Say that the job ends with a complete checkpoint of this step."""
+    """Record that the job ends with a complete checkpoint of this step."""
     _write(_SAVED, str(step))
 
 
@@ -93,7 +93,7 @@ def last_line(folder: os.PathLike[str]) -> str:
 
 
 def unsaved(folder: os.PathLike[str]) -> str:
-    """Return why the job's last checkpoint is missing, or "" if no worker has said that it is."""
+    """Return why the job's last checkpoint is missing, or "" if no worker has reported that."""
     return _read(folder, _UNSAVED)
 
 

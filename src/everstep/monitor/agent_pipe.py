@@ -1,5 +1,6 @@
-"""Tells the agent what does not fit into the page: calculated limits, and a script's requests.
+"""Sends a worker's calculated time limits and its script's requests to the agent, through a pipe.
 
+Heartbeats go through shared memory instead (page.py), which has no room for these messages.
 All workers of a node write into one pipe, and reader.py reads it. Each line is one JSON object:
 
     {"pid": 12, "timeouts": {"step": 30.0}}                  These limits replace the earlier ones.
@@ -17,7 +18,7 @@ from collections.abc import Mapping
 from everstep.monitor.beats import attach, warn_once
 from everstep.monitor.events import REASON_CHARS_MAX, WorkloadControlRequest
 
-# This many limits fit into one line, whatever their names are.
+# This many limits fit into PIPE_BUF, even if their names have the greatest length that is allowed.
 LIMITS_A_LINE = 7
 
 
@@ -47,6 +48,7 @@ def _line(**fields: object) -> bytes:
 
 def _write(lines: list[bytes]) -> bool:
     """Write the lines without ever blocking. Return whether all of them were written."""
+    # This connects to the agent on first use. The path is empty if no agent watches this process.
     pipe_path = attach()
     if not pipe_path:
         return False

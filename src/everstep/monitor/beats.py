@@ -1,11 +1,14 @@
 """Writes this process's heartbeats and sections into the page that its agent reads (page.py).
 
-Each event is one word of the page, because a word needs no lock. Signal handlers cannot tear an
-event apart either. CPython runs them only where a call begins or returns, and each of the fast
-methods calls the clock first, and changes the page and its own fields after that.
+The *page* is memory that this process shares with its agent. A *section* is a block of the script
+in `with es.section(name):`, and has a *row* in the page. The agent detects hangs from these.
+
+Each event is one word of the page, because a word needs no lock. A signal handler cannot interrupt
+an update halfway either. CPython runs handlers only where a call begins or returns, and each of the
+fast methods calls the clock first, and only then changes the page and its own fields.
 
 Without an agent, everything goes to a page that nobody reads. The same holds in a forked child,
-such as a DataLoader worker, so that a child's life is never taken for its parent's.
+such as a DataLoader worker, so that a child's activity cannot hide a hang of its parent.
 
 EVERSTEP_MONITOR names the page and a pipe to the agent, as two paths under the agent's
 /proc/PID/fd. These files have no names, so nothing is left behind however either side ends. If
@@ -61,7 +64,7 @@ class Beats:
         self.words: Words = page.blank()
         self._on_first_use: Callable[[], object] | None = on_first_use
 
-        # The lock is held while a row is given out, and while the page is replaced.
+        # The lock is held while a row is allocated, and while the page is replaced.
         self._lock = threading.Lock()
         self._rows: list[SectionHandle] = []
         self._flags_by_name: dict[str, int] = {UNWATCHED: page.FLAG_JUDGED}
@@ -75,7 +78,8 @@ class Beats:
         self._last_beat_at = 0
         # The first heartbeat ends no interval, so the count begins below 0.
         self._intervals = -1
-        # The track hears of an interval that is longer than the ceiling, or ends after `_due`.
+        # For speed, `Track.note` is called only for an interval that is longer than `_ceiling`, or
+        # that ends after the time `_due`.
         self._ceiling = NO_CEILING
         self._due = 0
         os.register_at_fork(after_in_child=self._in_child)
@@ -132,11 +136,11 @@ class Beats:
     def describe(
         self, name: str, *, waits: bool = False, is_mixed: bool = False, is_judged: bool = False
     ) -> None:
-        """Say what kind of section this is. Call this before the section's first use.
+        """Set the flags of a section. Call this before the section's first use.
 
         - `waits`: the thread waits for other ranks in it.
-        - `is_mixed`: anything may happen in it.
-        - `is_judged`: somebody else finds out whether it lasts too long.
+        - `is_mixed`: any kind of work may happen in it, so its learned limit has a higher minimum.
+        - `is_judged`: another component enforces its timeout, so no learned limit applies to it.
         """
         flags = {page.FLAG_WAITS: waits, page.FLAG_MIXED: is_mixed, page.FLAG_JUDGED: is_judged}
         self._flags_by_name[name] = sum(flag for flag, is_set in flags.items() if is_set)
@@ -161,7 +165,7 @@ class Beats:
     # ---- the page
 
     def rebind(self, words: Words) -> None:
-        """Write into this page from now on, and copy what stands in the old page into it."""
+        """Switch to the page `words`, and copy the content of the old page into it."""
         with self._lock:
             # The magic number, the pid, the agent's safety factor and the words of the counted
             # steps stay those of the new page.
@@ -177,7 +181,7 @@ class Beats:
         return self.words[page.W_FACTOR] / page.FACTOR_UNIT or None
 
     def say_over(self, is_over: bool) -> None:
-        """Tell the agent to watch this process no more, or to watch it again."""
+        """Tell the agent to stop watching this process or, with False, to watch it again."""
         self.words[page.W_FLAGS] = page.FLAG_OVER if is_over else 0
 
     def _in_child(self) -> None:
@@ -190,7 +194,7 @@ class Beats:
     # ---- the intervals that limits are learned from
 
     def observed(self) -> dict[str, Observed]:
-        """Return this process's intervals, by key. A count of 0 means that it is in its warm-up."""
+        """Return the intervals by section name, HEARTBEAT or OUTSIDE. Count 0 means warm-up."""
         tracks = [(HEARTBEAT, self._between_beats), (OUTSIDE, self._outside)]
         tracks += [(row.name, row.track) for row in self._rows]
         every: dict[str, Observed] = {}
@@ -218,7 +222,8 @@ class Beats:
 
     def _note_beat(self, number: int, interval_ns: int, now: int) -> tuple[int, int]:
         if number == 0:
-            # The first heartbeat ends no interval. It may attach a new page, and goes there too.
+            # The first heartbeat ends no interval. `_begin` may switch to the agent's page, so the
+            # heartbeat is written again.
             self._begin()
             self.words[W_BEAT] = now
             return NO_CEILING, 0
@@ -230,7 +235,7 @@ class Beats:
         if call is not None:
             call()
 
-    # ---- giving out rows
+    # ---- allocating rows
 
     def _new_section(self, name: str) -> SectionHandle:
         self._begin()
@@ -262,7 +267,7 @@ class Beats:
             )
         if thread.unwatched_row_start is None:
             thread.unwatched_row_start = page.UNCOUNTED_ROW_START
-            # Other threads leave the last counted row to the main one, which trains.
+            # The last row that the agent reads is reserved for the main thread, which trains.
             rows_max = ROWS_MAX - 1 if thread.number == MAIN_THREAD else ROWS_MAX - 2
             if (number := self._free_row(UNWATCHED, rows_max)) is not None:
                 self._fill_row(UNWATCHED, number, thread)
@@ -282,7 +287,7 @@ class Beats:
         section = SectionHandle(self, name, start, thread)
         words[start + page.R_SECTION] = 0
         words[start + page.R_THREAD] = thread.number
-        # A row that an ended thread had for this name stays warm.
+        # A row that is reused from an ended thread needs no new warm-up.
         warm_flag = words[start + page.R_FLAGS] & page.FLAG_WARM
         words[start + page.R_FLAGS] = self._flags_by_name.get(name, 0) | warm_flag
         page.write_name(words, number, name)
@@ -296,7 +301,7 @@ class Beats:
         return section
 
     def _release_rows(self, thread: ThreadState) -> None:
-        """Close what a thread that has ended has left open, and let other threads have its rows."""
+        """Close the open sections of a thread that has ended, and free its rows for reuse."""
         for number, row in enumerate(self._rows):
             if row.thread is thread:
                 self.words[row_start(number) + page.R_SECTION] = 0
@@ -350,7 +355,7 @@ def _attach(pid: int) -> str:
         return ""
     owner = words[page.W_PID]
     if owner not in (0, pid) and os.path.exists(f"/proc/{owner}"):
-        # This is a child of the rank's process. Its life says nothing about that of the rank.
+        # This is a child of the rank's process. Its heartbeats do not show that the rank is alive.
         return ""
     here.rebind(words)
     words[page.W_PID] = pid

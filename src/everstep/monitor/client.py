@@ -5,7 +5,7 @@ It differs from NVIDIA's client on purpose:
 - It works without a monitor, and warns of that once. It never blocks or raises because of one.
 - Every open section counts, not only the last one that was opened.
 - Limits are learned even if the script never asks to calculate them.
-- Calculating is no collective. The agent compares what the ranks of its node have calculated.
+- Calculating is not a collective. The agent compares what the ranks of its node have calculated.
 """
 
 import dataclasses
@@ -28,7 +28,7 @@ class RankMonitorClientError(EverstepError):
 
 @dataclasses.dataclass(frozen=True)
 class HeartbeatTimeouts:
-    """The limits of heartbeats, in seconds. None means that there is none, or none calculated."""
+    """The limits of heartbeats, in seconds. None means no limit, or not calculated yet."""
 
     initial: float | None = None
     subsequent: float | None = None
@@ -174,7 +174,7 @@ class RankMonitorClient:
         factor = self._factor or self._beats.safety_factor or LimitPolicy().safety_factor
         for key in keys:
             limit = factor * longest[key]
-            # A limit that was calculated before moves only half of the way.
+            # If a limit was calculated before, use the average of the old and the new one.
             before = self._timeouts.get(key)
             self._timeouts[key] = limit if before is None else (limit + before) / 2
         tell_timeouts(self._timeouts)

@@ -17,18 +17,18 @@ from everstep.monitor.events import RankHung
 from everstep.monitor.processes import dump, dump_all
 from everstep.monitor.watched_rank import WatchedRank
 
-# The rank that hangs has this long to show its stacks, which usually takes a few milliseconds. It
-# has longer if it gets no processor (STARVED_S in processes.py).
+# The timeout for the hung rank's stack dump, which usually takes a few milliseconds. It is extended
+# if the rank gets no CPU time (STARVED_S in processes.py).
 DUMP_S = 0.2
-# At most OTHERS_MAX other ranks show their stacks, too. Together they have this long.
+# Up to OTHERS_MAX other ranks dump their stacks too. This is the timeout for all of them together.
 DUMP_OTHERS_S = 0.02
 OTHERS_MAX = 16
-# A restartable function may take this long to hear that it is to end.
+# Extra time for a rank to notice the request to end the call of its restartable function.
 ASKED_S = 2.0
 
 
 class _Kill(NamedTuple):
-    """A rank that gets SIGKILL at this instant, unless it has ended or obeyed by then."""
+    """A SIGKILL that is due at time `at`, unless the rank has exited or ended its call by then."""
 
     at: float
     watched: WatchedRank
@@ -41,7 +41,7 @@ class Ending:
         self._signal = termination_signal
         self._kill_after_s = kill_after_s
         self._kills: dict[int, _Kill] = {}
-        # Each report waits here with a descriptor of its own for the log that it goes to.
+        # The reports that are not written yet, as (duplicated descriptor of the rank's log, text).
         self._unwritten: list[tuple[int, str]] = []
 
     def end(self, hung: Hung, ranks: Mapping[int, WatchedRank]) -> RankHung:
@@ -94,7 +94,7 @@ class Ending:
         """Forget a rank whose process has ended."""
         kill = self._kills.pop(rank, None)
         if kill is not None and kill.watched.reader.has_ended_function:
-            # The rank had obeyed, so it has died of something that came later.
+            # The rank had ended its call as requested, so it died of a later cause.
             kill.watched.process.why_ended = ""
 
     def write_reports(self) -> None:
@@ -123,9 +123,10 @@ def _take_stacks(hung_rank: int, ranks: Mapping[int, WatchedRank]) -> dict[int, 
 
 
 def _blame(hung: Hung, stacks: Mapping[int, str]) -> tuple[int | None, tuple[tuple[int, str], ...]]:
-    """Return the rank that the others wait for, and the ranks that wait, each with where it does.
+    """Return the culprit that the others wait for, and a (rank, where) pair for each that waits.
 
-    The pages decide. If they show no wait, the stacks do. If neither tells, the rank is None.
+    The sections in the ranks' shared memory (page.py) decide. If they show no wait, the stack dumps
+    decide. If neither does, the culprit is None.
     """
     if hung.waiting or hung.blamed_by is not None:
         return hung.rank, hung.waiting

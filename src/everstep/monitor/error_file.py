@@ -40,13 +40,13 @@ def write_error(error: BaseException | None, trace: TracebackType | None) -> Non
             reason = "".join(traceback.format_exception(error))
             stack = f"{exit_only}\nIt exits because of this:\n{reason}"
         elif os.path.exists(path):
-            # The exception that was written before says more.
+            # Keep the exception that was written before, which is more informative.
             return
     _write_file(path, error, stack, raised_at_ns)
 
 
 def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) -> None:
-    """Replace the file in one step, in torch's format."""
+    """Replace the file atomically, in torch's format."""
     import json
 
     extra = {"py_callstack": stack, "timestamp": str(raised_at_ns // 10**9)}
@@ -61,14 +61,14 @@ def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) 
 
 
 class Hang(Exception):
-    """Says why a process was ended whose main thread stood still.
+    """The reason for ending a process whose main thread was stuck.
 
     Nobody raises it. It is written to the error file as if the main thread had raised it.
     """
 
 
 def write_hang(why: str) -> None:
-    """Write where the main thread stands, as if the script had ended there.
+    """Write the main thread's current stack, as if the script had raised an exception there.
 
     Another thread calls this, just before it ends the process.
     """
@@ -118,5 +118,5 @@ def _said_by_argparse(trace: TracebackType | None) -> str:
 
 
 def is_failure(error: BaseException) -> bool:
-    """Return whether a process that ends with this exception has another exit code than 0."""
+    """Return whether this exception ends a process with a non-zero exit code."""
     return not isinstance(error, SystemExit) or error.code not in (None, 0)

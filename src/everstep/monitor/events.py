@@ -1,6 +1,7 @@
 """What scripts ask of their agent, and what the monitor tells the agent.
 
-The monitor also passes on the findings Suspected and Cleared of core/hangs/hang.py.
+A *finding* is an event that the monitor reports about one rank. Besides those defined here, it
+passes on Suspected and Cleared from core/hangs/hang.py.
 """
 
 import enum
@@ -44,11 +45,11 @@ class RankHung(Finding, frozen=True):
     """The rank has passed its hard deadline, and is being ended."""
 
     clock: Clock
-    # The others wait for this rank. It is None if that cannot be told.
+    # The rank that the others wait for, or None if it is unknown.
     culprit: int | None
-    # These ranks wait. Each comes with where it does.
+    # The ranks that wait, as pairs of the rank and what it waits in.
     waiting: tuple[tuple[int, str], ...]
-    # These are the stacks of this rank with its children, and of other ranks that were looked at.
+    # Stack dumps by rank: of the hung rank with its child processes, and of some other ranks.
     stacks: dict[int, str]
     # This signal goes to the rank's process group.
     signal: int
@@ -57,7 +58,7 @@ class RankHung(Finding, frozen=True):
 
     @property
     def cause(self) -> str:
-        """Say for people why the rank was ended."""
+        """Why the rank was ended, as a text for people."""
         line = self._line_of(self.rank)
         return f"hangs at {line}: {self.detail}" if line else f"hangs: {self.detail}"
 

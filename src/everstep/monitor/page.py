@@ -2,10 +2,12 @@
 
     a header of 64 words | ROWS_MAX rows of 16 words | from STACKS_OFFSET on: the worker's stacks
 
-Every fact is one aligned 64-bit word, which is stored and loaded in one piece. So no reader ever
-sees half of a fact, and no lock or sequence number is needed.
+Every value is one aligned 64-bit word, which is stored and loaded atomically. So no reader ever
+sees half of a value, and no lock or sequence number is needed. The W_* constants are indexes of
+words in the header, and the R_* constants are indexes of words in a row.
 
-A row belongs to one section's name on one thread. Its name is written before the row is counted.
+A *section* is a block of the script in `with es.section(name):`. Each name has one row for each
+thread that uses it. A row's name is written before W_ROWS is raised to include the row.
 Times are nanoseconds of the monotonic clock, which all processes of a host share.
 """
 
@@ -29,12 +31,12 @@ MAGIC = 0x3330455041475645  # "EVGAPE03"
 # ---- the words of the header
 
 W_MAGIC = 0
-# This process writes the page.
+# The pid of the process that writes the page.
 W_PID = 1
-# This many rows are in use.
+# The number of rows in use.
 W_ROWS = 2
 W_FLAGS = 3
-# The last heartbeat came at this instant.
+# The time of the last heartbeat.
 W_BEAT = 4
 # These are the count and the longest of the intervals between heartbeats (track.py).
 W_BEAT_COUNT = 5
@@ -44,30 +46,30 @@ W_OUT_COUNT = 8
 W_OUT_LONGEST = 9
 # The agent writes its safety factor here, multiplied by FACTOR_UNIT.
 W_FACTOR = 13
-# While the worker runs a restartable function, it can end a call within this many milliseconds.
+# The milliseconds that the worker needs to end a call of its restartable function. 0 without one.
 W_ENDS_MS = 14
-# The agent sets this to ask for the end of that call. The worker clears it when it has obeyed.
+# The agent sets this to ask for the end of that call. The worker clears it once it has ended.
 W_ASKED = 15
-# The next six words belong to step_hook.py. The agent's pipe for requests of stacks has this
-# descriptor. With 0, the agent does not want steps to be counted.
+# The next six words belong to step_hook.py. The first is the agent's descriptor of the pipe through
+# which it requests stack dumps. With 0, the agent does not want steps to be counted.
 W_STEP_PIPE = 58
-# This process counts the steps, and this thread of it shows the stacks.
+# The pid of the process that counts the steps, and the id of its thread that dumps the stacks.
 W_STEP_PID = 59
 W_STEP_THREAD = 60
-# That thread has shown them this often.
+# The number of stack dumps that this thread has written.
 W_STEP_SHOWN = 61
-# The script has made this many steps, and an optimizer last stepped at this instant.
+# The number of steps that the script has made, and the time of the last optimizer step.
 W_STEPS = 62
 W_STEP_AT = 63
 HEADER_WORDS = 64
 
 FACTOR_UNIT = 1_000_000
-# This bit of W_FLAGS says that the script wants to be watched no more.
+# This bit of W_FLAGS is set when the script has turned monitoring off.
 FLAG_OVER = 1
 
 # ---- the words of a row
 
-# This is `nanoseconds << 1 | is_open`: whether the section is open, and since when it is or is not.
+# This is `nanoseconds << 1 | is_open`: whether the section is open, and when that last changed.
 # It is 0 for a section that has not been used.
 R_SECTION = 0
 R_THREAD = 1
@@ -88,8 +90,8 @@ FLAG_MIXED = 2
 FLAG_WARM = 4
 FLAG_JUDGED = 8
 
-# The first NAMES_MAX rows have a section's name. Each of the next ones stands for all further
-# sections of one thread. The very last row is never counted, and takes what nobody is to read.
+# The first NAMES_MAX rows hold one section each. Each later row is shared by all further sections
+# of one thread. The very last row is a dummy: W_ROWS never includes it, so the agent ignores it.
 NAMES_MAX = 500
 ROWS_MAX = 508
 
@@ -154,7 +156,7 @@ def read_name(words: Words, row: int) -> str:
 
 @functools.cache  # It runs only once.
 def show_stacks_on_request() -> None:
-    """Have all threads' stacks written behind the page whenever STACKS_SIGNAL comes.
+    """Install a handler for STACKS_SIGNAL that appends all threads' stacks to the page's file.
 
     The agent's starter calls this before the script's first line, so that a hang in an import shows
     its stacks, too. In other processes beats.py calls it. Without a monitor it does nothing.

@@ -1,4 +1,7 @@
-"""Reads one rank's page (page.py) in the agent, and makes a View of it for core/hangs/hang.py."""
+"""Reads, in the agent, the page of shared memory into which one rank writes its heartbeats.
+
+page.py has the layout. The result is a View, from which core/hangs/hang.py detects hangs.
+"""
 
 from everstep.core.hangs.hang import Section, View
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, Observed, merge
@@ -41,7 +44,7 @@ class PageReader:
     def read(self, state: str = "", cpu_s: float = 0.0) -> View:
         """Return what the page says, together with the `state` and `cpu_s` from /proc.
 
-        Read the clock before this. What the view says was true then, or has become true since.
+        Read the clock before calling this, so that the view is at least as recent as that time.
         """
         words = self._words
         rows = self._read_rows()
@@ -51,8 +54,9 @@ class PageReader:
             (OUTSIDE, words[page.W_OUT_COUNT], words[page.W_OUT_LONGEST]),
         ]
         sections: list[Section] = []
-        # Each thread that has used a section closed its last one at this instant, or at 0 if never.
+        # For each thread that has used a section: when it last closed one, or 0 if it never has.
         closed_ns: dict[int, int] = {}
+        # When the rank last left a section in which it waits for other ranks.
         passed_ns = 0
         for name, row in zip(self._names, rows, strict=True):
             intervals.append((name, row[page.R_COUNT], row[page.R_LONGEST]))
@@ -112,7 +116,7 @@ def _observed(intervals: list[tuple[str, int, int]]) -> dict[str, Observed]:
 def _outside_since(open_sections: list[Section], closed_ns: dict[int, int]) -> float | None:
     """Return since when the training thread is in no section, or None if it is in one.
 
-    The training thread is the main thread. If that uses no sections, it is the first that did.
+    The training thread is the main thread if that uses sections, else the first thread that did.
     """
     if not closed_ns:
         return None

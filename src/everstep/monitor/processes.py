@@ -1,10 +1,12 @@
 """Reads what /proc says of a rank's process and its children, and takes their Python stacks.
 
 On a signal, faulthandler writes the stacks. Its handler is C code, which needs no GIL. The rank's
-process and its forked children, such as DataLoader workers, all append to the file of the page.
+process and its forked children, such as DataLoader workers, all append to the file that holds the
+rank's shared memory (page.py).
 
-Nothing announces that a dump is complete, so /proc has to show it: something was written, the
-signal is not pending any more, and no thread blocks the signal that did not do so before.
+Nothing announces that a dump is complete, so that is inferred from three conditions: something was
+written, the signal is no longer pending, and no thread is still in the handler. A thread in the
+handler shows in /proc as newly blocking the signal.
 """
 
 import contextlib
@@ -18,9 +20,9 @@ import msgspec
 from everstep.core.hangs.stacks import child_heading
 from everstep.monitor.page import STACKS_OFFSET, STACKS_SIGNAL
 
-# A dump that is under way is looked at this often.
+# The polling interval while a stack dump is being written.
 LOOK_S = 0.001
-# A process that would show its stacks if only it got a processor has this much more time.
+# Extra time for the stack dump of a process that is runnable, but gets no CPU time.
 STARVED_S = 0.8
 CHILDREN_MAX = 16
 TEXT_BYTES_MAX = 1 << 20
@@ -144,7 +146,7 @@ def dump_all(sources: Sequence[StackSource], deadline: float) -> list[str]:
 def _ask(pid: int, fd: int) -> _Asked | None:
     """Send the signal. Return None if the process is gone, or cannot show its stacks."""
     if not has_signal(f"/proc/{pid}/status", "SigCgt", STACKS_SIGNAL):
-        # The process has no handler, or none yet, so the signal would end it.
+        # The process has no handler, or none yet, so the signal would kill it.
         return None
     from_byte = max(os.fstat(fd).st_size, STACKS_OFFSET)
     asked = _Asked(pid, fd, from_byte, blocking(pid, STACKS_SIGNAL))
@@ -160,7 +162,7 @@ def _ask(pid: int, fd: int) -> _Asked | None:
 def _await(asked: _Asked | None, deadline: float, starved_s: float = 0.0) -> str:
     """Wait for the stacks, and return as much of them as was written in time.
 
-    A process that is runnable at the deadline only lacks a processor. It gets `starved_s` more.
+    A process that is runnable at the deadline is only waiting for a CPU. It gets `starved_s` more.
     """
     if asked is None:
         return ""
@@ -180,7 +182,7 @@ def _is_unfinished(asked: _Asked) -> bool:
     # A thread blocks the signal while it runs the handler.
     if blocking(asked.pid, STACKS_SIGNAL) - asked.blocked_before:
         return True
-    # The kernel takes a signal off the pending ones just before the thread blocks it. In that
+    # The kernel removes a signal from the pending mask just before the thread blocks it. In that
     # moment neither mask shows it, but nothing is written yet.
     return not _bytes_written(asked) and process(asked.pid).state not in GONE
 

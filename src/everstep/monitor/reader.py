@@ -1,4 +1,7 @@
-"""The agent's rank monitor: it looks at the node's ranks when a deadline may have passed.
+"""The agent's rank monitor, which detects and ends hung ranks on this node.
+
+Each rank writes heartbeats into its *page*, a block of shared memory (page.py). The monitor reads a
+page only when one of the rank's deadlines may have passed.
 
 One thread serves all ranks. It sleeps until the earliest deadline, or until a script writes into
 the pipe (agent_pipe.py). page_reader.py reads a rank's page, core/hangs/hang.py judges it, and
@@ -30,13 +33,13 @@ from everstep.monitor.page_reader import PageReader
 from everstep.monitor.watched_rank import Watched, WatchedRank
 
 VARIABLE = "EVERSTEP_MONITOR"
-# The monitor's thread has this long to end.
+# The timeout for joining the monitor's thread.
 JOIN_S = 5.0
 PIPE_BYTES = 1 << 20
 
 log = logging.getLogger("everstep.monitor")
 
-# These are findings, each after the function that is to get it once the lock is released.
+# Pairs of (callback, finding). The callbacks are called once the lock is released.
 _ToTell = list[tuple[Callable[[Finding], None], Finding]]
 
 
@@ -58,7 +61,7 @@ class Monitor:
         self._lock = threading.Lock()
         self._judge = HangJudge(settings.hang)
         self._ending = Ending(settings.termination_signal, settings.kill_after_s)
-        # A rank has its page, as a file and its mapping, before its process is started.
+        # Each rank's page, as (descriptor, mapping). It is made before the rank's process starts.
         self._pages: dict[int, tuple[int, Words]] = {}
         self._ranks: dict[int, WatchedRank] = {}
         self._found_by_others: list[Hung] = []
@@ -138,7 +141,7 @@ class Monitor:
             return self._pages.get(rank)
 
     def end_rank(self, hung: Hung) -> None:
-        """End a rank that somebody else has found to hang, as if this monitor had found that."""
+        """End a rank whose hang was detected elsewhere, as if this monitor had detected it."""
         with self._lock:
             self._found_by_others.append(hung)
         self._wake()
@@ -151,7 +154,7 @@ class Monitor:
     def remove_rank(self, rank: int) -> None:
         """Stop watching a rank that has ended, or is about to be ended.
 
-        After this, no finding about it is told, except one that is on its way already.
+        After this, no finding about it is delivered, except one that is already on its way.
         """
         with self._lock:
             # The rank may have sent a request just before its end, which nobody has read yet.
@@ -220,7 +223,7 @@ class Monitor:
     # ---- what scripts write into the pipe; the lock is held
 
     def _read_pipe(self) -> _ToTell:
-        """Act on the lines in the pipe. Wrong ones are passed over, since scripts write them."""
+        """Act on the lines in the pipe. Scripts write them, so malformed ones are ignored."""
         with contextlib.suppress(BlockingIOError):
             while chunk := os.read(self._pipe_read, PIPE_BYTES):
                 self._unhandled += chunk
@@ -237,7 +240,8 @@ class Monitor:
                 of_unknown_pids.append(line)
             else:
                 to_tell += self._on_line(rank, said)
-        # A process may speak before it is added, so such lines are kept while a rank is awaited.
+        # A process may write before `add_rank` is called for it. So lines from unknown pids are
+        # kept as long as some page has no rank yet.
         is_rank_awaited = len(self._ranks) < len(self._pages)
         kept = of_unknown_pids if is_rank_awaited else []
         self._unhandled = b"\n".join([*kept, unfinished])
@@ -263,7 +267,7 @@ class Monitor:
 
 
 def _own_writer(fd: int) -> int | None:
-    """Return a descriptor of our own that leads where `fd` does, or None if there can be none."""
+    """Return a new descriptor that writes to the same place as `fd`, or None if that fails."""
     with contextlib.suppress(OSError):
         if stat.S_ISFIFO(os.fstat(fd).st_mode):
             # A pipe is opened anew, so that our writes never block while those of the worker do.

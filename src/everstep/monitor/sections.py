@@ -1,4 +1,6 @@
-"""What `with es.section(name):` does: it writes one word into the page at each end of the block.
+"""Implements `with es.section(name):`, which tells the agent when a block begins and ends.
+
+Entering and leaving each write one word into the *page*: memory shared with the agent (page.py).
 
 `__enter__` and `__exit__` run in every step, so they are kept short, and take no lock. beats.py
 makes these objects, and says why signal handlers cannot disturb them.
@@ -44,7 +46,8 @@ class SectionHandle:
         self.opened_at = 0
         self.track = Track(beats.publisher(row_start + page.R_COUNT, row_start + page.R_FLAGS))
         self._times_closed = 0
-        # The track hears of a section that is longer than the ceiling, or ends after this instant.
+        # For speed, `Track.note` is called only for a section that lasts longer than `_ceiling`, or
+        # that ends after the time `_due`.
         self._ceiling = NO_CEILING
         self._due = 0
 
@@ -83,9 +86,10 @@ class SectionHandle:
 class UnwatchedSection(SectionHandle):
     """A section for whose name the page has no room.
 
-    It has no limit. But the agent must not take the time in it for time outside of all sections,
-    which has one. So one row of the thread is open for as long as any such section is. A script
-    may make up a name for every step, so the thread knows this object only while it is open.
+    It has no time limit. But the agent must not count the time in it as time outside of all
+    sections, which does have a limit. So the thread has one shared row, which is open while any
+    such section is. A script may make up a new name for every step, so the thread keeps a reference
+    to this object only while it is open.
     """
 
     __slots__ = ("_shared_row_start",)
@@ -121,10 +125,11 @@ class ThreadState:
         # These open sections have no row of their own. They share the row that starts here.
         self.unwatched: set[SectionHandle] = set()
         self.unwatched_row_start: int | None = None
-        # This many sections are open, and the last one was closed at this instant.
+        # The number of open sections, and the time at which a section was last closed.
         self.depth = 0
         self.closed_at = 0
-        # The track hears of a time outside that is longer than the ceiling, or ends after `due`.
+        # For speed, `Track.note` is called only for a gap between sections that is longer than
+        # `ceiling`, or that ends after the time `due`.
         self.ceiling = NO_CEILING
         self.due = 0
         self._outside = outside

@@ -1,10 +1,10 @@
 """Counts the optimizer steps of any script, and shows its stacks when the agent asks for them.
 
-The steps go into words of their own in the agent's page (page.py). They are no heartbeats, so they
-switch on none of the monitor's limits. step_probe.py is the agent's side.
+The count goes into the *page*, the memory that is shared with the agent (page.py). Steps are not
+heartbeats, so they switch on none of the monitor's limits. step_probe.py is the agent's side.
 
-The stacks come from a thread that holds the GIL while it writes them. A signal would do it without
-the GIL, which may crash a process whose threads are running, and nothing here may end a script.
+A thread dumps the stacks while it holds the GIL. A signal handler would dump them without the GIL,
+which may crash a process whose threads are running. Nothing here may ever crash a script.
 """
 
 import atexit
@@ -67,7 +67,7 @@ class _Counter:
         self._needs_thread = True
 
     def register(self) -> bool:
-        """Become torch's hook, or return False if torch is not imported so far yet."""
+        """Register the hook with torch. Return False if its optimizers are not imported yet."""
         register = getattr(sys.modules.get(_OPTIMIZERS), _REGISTER, None)
         if register is None:
             return False
@@ -118,7 +118,7 @@ class _Counter:
             self._words[page.W_STEP_THREAD] = thread.native_id or 0
 
     def _show_stacks(self, requests: int, stacks: int) -> None:
-        """Sleep until the agent writes into the pipe, and then write the stacks behind the page."""
+        """Sleep until the agent writes into the pipe, then append the stacks to the page's file."""
         with contextlib.suppress(OSError):
             while os.read(requests, 4096):
                 faulthandler.dump_traceback(stacks, all_threads=True)
@@ -128,7 +128,8 @@ class _Counter:
 class _AwaitOptimizers:
     """An import hook that registers the counter as soon as torch has defined its optimizers.
 
-    It never finds a module itself. `import torch` goes on to import more of its modules after them.
+    It never finds a module itself. It relies on `import torch` importing further submodules after
+    the optimizers, each of which calls the hook.
     """
 
     def __init__(self, counter: _Counter) -> None:

@@ -10,7 +10,8 @@ from everstep.monitor import page
 from everstep.monitor.page import STACKS_OFFSET, Words
 from everstep.monitor.processes import TEXT_BYTES_MAX, StackSource, dump_all, process
 
-# The worker's thread has this long to get the GIL. Then a signal takes the stacks without it.
+# The timeout for the worker's thread to get the GIL and dump the stacks. After that, a signal
+# handler dumps them without the GIL, within SIGNAL_S.
 ANSWER_S = 1.0
 SIGNAL_S = 0.2
 LOOK_S = 0.005
@@ -24,7 +25,7 @@ class StepProbe:
         self._words = words
         self._page_fd = page_fd
         self._pipe = (-1, -1)
-        # The worker had shown its stacks this often when it was last asked.
+        # The worker's count of stack dumps at the time of the last request.
         self._shown_before = 0
 
     def open(self) -> None:
@@ -53,7 +54,7 @@ class StepProbe:
         return self._words[page.W_STEP_SHOWN] != self._shown_before
 
     def sight(self) -> Sight:
-        """Return what the worker shows, once it has had its time to answer."""
+        """Return the worker's stacks and I/O counter. Call `ask` first, and wait for an answer."""
         if self.has_answered:
             stacks = os.pread(self._page_fd, TEXT_BYTES_MAX, STACKS_OFFSET).decode(errors="replace")
         else:
@@ -66,13 +67,14 @@ class StepProbe:
         # Somebody may have stopped the process on purpose, and the signal would continue it.
         if not thread or process(thread).state in _STOPPED:
             return ""
-        # The kernel gives the signal to the thread that it names, so that call is not interrupted.
+        # The signal is addressed to the dumping thread. The kernel delivers it there, so the C call
+        # is not interrupted.
         (stacks,) = dump_all([StackSource(thread, self._page_fd)], time.monotonic() + SIGNAL_S)
         return stacks
 
 
 def sights_of(probes: Mapping[str, StepProbe]) -> dict[str, Sight]:
-    """Ask all these workers at once, and return what each shows. This takes about a second at most."""
+    """Get the stacks and I/O counters of all these workers at once. This may take a second."""
     for probe in probes.values():
         probe.ask()
     deadline = time.monotonic() + ANSWER_S

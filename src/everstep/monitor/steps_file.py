@@ -1,6 +1,6 @@
 """The file in which a worker tells its agent how far it has trained.
 
-The agent reads it after the worker has ended, and gives restarts back to a group that makes
+The agent reads it after the worker has ended, and refills the restart budget of a group that makes
 progress (core/restarts/restart_policy.py).
 """
 
@@ -21,9 +21,9 @@ _DONE_OFFSET = STEPS.size - 1
 class Progress(NamedTuple):
     """How far one worker has trained."""
 
-    # The process has committed so many steps.
+    # The number of steps that this process has committed.
     steps: int
-    # This is the job's number of the last of them.
+    # The job's step number at this process's last commit.
     reached: int
     # The script has left its Manager without an error.
     is_done: bool
@@ -38,7 +38,7 @@ def read_progress(path: Path) -> Progress | None:
 
 
 class StepsFile:
-    """The worker's end of the file. A write costs a microsecond, and none follows a failed one."""
+    """The worker's end of the file. A write costs a microsecond. Writing stops at an error."""
 
     def __init__(self, path: str) -> None:
         """`path` is "" for a worker without an agent. Then nothing is written."""

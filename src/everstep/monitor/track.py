@@ -1,16 +1,19 @@
-"""Measures one kind of interval in a worker: how many there were, and the longest one of late.
+"""Measures one kind of interval in a worker: how many there were, and the longest recent one.
 
 The agent learns its limits from these two numbers (core/hangs/limits.py). Times are nanoseconds of
 the monotonic clock.
+
+The longest interval *fades*: it decays over time, so that one slow step is eventually forgotten.
+The first few intervals of a process are its *warm-up*, and are not learned from.
 """
 
 from collections.abc import Callable
 
 from everstep.core.hangs.limits import ENOUGH, WARM_UP, Observed, faded
 
-# A Track wants to hear of an interval at least this often, since the longest one fades.
+# `note` is due again after this time even without a long interval, to update the fading maximum.
 WINDOW_NS = 60_000_000_000
-# Every interval is longer than this ceiling, so the Track hears of the very next one.
+# Every interval is longer than this ceiling, so `note` is called for the very next one.
 NO_CEILING = -1
 
 # This writes into the page: the count, the longest interval, and whether this process has had its
@@ -21,26 +24,26 @@ Publish = Callable[[int, int, bool], None]
 class Track:
     """One kind of interval, such as the time between heartbeats.
 
-    A call of `note` for every interval would be too slow. So `note` returns a ceiling and an
-    instant, and its caller calls it again only for an interval that passes one of the two.
+    Calling `note` for every interval would be too slow. So `note` returns a *ceiling* and a due
+    time. Call it again only for an interval that exceeds the ceiling, or ends after the due time.
     """
 
     def __init__(self, publish: Publish) -> None:
         self._publish = publish
-        # Earlier processes have seen this many intervals.
+        # The number of intervals that earlier processes have seen.
         self._seeded_count = 0
         self._count = 0
-        # The longest interval had this length when it was new, and has faded since this instant.
-        # With an instant of 0, it begins to fade at the next interval.
+        # The original length of the longest interval, and the time at which it began to fade. With
+        # a time of 0, it begins to fade at the next interval.
         self._peak_ns = 0
         self._peak_at = 0
-        # This is what remains of that interval.
+        # The length of the longest interval after fading.
         self._longest_ns = 0
         # The longest interval of the warm-up counts only while there are no others.
         self._warm_up_ns = 0
 
     def note(self, number: int, duration_ns: int, now: int) -> tuple[int, int]:
-        """Take the `number`th interval, from 1. Return the next ceiling and the next instant."""
+        """Record the `number`th interval, counted from 1. Return the new ceiling and due time."""
         if number <= WARM_UP:
             self._warm_up_ns = max(self._warm_up_ns, duration_ns)
             return NO_CEILING, 0

@@ -1,4 +1,4 @@
-"""What the monitor holds of one rank that it watches: its process, its page and its log."""
+"""The monitor's record of one watched rank: its process, its page of shared memory and its log."""
 
 import dataclasses
 from collections.abc import Callable
@@ -10,7 +10,7 @@ from everstep.monitor.processes import StackSource, process
 
 
 class Watched(Protocol):
-    """A rank's process, as launcher/death_watch.py has it."""
+    """A rank's process. WatchedProcess in launcher/death_watch.py implements this."""
 
     # The monitor writes here why it ends the process.
     why_ended: str
@@ -38,7 +38,7 @@ class WatchedRank:
     name: str
     # This hands a finding about the rank to the agent.
     tell: Callable[[Finding], None]
-    # The script has calculated these limits. If they are many, they come in several lines.
+    # The limits that the script has calculated. They may arrive in several lines of the pipe.
     timeouts: dict[str, float | None] = dataclasses.field(default_factory=dict)
 
     @property

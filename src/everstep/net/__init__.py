@@ -1,1 +1,1 @@
-"""What private connections need: authentication, frames, a server, and care for forks."""
+"""Connections between a job's own processes: authentication, frames, a server, and fork safety."""

@@ -1,14 +1,14 @@
 """Makes forked children let go of inherited sockets, so that peers see their parent die at once.
 
 A DataLoader worker is a fork of the trainer. It inherits the sockets of the collectives, of the
-stores and of the link, and keeps them open after the trainer is SIGKILLed. Then no FIN goes out,
-and every peer waits for a deadline.
+stores and of the link to the lighthouse, and keeps them open after the trainer is SIGKILLed. Then
+no FIN goes out, and every peer waits for a timeout.
 
-So each owner of such descriptors says how to list them, and the child puts /dev/null in the place
-of each. It must not close them. Its copies of C++ objects still believe that the number is theirs,
+So each owner of such descriptors registers a function that lists them, and the child replaces each
+with /dev/null. The child must not close them: its copies of C++ objects still use those numbers,
 and a free number would soon be somebody else's file.
 
-A thread of the parent may be looking at a socket through a duplicate at the instant of the fork,
+A thread of the parent may be inspecting a socket through a duplicate at the instant of the fork,
 and the child inherits that duplicate too. So the child replaces every descriptor that has the inode
 of a guarded socket, and not only the one that was listed.
 """
@@ -21,21 +21,21 @@ from collections.abc import Callable, Iterable
 # No lock guards these, because a fork could copy it while it is held. Single operations on a dict
 # are atomic under the GIL.
 _guards: dict[object, Callable[[], Iterable[int]]] = {}
-_inert_fds: list[int] = []
+_devnull_fds: list[int] = []
 
 
 def guard(list_fds: Callable[[], Iterable[int]]) -> Callable[[], None]:
-    """Have every later forked child replace the descriptors that `list_fds` names there.
+    """Make every child forked from now on replace the descriptors that `list_fds` returns.
 
     Return a function that lifts the guard. It may be called more than once.
 
     `list_fds` runs in the child, right after the fork. Only the forking thread lives on there, so
-    `list_fds` must take no lock and wait for nothing. The guard keeps it alive, and with it the
-    object that it is bound to.
+    `list_fds` must take no lock and wait for nothing. The guard holds a reference to `list_fds`,
+    which keeps a bound method's object alive.
     """
-    if not _inert_fds:
+    if not _devnull_fds:
         # This is opened beforehand, since a child may have no descriptor left to open it with.
-        _inert_fds.append(os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC))
+        _devnull_fds.append(os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC))
     key = object()
     _guards[key] = list_fds
 
@@ -52,9 +52,9 @@ def _replace_in_child() -> None:
         with contextlib.suppress(Exception):
             named.update(list_fds())
     for fd in named | _sharing_a_socket_with(named):
-        if fd not in _inert_fds:
+        if fd not in _devnull_fds:
             with contextlib.suppress(OSError):
-                os.dup2(_inert_fds[0], fd, inheritable=False)
+                os.dup2(_devnull_fds[0], fd, inheritable=False)
 
 
 def _sharing_a_socket_with(fds: set[int]) -> set[int]:

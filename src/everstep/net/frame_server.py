@@ -1,6 +1,9 @@
-"""A server that exchanges frames (frames.py) with the callers that its gate has let in.
+"""A server that exchanges frames (frames.py) with authenticated peers.
 
-One thread runs it, and `send` never waits for a single peer: what a peer has not read yet is queued.
+Its *gate* (peer_auth.py) owns the listening socket, and passes on the connections that have
+completed the handshake.
+
+One thread runs the server, and `send` never waits for a peer: unread data is queued.
 The server knows no protocol. Its handler gets each message, and decides what to send.
 """
 
@@ -29,7 +32,7 @@ _MessageT_contra = TypeVar("_MessageT_contra", contravariant=True)
 
 @dataclass(eq=False)
 class Connection:
-    """The connection to one authenticated peer. `about` is what the peer said in its handshake."""
+    """The connection to one authenticated peer. `about` is the label from its handshake."""
 
     sock: socket.socket
     about: bytes
@@ -77,7 +80,7 @@ class FrameServer(Generic[_MessageT]):
         self._is_stopped = False
         # The lock guards the connections' queues, and keeps a socket open while it is written to.
         # It is never held while the handler runs.
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
         self._selector = selectors.DefaultSelector()
         self._selector.register(gate, selectors.EVENT_READ)
 
@@ -95,7 +98,7 @@ class FrameServer(Generic[_MessageT]):
             if key.data is _STOP:
                 self._is_stopped = True
             elif key.data in self.connections:
-                self._attend(key.data, events)
+                self._handle_events(key.data, events)
         if self._gate is None:
             return
         for sock, about in self._gate.admit():
@@ -106,7 +109,7 @@ class FrameServer(Generic[_MessageT]):
 
     def send(self, connection: Connection, encoded: bytes) -> None:
         """Send a frame, or queue it. If that fails, a later `poll` disconnects the peer."""
-        with self._sending:
+        with self._send_lock:
             if connection not in self.connections:
                 return
             connection.unsent.append(memoryview(encoded))
@@ -122,7 +125,7 @@ class FrameServer(Generic[_MessageT]):
 
         The queue is dropped if the peer takes longer than `patience_s` for a frame.
         """
-        with self._sending:
+        with self._send_lock:
             if connection not in self.connections:
                 return
             with contextlib.suppress(OSError):
@@ -133,7 +136,7 @@ class FrameServer(Generic[_MessageT]):
 
     def disconnect(self, connection: Connection) -> None:
         """Close the connection and tell the handler, unless that has been done already."""
-        with self._sending:
+        with self._send_lock:
             if connection not in self.connections:
                 return
             self.connections.remove(connection)
@@ -162,10 +165,10 @@ class FrameServer(Generic[_MessageT]):
         self.close_gate()
         self._selector.close()
 
-    def _attend(self, connection: Connection, events: int) -> None:
+    def _handle_events(self, connection: Connection, events: int) -> None:
         try:
             if events & selectors.EVENT_WRITE:
-                with self._sending:
+                with self._send_lock:
                     self._flush(connection)
             if events & selectors.EVENT_READ:
                 self._read(connection)

@@ -1,4 +1,4 @@
-"""The frame in which a job's private servers and their clients send each message.
+"""The message framing that a job's internal servers and their clients use.
 
 A frame is a length (4 bytes, big endian) and a MessagePack value of that length. A quorum's store,
 a replica group's channel and the ranks of a restartable function all use it, after the handshake of
@@ -35,13 +35,13 @@ def frame(message: object) -> bytes:
 def read_message(
     read: Callable[[int], bytes], decoder: "msgspec.msgpack.Decoder[_MessageT]", bytes_max: int
 ) -> _MessageT:
-    """Wait for the next message. `read(count)` must return exactly so many bytes, or raise."""
+    """Wait for the next message. `read(count)` must return exactly `count` bytes, or raise."""
     length = _checked_length(read(LENGTH.size), bytes_max)
     return _decode(read(length), decoder)
 
 
 def read_exactly(sock: socket.socket, count: int) -> bytes:
-    """Read so many bytes from a blocking socket. Raise OSError if the connection ends first."""
+    """Read `count` bytes from a blocking socket. Raise OSError if the connection ends first."""
     data = b""
     while len(data) < count:
         more = sock.recv(count - len(data))

@@ -7,7 +7,7 @@ import tempfile
 def memory_file(name: str) -> int:
     """Return the descriptor of an empty file that lives as long as somebody has it open.
 
-    `name` shows in /proc alone. A child that executes another program does not inherit the file.
+    `name` appears only in /proc. A child that executes another program does not inherit the file.
     """
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, os.MFD_CLOEXEC)

@@ -2,17 +2,19 @@
 
 The listener uses a `Gate`, and the caller a `Call`. Their handshake has three messages:
 
-    listener   its nonce                         16 bytes
-    caller     length, its nonce, MAC, about     the hello
-    listener   MAC, or zeros if it refuses       32 bytes
+    listener   its nonce                                       16 bytes
+    caller     the hello: length, its nonce, MAC and `about`   up to 4 kB
+    listener   MAC, or zeros if it refuses                     32 bytes
 
 Both MACs cover the purpose of the connection, `about` (which quorum, which member) and both nonces.
 So recorded traffic is useless on another connection, and a proof for one purpose or quorum does not
 count for another. The token is never sent. Without a token the secret is empty, which
 settings/config.py allows for loopback only.
 
-Until a caller is authenticated, the listener does not wait for it, and keeps at most 4 kB of what
-it sends. What follows the handshake is plain TCP: docs/lighthouse.md says what that means.
+The listener never blocks on an unauthenticated caller, and keeps at most 4 kB of what that caller
+sends. What follows the handshake is plain TCP: docs/lighthouse.md says what that means.
+
+This file also has `seal` and `unseal`, which sign single values, and `tune` for socket options.
 """
 
 import contextlib
@@ -31,29 +33,29 @@ from dataclasses import dataclass, field
 NONCE_BYTES = 16
 MAC_BYTES = 32
 HELLO_BYTES_MAX = 4096
-# The whole handshake may take so long, counted from when the connection is accepted.
+# The timeout of the whole handshake, counted from when the connection is accepted.
 HANDSHAKE_S = 5.0
-# A listener keeps at most so many connections whose callers have not proven themselves yet.
+# The maximum of pending connections, whose callers are not authenticated yet.
 UNPROVEN_MAX = 64
-# When that many are there and others wait, the oldest gives way after so long. The time is halved
-# with each one that gives way, down to the minimum, until a caller proves itself. So a crowd of
-# silent connections passes quickly. A member that was pushed out calls again.
+# When UNPROVEN_MAX connections are pending, a new one replaces the oldest once that is this old.
+# Each replacement halves the time, down to the minimum, and a successful handshake resets it. So a
+# crowd of silent connections passes quickly. A member that was pushed out connects again.
 YIELD_S = 0.1
 YIELD_S_MIN = 0.005
-# The listener pauses so long when the process has no descriptors left.
+# The listener's pause when the process has no descriptors left.
 RETRY_S = 0.1
 
-# A caller calls so many times if its connection is closed before the listener has answered. Each
-# pause between two calls is longer than the last by CALL_AGAIN_S.
+# The maximum of tries to connect, if the listener closes the connection before it has answered.
+# Each pause between two tries is longer than the last by CALL_AGAIN_S.
 CALLS_MAX = 16
 CALL_AGAIN_S = 0.02
-# `complete` looks so often whether its connection is still wanted.
+# The interval at which `complete` calls its `check`.
 LOOK_S = 0.005
 
 KEEPALIVE_IDLE_S = 5
 KEEPALIVE_INTERVAL_S = 2
 KEEPALIVE_PROBES = 3
-# The path counts as gone when the other host has not acknowledged sent bytes for so long.
+# The connection fails if sent bytes are not acknowledged within this time.
 USER_TIMEOUT_MS = 10_000
 
 _LENGTH = struct.Struct(">H")
@@ -93,7 +95,7 @@ def sign(secret: bytes, *parts: bytes) -> bytes:
 
 
 def seal(secret: bytes, name: str, value: bytes) -> bytes:
-    """Return `value` with a proof that a member of the job said it under this name.
+    """Return `value` with a MAC appended, which binds it to the key `name`.
 
     Others can pass it on, but they cannot change it.
     """
@@ -236,6 +238,7 @@ class Gate:
             visitor.received += data
             about = self._judge(visitor)
             if data and about is None:
+                # The hello is incomplete. Empty `data` is the end of the stream, handled below.
                 return None
         except BlockingIOError:
             return None
@@ -283,7 +286,7 @@ class Gate:
 class Call:
     """A connection to a gate that is being made.
 
-    Call `advance` until it returns True, and wait for `events` in between. `sock` does not block,
+    Repeat `advance` until it returns True, and wait for `events` in between. `sock` does not block,
     and the user must close it in any case. A gate that closes the connection before it has answered
     is crowded, so the connection is then made again.
     """
@@ -297,7 +300,7 @@ class Call:
         self._family = family
         self._target = target
         self._badge = badge
-        self._calls = 0
+        self._tries = 0
         # This says when to call again after the gate has hung up. It is 0 during a call.
         self._again_at = 0.0
         self._connect()
@@ -326,14 +329,14 @@ class Call:
         except BlockingIOError:
             return False
         except (ConnectionResetError, BrokenPipeError):
-            if self._calls >= CALLS_MAX:
+            if self._tries >= CALLS_MAX:
                 raise
         self.sock.close()
-        self._again_at = time.monotonic() + CALL_AGAIN_S * (self._calls - 1)
+        self._again_at = time.monotonic() + CALL_AGAIN_S * (self._tries - 1)
         return False
 
     def _connect(self) -> None:
-        self._calls += 1
+        self._tries += 1
         self._again_at = 0.0
         self._received = b""
         # This is the proof that the listener must send. It is empty until our hello is sent.

@@ -1,14 +1,16 @@
 """Moves live state from a donor's memory to a joiner's.
 
-The donor makes a snapshot and offers it, and the joiner fetches it. What travels is a manifest, raw
-bytes and digests.
+A *joiner* is a replica group that enters the running job, and a *donor* is a member that gives it
+the state. The donor makes a snapshot and offers it, and the joiner fetches it. What travels is a
+*manifest* (the state's structure), the tensors' raw bytes in *chunks*, and each chunk's checksum,
+its *digest*.
 """
 
 import torch
 
 from everstep.settings.torch_version import check_torch
 
-# This comes before any module asks for a name that an unfit torch lacks.
+# Check torch's version first, before a module imports a name that an unsupported torch lacks.
 check_torch(torch)
 
 # ruff: noqa: E402

@@ -1,4 +1,8 @@
-"""A state that arrives at a joiner in chunks: where its bytes go, and which are verified."""
+"""A joiner's receive buffer: where the bytes of a peer's state go, and which are verified.
+
+The state consists of *regions*. A region is a block of memory that holds one or more tensors. For
+the transfer, all regions are cut into *chunks* of equal size, each with a digest.
+"""
 
 import time
 from collections.abc import Mapping, Sequence
@@ -32,11 +36,11 @@ class FetchReport(msgspec.Struct):
     total_bytes: int = 0
     # This includes the bytes that the joiner had already.
     done_bytes: int = 0
-    # At this time of the monotonic clock a manifest had come that fits, and memory was allocated.
+    # The `time.monotonic()` at which the manifest was accepted and the memory allocated.
     prepared_at: float = 0.0
-    # So many chunks arrived damaged, and were fetched again.
+    # The number of chunks that arrived damaged, and were fetched again.
     digest_errors: int = 0
-    # So many connections failed, and were made again.
+    # The number of connections that failed, and were made again.
     retries: int = 0
     # This says how many bytes each donor has sent.
     bytes_from: dict[str, int] = {}
@@ -59,15 +63,15 @@ class Arrival:
     copy. Until all has arrived, those tensors hold neither the old state nor the new one, so nobody
     may train with them or serve them.
 
-    What the peer has on its GPU and this member lacks lands on this member's GPU. An example is the
-    state of an optimizer that has not stepped yet. All else lands in host memory, because the GPU
-    may have no room for a second copy of anything.
+    If the peer has a tensor on its GPU that this member does not have yet, it is allocated on this
+    member's GPU. An example is the state of an optimizer that has not stepped yet. Everything else
+    goes to host memory, because the GPU may have no room for a second copy of anything.
     """
 
     def __init__(
         self, expected: Mapping[str, object] | None = None, *, in_place: bool = False
     ) -> None:
-        """Find out how `expected` is laid out. The donors lay out their state meanwhile."""
+        """Find out how `expected` is laid out in memory, before any manifest has come."""
         self.expected = expected
         self.report = FetchReport()
         self._in_place = in_place
@@ -87,9 +91,9 @@ class Arrival:
         self.chunks = Chunks((), 1)
         # The payload is written into these regions.
         self._regions: list[torch.Tensor] = []
-        # These are the same regions as memory. It is None if one of them lies on the GPU.
+        # Memoryviews of `_regions`, or None if any region is on the GPU.
         self._memory: list[memoryview] | None = []
-        # In that case each chunk that is being written has buffers on the host.
+        # Staging buffers on the host, by chunk. They are used only while `_memory` is None.
         self._buffers: dict[int, list[torch.Tensor]] = {}
         # The bytes of these chunks have been copied into the regions.
         self._placed: set[int] = set()
@@ -140,7 +144,7 @@ class Arrival:
     def chunk(self, index: int) -> list[memoryview]:
         """Return the writable pieces of memory for a chunk's bytes, in order.
 
-        They belong to the chunk until it is `filled`, has `landed` or is `verified`.
+        They are valid until the caller calls `filled()`, `landed()` or `verified()` for the chunk.
         """
         if self._memory is not None:
             pieces = self.chunks.pieces(index)
@@ -183,9 +187,9 @@ class Arrival:
         return digest_of(self._readable(parts))
 
     def landed(self, index: int, digest: bytes) -> bool:
-        """Return whether the chunk has the donor's digest (`Snapshot.digest`).
+        """Verify a written chunk against the donor's `Snapshot.digest`, and return if it matches.
 
-        If it is not, it counts as damaged and must be fetched again.
+        If the digests differ, the chunk counts as damaged and must be fetched again.
         """
         if digest_of(self.chunk(index)) != digest:
             self.report.digest_errors += 1

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-# One request asks for at most so many chunks.
+# The maximum number of chunks in one request. They are consecutive: a *run*.
 RUN_CHUNKS_MAX = 16
 # A donor is slow if it needs this multiple of the time that an idle donor would need, and SLOW_S
 # more. The margin is there because any donor may stand still for a moment.
@@ -37,9 +37,9 @@ NOTHING = Work(range(0), is_check=False)
 class _Donor:
     # These chunks are still to come from the donor, in order.
     work: Work = NOTHING
-    # This is the time of its claim, or of its latest chunk.
+    # When the donor claimed its work, or delivered its latest chunk.
     since: float = 0.0
-    # Its latest chunk took so long.
+    # How long its latest chunk took.
     chunk_s: float = 0.0
 
     def needed_s(self, now: float) -> float:
@@ -114,7 +114,7 @@ class ChunkPlan:
         return work
 
     def landed(self, donor: int, chunk: int, digest: bytes, now: float) -> bool:
-        """Note that the chunk has arrived as the donor has it. Return whether it is done."""
+        """Note that the chunk has arrived intact. Return whether it is done."""
         self._took(donor, chunk, now)
         self.digests[chunk] = digest
         if donor != self.primary:

@@ -10,11 +10,11 @@ from everstep.recovery.layout import join
 from everstep.recovery.manifest import Sharded, TensorNode, dtype_name
 from everstep.recovery.sharded import is_sharded, local_of, sharded_node
 
-# An error names at most so many differences.
+# The maximum number of differences that an error message lists.
 NAMED_MAX = 3
-# Within these parts of the state, a name too few or too many is a mistake.
+# Within these parts of the state, a missing or an extra key is an error.
 SAME_KEYS_UNDER = frozenset({"model"})
-# A donor that cannot lend its state lends one with this single part, which says why.
+# A donor that cannot send its state sends `{REFUSAL: reason}` instead.
 REFUSAL = "everstep.refusal"
 WHY_CHARS_MAX = 2000
 # torch gives this ending to the names of modules' extra state.
@@ -26,7 +26,7 @@ def check_fit(
 ) -> None:
     """Raise StateMismatch, which names what differs, unless a peer's state fits this member's.
 
-    It also raises if the peer could not lend its state, and has lent a refusal in its place.
+    It also raises if the peer could not send its state, and has sent a REFUSAL instead.
     """
     if REFUSAL in theirs:
         raise StateMismatch(f"this group cannot join: {str(theirs[REFUSAL])[:WHY_CHARS_MAX]}")
@@ -40,7 +40,7 @@ def misfits(
     same_keys_under: frozenset[str],
     where: str,
 ) -> str:
-    """Return the first differences for people to read, or "" if `theirs` fits `own`.
+    """Return the first few differences as a message, or "" if `theirs` fits `own`.
 
     `theirs` is a tree with TensorNodes in the place of tensors. `where` says where it is, such as
     "in the checkpoint". The rules are:
@@ -82,7 +82,7 @@ def _top_differences(
 def _were_wrapped_alike(theirs: Mapping[str, object], own: Mapping[str, object], name: str) -> bool:
     """Return whether both modules had equally many parameters when they were wrapped.
 
-    The wrapper's state has a digit for each of those (engine/reducer.py).
+    The DDP wrapper's state has a string, "which", with one digit per parameter (engine/reducer.py).
     """
     match theirs.get(f"{name}.trained"), own.get(f"{name}.trained"):
         case {"which": str(there)}, {"which": str(here)}:
@@ -94,7 +94,7 @@ def _without_later_changes(theirs: object, own: object) -> tuple[object, object]
     """Return two modules' states without the names that training may have added or replaced.
 
     Pruning renames a weight, and a forward pass may register a mask. This member's script has not
-    come so far yet. The module's wrapper compares the names again at the first forward pass.
+    got there yet. The module's wrapper compares the names again at the first forward pass.
     """
     if not isinstance(theirs, Mapping) or not isinstance(own, Mapping):
         return theirs, own
@@ -137,7 +137,7 @@ def _differences(
 
 
 def _has_grown(theirs: object, own: torch.Tensor) -> bool:
-    """Return whether the peer's tensor may be this member's, after it has got more rows."""
+    """Return whether the peer's tensor could be this member's with more rows appended."""
     if not isinstance(theirs, TensorNode) or is_sharded(own):
         return False
     if own.numel() == 0:

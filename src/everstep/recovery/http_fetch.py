@@ -1,7 +1,8 @@
 """The joiner's side of a transfer over HTTP. It fetches one state from all its donors at once.
 
 http_transport.py is the donor's side, and lists the requests. chunk_plan.py decides which donor is
-asked for which chunks, and explains the *primary* donor.
+asked for which chunks. Where donors differ, the bytes of the *primary* donor count. The chunks are
+written into an `Arrival` (arrival.py), which holds the joiner's memory for the state.
 """
 
 import contextlib
@@ -34,16 +35,16 @@ from everstep.recovery.snapshot import blocks_of
 PURPOSE = "recovery"
 # This is the length of a snapshot's id.
 ID_BYTES = 8
-# A donor is given up after more failed connections and damaged chunks than this in a row.
+# A donor is given up after more than this many failures in a row (connections or damaged chunks).
 RETRIES = 3
-# The first retry comes at once. Each later pause is so much longer than the one before.
+# The first retry comes at once. Each later one waits this much longer than the one before.
 RETRY_S = 0.05
 # A donor is given up if it sends nothing for STALL_S, or offers nothing for OFFER_S.
 STALL_S = 15.0
 OFFER_S = 60.0
-# An idle donor's thread looks so often for work, and for a slow donor to replace.
+# The interval at which an idle donor's thread polls for work, and for a slow donor to replace.
 LOOK_S = 0.02
-# The training thread wakes so often, so that Python can run signal handlers.
+# The interval at which the training thread wakes, so that Python can run signal handlers.
 _SIGNALS_S = 0.5
 
 log = logging.getLogger("everstep.recovery")
@@ -61,7 +62,7 @@ class _Donor:
         self.manifest: Manifest | None = None
         self.snapshot_id = ""
         self.is_lost = False
-        # This counts the failures since something sound last arrived.
+        # The number of failures since the last intact chunk or digest.
         self.failures = 0
 
 
@@ -114,7 +115,7 @@ class Fetch:
         - StepInterrupted after `abort`.
         - StateMismatch if the state does not fit this member's.
         - RemoteProtocolError for bytes that no working donor would send.
-        - RecoveryFailed for anything that may go better next time.
+        - RecoveryFailed if a retry may succeed.
         """
         unguard = guard(self.list_fds)
         threads: list[threading.Thread] = []
@@ -155,7 +156,7 @@ class Fetch:
     def list_fds(self) -> list[int]:
         """List the sockets for the fork guard.
 
-        This takes no lock, since in a forked child it may be held by a thread that is not there.
+        This takes no lock, since in a forked child the lock's holder may not exist.
         """
         ends = [
             end for donor in self._donors for end in (donor.call, donor.sock) if end is not None
@@ -187,7 +188,7 @@ class Fetch:
                 donor, RemoteProtocolError(f"{donor.url} does not speak our HTTP: {error!r}")
             )
         except Exception as error:
-            # This is the thread's boundary. `run` raises the error on the training thread.
+            # Nothing may escape this thread. `run` raises the error on the training thread.
             self._fault = self._fault or error
             self._shut()
         finally:
@@ -196,7 +197,8 @@ class Fetch:
     def _use_connection(self, donor: _Donor) -> None:
         """Use one connection, until the fetch is over or the connection breaks.
 
-        Raise RecoveryFailed unless a broken connection may be made again.
+        If it breaks, return so that the caller reconnects. Raise RecoveryFailed instead after a
+        timeout, or when no retry is left.
         """
         try:
             self._fetch_from(donor)
@@ -297,11 +299,11 @@ class Fetch:
             digest = computed.digest()
             if _read(answer, DIGEST_BYTES) == digest:
                 self._arrival.filled(chunk)
-                self._note_sound(donor, chunk, digest)
+                self._note_intact(donor, chunk, digest)
             else:
                 self._note_damaged(donor, chunk)
 
-    def _note_sound(self, donor: _Donor, chunk: int, digest: bytes) -> None:
+    def _note_intact(self, donor: _Donor, chunk: int, digest: bytes) -> None:
         assert self._plan is not None
         with self._changed:
             donor.failures = 0
@@ -366,7 +368,7 @@ class Fetch:
                 self._appoint(donor)
 
     def _appoint(self, donor: _Donor) -> None:
-        """Make the donor the primary. Chunks stay if it has the same digests for them."""
+        """Make the donor the primary. Fetched chunks are kept if they match its digests."""
         assert self._plan is not None
         assert donor.manifest is not None
         self._plan.appoint(donor.number)
@@ -417,7 +419,7 @@ class Fetch:
             # Only the error's text is logged, so that no log handler keeps its frames.
             log.warning("recovery: %s serves no more: %s", donor.url, str(error))
             heirs = [other for other in left if other.manifest is not None]
-            # Without an heir, the next donor that offers the state becomes the primary.
+            # If no other donor has sent its manifest yet, the next to do so is the primary.
             if self._plan is not None and self._plan.primary == donor.number and heirs:
                 self._appoint(heirs[0])
 

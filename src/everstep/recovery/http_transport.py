@@ -40,9 +40,9 @@ from everstep.recovery.snapshot import Snapshot, blocks_of
 from everstep.recovery.transport import Place, Transfer
 
 JOINERS_MAX = 64
-# A joiner is cut off if it asks for nothing, or reads nothing, for so long.
+# A joiner is disconnected if it sends no request, or reads nothing, for this long.
 STALL_S = 60.0
-# A request for the manifest waits so long for an offer before it gets 404.
+# How long a request for the manifest waits for an offer before it gets 404.
 OFFER_S = 1.0
 # Digests are sent in batches of this size, so the joiner compares some while more are computed.
 DIGESTS_AT_ONCE = 8
@@ -70,9 +70,9 @@ class HttpTransport:
         self._changed = threading.Condition()
         # An offer consists of the transfer's key and the snapshot.
         self._offer: tuple[str, Snapshot] | None = None
-        # These snapshots are lent beside the offer, by their keys.
+        # The snapshots of `lend`, by key. They are served in addition to the offer.
         self._loans: dict[str, Snapshot] = {}
-        # For each joiner's connection, this has the key that it may ask for and its thread.
+        # Maps each joiner's connection to the key that it may ask for, and its serving thread.
         self._joiners: dict[socket.socket, tuple[str, threading.Thread]] = {}
         self._listener: socket.socket | None = None
         self._gate: Gate | None = None
@@ -115,7 +115,7 @@ class HttpTransport:
             self._changed.notify_all()
 
     def is_asked_for(self, key: str) -> bool:
-        """Return whether somebody reads under this key, or waits for it. This takes no lock."""
+        """Return whether a joiner is connected for this key. This takes no lock."""
         return any(asked == key for asked, _ in tuple(self._joiners.values()))
 
     def read(self, address: str, key: str, arrival: Arrival) -> Fetch:
@@ -150,10 +150,10 @@ class HttpTransport:
     def offered(self, key: str, wait_s: float = 0.0) -> Snapshot | None:
         """Return the snapshot offered under this key, or None if none comes within `wait_s`."""
         with self._changed:
-            self._changed.wait_for(lambda: self._is_closed or self._under(key), wait_s)
-            return self._under(key)
+            self._changed.wait_for(lambda: self._is_closed or self._snapshot_for(key), wait_s)
+            return self._snapshot_for(key)
 
-    def _under(self, key: str) -> Snapshot | None:
+    def _snapshot_for(self, key: str) -> Snapshot | None:
         if self._offer is not None and self._offer[0] == key:
             return self._offer[1]
         return self._loans.get(key)
@@ -161,7 +161,7 @@ class HttpTransport:
     def list_fds(self) -> list[int]:
         """List the sockets for the fork guard.
 
-        This takes no lock, since in a forked child it may be held by a thread that is not there.
+        This takes no lock, since in a forked child the lock's holder may not exist.
         """
         fds = [sock.fileno() for sock in tuple(self._joiners)]
         if self._gate is not None:
@@ -169,7 +169,7 @@ class HttpTransport:
         return [fd for fd in fds if fd >= 0]
 
     def _replace(self, offer: tuple[str, Snapshot] | None) -> None:
-        """Replace the offer. Readers of the old one are cut off, since it may change now."""
+        """Replace the offer. Disconnect the old one's readers, as its tensors may change now."""
         with self._changed:
             old_offer = self._offer
             self._offer = offer
@@ -180,7 +180,7 @@ class HttpTransport:
             self._changed.notify_all()
 
     def _cut(self, is_meant: Callable[[str], bool]) -> None:
-        """Shut down the connections of the joiners whose key `is_meant`.
+        """Shut down the connections of the joiners for whose key `is_meant` returns True.
 
         The caller holds the lock. Otherwise a socket could be closed, and its number reused.
         """
@@ -212,7 +212,7 @@ class HttpTransport:
                 log.warning("a joiner cannot be given the live state: %s", error)
                 sock.close()
                 return
-            # The thread needs this lock before it takes itself out again.
+            # The thread cannot remove this entry too early, since it needs the lock that we hold.
             self._joiners[sock] = key, thread
 
     def _serve(self, sock: socket.socket, key: str) -> None:
@@ -221,7 +221,7 @@ class HttpTransport:
             suit_one_host(sock)
             _Requests(sock, key, self)
         except OSError as error:
-            # A joiner that runs along cuts its connection in every step.
+            # This is normal: a joiner that fetches in pieces (pieces.py) disconnects in every step.
             log.debug("recovery: the connection of a joiner ended: %s", error)
         finally:
             with self._changed:
@@ -247,15 +247,15 @@ class _Requests(BaseHTTPRequestHandler):
             return
         asked = _CHUNKS_PATH.fullmatch(self.path)
         if asked is None:
-            self._begin(HTTPStatus.BAD_REQUEST, 0)
+            self._send_head(HTTPStatus.BAD_REQUEST, 0)
             return
         snapshot = self._transport.offered(self._key)
         if snapshot is None or snapshot.id != asked["id"]:
-            self._begin(HTTPStatus.GONE, 0)
+            self._send_head(HTTPStatus.GONE, 0)
             return
         chunks = range(int(asked["first"]), int(asked["end"]))
         if not chunks or chunks.stop > snapshot.chunk_count:
-            self._begin(HTTPStatus.BAD_REQUEST, 0)
+            self._send_head(HTTPStatus.BAD_REQUEST, 0)
         elif asked["what"] == "digests":
             self._send_digests(snapshot, chunks)
         else:
@@ -264,20 +264,20 @@ class _Requests(BaseHTTPRequestHandler):
     def _send_manifest(self) -> None:
         snapshot = self._transport.offered(self._key, OFFER_S)
         if snapshot is None:
-            self._begin(HTTPStatus.NOT_FOUND, 0)
+            self._send_head(HTTPStatus.NOT_FOUND, 0)
             return
         body = bytes.fromhex(snapshot.id) + snapshot.manifest_bytes
-        self._begin(HTTPStatus.OK, DIGEST_BYTES + len(body))
+        self._send_head(HTTPStatus.OK, DIGEST_BYTES + len(body))
         self.wfile.write(xxhash.xxh3_64_digest(body) + body)
 
-    def _begin(self, status: int, length: int) -> None:
+    def _send_head(self, status: int, length: int) -> None:
         self.send_response_only(status)
         self.send_header("Content-Length", str(length))
         self.end_headers()
 
     def _send_chunks(self, snapshot: Snapshot, chunks: range) -> None:
         payload_bytes = snapshot.chunks.size(chunks.start, chunks.stop)
-        self._begin(HTTPStatus.OK, payload_bytes + len(chunks) * DIGEST_BYTES)
+        self._send_head(HTTPStatus.OK, payload_bytes + len(chunks) * DIGEST_BYTES)
         for index in chunks:
             pieces = snapshot.chunk(index)
             if len(pieces) != 1:
@@ -290,7 +290,7 @@ class _Requests(BaseHTTPRequestHandler):
             self._vouch(snapshot, computed.digest())
 
     def _send_digests(self, snapshot: Snapshot, chunks: range) -> None:
-        self._begin(HTTPStatus.OK, len(chunks) * DIGEST_BYTES)
+        self._send_head(HTTPStatus.OK, len(chunks) * DIGEST_BYTES)
         for at in range(0, len(chunks), DIGESTS_AT_ONCE):
             self._vouch(snapshot, b"".join(map(snapshot.digest, chunks[at : at + DIGESTS_AT_ONCE])))
 
@@ -307,9 +307,9 @@ class _Requests(BaseHTTPRequestHandler):
 def suit_one_host(sock: socket.socket) -> None:
     """Tune a sending socket if its reader is on the same host.
 
-    There is no network to spare then, but BBR, the default of many hosts, paces what it sends as if
-    there were one. Also, bytes are best read while they are still in the processor's cache. The
-    system lets up to 4 MiB wait at each sender, and with three senders that spills into memory.
+    BBR, the default congestion control of many hosts, paces what it sends even though no network is
+    involved, so Reno is used. The send buffer is made smaller, so that bytes are read while still
+    in the CPU's cache. By default it holds up to 4 MiB, and three senders overflow the cache.
     """
     if sock.getsockname()[0] != sock.getpeername()[0]:
         return

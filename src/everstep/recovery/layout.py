@@ -2,7 +2,7 @@
 
 Tensors that share memory are sent once. For a view of a large buffer, only the bytes that it covers
 are sent. Overlapping views share memory again at the receiver, while separate views of one storage
-arrive as separate tensors.
+arrive as separate tensors. A *region* is one such run of bytes (manifest.py).
 """
 
 import contextlib
@@ -120,7 +120,7 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
     if type(value) is deque:
         return pack(DEQUE, (_packed_items(value, path, depth, tensors), value.maxlen))
     if type(value) is set or type(value) is frozenset:
-        # Equal sets get equal bytes, though each process has its own order of texts.
+        # Equal sets get equal bytes, although strings hash differently in each process.
         members = sorted((_packed_key(each, path, depth) for each in value), key=encode)
         return pack(SET if type(value) is set else FROZENSET, members)
     if type(value) is bytearray:
@@ -350,8 +350,8 @@ def _region_of(tied: list[_Placed], region: int, nodes: dict[int, TensorNode]) -
     base = first.begin if len(tied) == 1 else first.begin - first.begin % _ALIGNMENT
     for placed in tied:
         nodes[placed.number] = placed.node(region, base)
-    # Storages that were made of one foreign buffer share their address, but not their size. So take
-    # the one that reaches to the end.
+    # Storages that wrap the same external buffer share their address, but may differ in size. So
+    # take the one that reaches the region's end.
     last = max(tied, key=lambda placed: placed.end)
     return raw_view(last.tensor, base, last.end - base)
 

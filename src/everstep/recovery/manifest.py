@@ -86,7 +86,7 @@ class ShardedNode(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Sharded(msgspec.Struct, frozen=True):
-    """A spread tensor in a tree that has nodes as leaves. `local` describes this rank's part."""
+    """Stands for a DTensor in a tree built without data. `local` describes this rank's part."""
 
     node: ShardedNode
     local: object
@@ -105,7 +105,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     region_bytes: tuple[int, ...]
     tensors: tuple[TensorNode, ...]
     tree: bytes
-    # For each chunk this has the xxh3_64 of its first bytes. Chunks whose samples differ are
+    # A *sample* for each chunk: the xxh3_64 of its first bytes. Chunks whose samples differ are
     # different. A manifest on disk has no samples.
     samples: bytes = b""
     # These regions lie on the donor's GPU. A manifest on disk names none.
@@ -179,7 +179,7 @@ _decoder = msgspec.msgpack.Decoder(Manifest)
 
 
 def decode(data: bytes | bytearray, limits: Limits) -> Manifest:
-    """Decode and check a manifest. Raise RemoteProtocolError unless it is sound and in limits."""
+    """Decode and check a manifest. Raise RemoteProtocolError if it is invalid or too large."""
     if len(data) > limits.manifest_bytes:
         raise RemoteProtocolError(
             f"manifest of {len(data)} bytes; at most {limits.manifest_bytes} are accepted"
@@ -209,7 +209,7 @@ def decode(data: bytes | bytearray, limits: Limits) -> Manifest:
 
 # These are the codes of the extensions. They are part of the format.
 TENSOR, SHARDED, ARRAY, TUPLE, ORDERED, COUNTER, INTEGER, LARGE_ARRAY = range(8)
-# PAIRS is a dict with other keys than text and small integers, as a list of keys and values.
+# PAIRS is a dict whose keys are not all strings or 64-bit integers, as a list of (key, value).
 PAIRS, SET, FROZENSET, DEQUE, BYTEARRAY, COMPLEX, RANGE = range(8, 15)
 
 

@@ -1,7 +1,11 @@
-"""A state that travels in pieces, over several steps, while both ends train.
+"""Transfers a state a few chunks at a time, over several steps, while donor and joiner both train.
 
-Nothing here promises that two chunks are of the same step, or that a chunk is of any. A joiner finds
-that out later, by comparing digests while the donor stands at a vote (engine/catching_up.py).
+`LiveSnapshot` is the donor's side, and `Pieces` is the joiner's. A *piece* is the part of a chunk
+that lies in one region, which is the memory of one tensor or of several tied ones (manifest.py).
+
+Two chunks may come from different steps, and a chunk may even be read in the middle of an update.
+The joiner detects that later, by comparing digests while the donor waits at a step's vote
+(engine/catching_up.py).
 """
 
 import math
@@ -35,15 +39,16 @@ SMALL_BYTES = 8 << 10
 class Role(NamedTuple):
     """What a tensor is to the training. Tensors with lower values travel first."""
 
-    # The number of the parameter that it belongs to. It is infinite if no optimizer steps one.
+    # The number of the parameter that the tensor belongs to, or infinity if it belongs to no
+    # parameter that an optimizer updates.
     parameter: float = math.inf
-    # The members compare it, so it must stay equal. An optimizer's state is no weight.
+    # Whether it is a weight, which the members compare and must keep equal. Optimizer state is not.
     is_weight: bool = False
 
 
 # The roles of a process's tensors, by their addresses.
 Roles = Mapping[int, Role]
-# This names a chunk in every step: each of its pieces by a tensor's path, and by a range of bytes.
+# Identifies a chunk across steps. It has (tensor path, begin byte, end byte) for each piece.
 ChunkName = tuple[tuple[str, int, int], ...]
 
 
@@ -52,7 +57,10 @@ class NotLent(StateMismatch):
 
 
 class LiveSnapshot(Snapshot):
-    """A snapshot whose owner trains on. Each chunk is copied as it is read, to fit its digest."""
+    """A snapshot whose owner keeps training.
+
+    Each chunk is copied as it is read, so that the bytes that are sent match their digest.
+    """
 
     @classmethod
     def of(cls, state: Mapping[str, object], roles: Roles) -> "LiveSnapshot":
@@ -93,7 +101,7 @@ class LiveSnapshot(Snapshot):
         return digest_of([memory_of(part) for part in self._parts(index)])
 
     def _parts(self, index: int, most: int = CHUNK_BYTES_MAX) -> list[torch.Tensor]:
-        """Return zeros for a tensor whose memory the script has taken away meanwhile."""
+        """Do as `Snapshot._parts`, but with zeros for a tensor whose storage has been freed."""
         parts = []
         for region, low, high in self.chunks.pieces(index):
             size = min(high - low, most)
@@ -109,15 +117,14 @@ class Repair(NamedTuple):
     """A piece of a weight that differed from the donor's, and was replaced."""
 
     path: str
-    # The largest difference of an element, as a share of the largest one, in units of the type's
-    # precision. It is infinite for integers.
+    # max|ours - donor's| / max|donor's|, in units of the dtype's eps. It is infinite for integers.
     roundings: float
 
 
 class Pieces(Arrival):
     """An arrival of some chunks. Each is verified, and then written over this member's tensors.
 
-    A fetch may be cut off at any time. What has come by then stays in place.
+    A fetch may be aborted at any time. The chunks that have arrived by then stay in place.
     """
 
     def __init__(
@@ -143,10 +150,10 @@ class Pieces(Arrival):
         self._must_fit = must_fit
         self._compares = compares
         self._tensors: list[TensorsOfRegion] = []
-        self._landing: dict[int, torch.Tensor] = {}
+        self._receive_buffers: dict[int, torch.Tensor] = {}
         # The donor's state has these parts, which this member's script has not registered.
         self.unknown_parts: list[str] = []
-        # These chunks had the donor's digest already, and these have been fetched.
+        # The chunks that already matched the donor's digest, and the chunks that were fetched.
         self.equal: set[int] = set()
         self.fetched: set[int] = set()
         # The addresses of the storages in which a byte has changed.
@@ -171,16 +178,16 @@ class Pieces(Arrival):
         return self._choose(self)
 
     def chunk(self, index: int) -> list[memoryview]:
-        if index not in self._landing:
+        if index not in self._receive_buffers:
             size = self.chunks.size(index)
             is_pinned = self._staging is not None
             buffer = torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
-            self._landing[index] = buffer
-        return [memory_of(self._landing[index])]
+            self._receive_buffers[index] = buffer
+        return [memory_of(self._receive_buffers[index])]
 
     def filled(self, index: int) -> None:
-        """Put a chunk that has arrived sound in place."""
-        buffer = self._landing.pop(index, None)
+        """Copy a chunk that has arrived intact from its buffer into its tensors."""
+        buffer = self._receive_buffers.pop(index, None)
         regions = [region for region, _, _ in self.chunks.pieces(index)]
         if buffer is None or not all(_has_memory(self._regions[it]) for it in regions):
             return
@@ -208,7 +215,7 @@ class Pieces(Arrival):
 
     def discard(self) -> None:
         """Keep the regions, since the caller still asks about them."""
-        self._landing = {}
+        self._receive_buffers = {}
 
     # ---- questions about the chunks, once the manifest has come
 
@@ -231,7 +238,7 @@ class Pieces(Arrival):
         )
 
     def bulk_in_order(self) -> list[int]:
-        """Return the bulk, with each piece of a weight right after that of its optimizer's state.
+        """Return the `is_bulk` chunks, each piece of a weight right after its optimizer state.
 
         With weight decay each is computed from the other, so they must come in the same step.
         """

@@ -42,7 +42,7 @@ class Meshes:
     """Builds a peer's DTensors on the meshes on which this member's own tensors are spread."""
 
     def __init__(self, own: object) -> None:
-        # For each way of spreading, this has one of our own tensors that is spread like that.
+        # Maps each sharding (see `_spread`) to one of our own tensors that is sharded that way.
         self._found: dict[str, torch.Tensor] = {}
         self._collect(own)
 

@@ -1,10 +1,12 @@
 """A donor's state, ready to travel: a manifest, the payload, and a digest for each chunk.
 
-A snapshot copies nothing: it refers to the live tensors. These rules keep a reader from taking a
+The payload is the tensors' bytes, cut into chunks (manifest.py). A digest is a chunk's checksum.
+
+A snapshot copies nothing: it *lends* the live tensors. These rules keep a reader from accepting a
 chunk that changed while it was read (the idea of a seqlock):
 
 - The owner revokes the snapshot before it changes any tensor.
-- Whoever serves a chunk reads it, then looks at `is_revoked`, and only then gives out its digest.
+- Whoever serves a chunk reads it, then checks `is_revoked`, and only then sends its digest.
 - A joiner accepts a chunk only with its digest.
 
 So nobody waits for anybody.
@@ -23,10 +25,10 @@ from everstep.errors import ConfigError
 from everstep.recovery.layout import CHUNK_BYTES, as_bytes, lay_out
 from everstep.recovery.manifest import CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, Chunks, Manifest, encode
 
-# So many bytes are hashed and moved at a time. They stay in a core's cache, and the other end does
+# How many bytes are hashed and moved at a time. They stay in a core's cache, and the other end does
 # not have to wait for a whole chunk.
 BLOCK_BYTES = 512 << 10
-# A chunk's sample covers so many of its first bytes.
+# How many bytes at the start of a chunk its sample covers (see `sample_of`).
 SAMPLE_BYTES = 4 << 10
 _CPU = torch.device("cpu")
 
@@ -72,7 +74,7 @@ class Snapshot:
         return cls(manifest, [r if r.device in (gpu, _CPU) else r.cpu() for r in regions])
 
     def revoke(self) -> None:
-        """Have no more digests given out. The owner calls this before it changes what it lent."""
+        """Stop digests from being sent. The owner calls this before it changes any tensor."""
         self.is_revoked = True
 
     @cached_property
@@ -95,7 +97,7 @@ class Snapshot:
         return self.chunks.count
 
     def chunk(self, index: int) -> list[memoryview]:
-        """Return the chunk's bytes, in as many pieces as they lie in."""
+        """Return the chunk's bytes, as one memoryview for each region that the chunk covers."""
         if self._copies is None:
             return [
                 self._memory[region][low:high] for region, low, high in self.chunks.pieces(index)
@@ -112,7 +114,7 @@ class Snapshot:
         return parts
 
     def digest(self, index: int) -> bytes:
-        """Return the chunk's xxh3_64. Look at `is_revoked` before you give it out."""
+        """Return the chunk's xxh3_64. Check `is_revoked` before you send it."""
         known = self._digests[index]
         if known is None:
             known = self._digests[index] = digest_of(self.chunk(index))

@@ -1,7 +1,7 @@
 """How a joiner's chunks reach its GPU: through pinned host memory, a few chunks at a time.
 
 A network writes to host memory only, and a GPU reads ordinary host memory several times slower than
-pinned memory. So each chunk gets a pinned buffer, which is copied up while the next ones arrive.
+pinned memory. So each chunk gets a pinned buffer, which is uploaded while the next ones arrive.
 """
 
 import threading
@@ -10,15 +10,15 @@ from collections.abc import Sequence
 
 import torch
 
-# So many chunks may be on their way up. The next one waits, which bounds the pinned memory.
+# The maximum number of uploads in flight. The next one waits, which bounds the pinned memory.
 UPLOADS_MAX = 4
 
 
 class Staging:
     """Moves flat uint8 tensors, the parts of a chunk, between a GPU and the host.
 
-    Make it on the training thread; any thread may use it. The copies are queued on that thread's
-    stream, so they come after its earlier work and before its later work.
+    Make it on the training thread; any thread may use it. The copies are queued on the training
+    thread's stream, so they come after its earlier work and before its later work.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -28,7 +28,7 @@ class Staging:
         self._lock = threading.Lock()
 
     def allocate(self, size: int) -> torch.Tensor | None:
-        """Return that many bytes of the GPU's memory, or None if it has no room for them."""
+        """Return `size` bytes of GPU memory, or None if the GPU is out of memory."""
         try:
             with torch.cuda.stream(self._stream):
                 return torch.empty(size, dtype=torch.uint8, device=self.device)
@@ -48,7 +48,7 @@ class Staging:
         ]
 
     def upload(self, parts: Sequence[torch.Tensor], buffers: Sequence[torch.Tensor]) -> None:
-        """Begin to copy the buffers into the parts. Nobody may write to them from now on."""
+        """Begin to copy the buffers into the parts. Do not write to the buffers afterwards."""
         end = self._copy(parts, buffers)
         with self._lock:
             self._uploads.append(end)
@@ -57,7 +57,7 @@ class Staging:
             oldest.synchronize()
 
     def download(self, parts: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Return buffers that hold what the parts hold."""
+        """Return the parts' bytes in host memory."""
         buffers = self.buffers_for(parts)
         self._copy(buffers, parts).synchronize()
         return buffers

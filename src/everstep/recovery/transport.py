@@ -3,7 +3,7 @@
     donor                                          joiner
     open(place) -> its address                     open(place)
     offer(snapshot, transfers)                     fetch(transfer, arrival).run() -> the state
-       ... every joiner has said that it has the state ...
+       ... every joiner has confirmed that it has the state ...
     withdraw(key)
     close()                                        close()
 
@@ -68,8 +68,8 @@ class Meeting:
 class Transfer:
     """One joiner and its donors. All of them compute the same value, except for their own `rank`.
 
-    `key` names the state and the quorum for ever: a transfer that has failed comes again under
-    another key. The first of the donors is the one to ask first. It may differ between joiners.
+    `key` identifies the state and the quorum, and is never reused: a failed transfer is retried
+    under another key. Ask `donors[0]` first. Different joiners may have a different first donor.
     """
 
     key: str
@@ -90,8 +90,8 @@ class Fetching(Protocol):
         """Block until every chunk is verified, and return `arrival.state()`.
 
         The training thread calls this once. After `abort` it raises StepInterrupted. It raises
-        RecoveryFailed for what may go better next time, and StateMismatch or ConfigError for what
-        will not. Once it has returned or raised, nothing may write to the arrival's memory.
+        RecoveryFailed if a retry may succeed, and StateMismatch or ConfigError if it cannot. Once
+        it has returned or raised, nothing may write to the arrival's memory.
         """
 
     def abort(self) -> None:
@@ -107,10 +107,10 @@ class RecoveryTransport(Protocol):
 
     Only `Fetching.abort` is called by other threads.
 
-    What a donor offers is only lent (snapshot.py). The donor keeps still until all joiners have
-    said that they have the state, or until somebody has died. Then it revokes the snapshot,
-    withdraws it and trains on, even if it is still being read. So read a chunk, then look at
-    `snapshot.is_revoked`, and only then give out the chunk's digest.
+    A snapshot refers to the donor's live tensors (snapshot.py). The donor pauses until all joiners
+    have confirmed that they have the state, or until somebody has died. Then it revokes the
+    snapshot, withdraws it and trains on, even if the snapshot is still being read. So read a chunk,
+    then check `snapshot.is_revoked`, and only then send the chunk's digest.
     """
 
     @property

@@ -1,1 +1,1 @@
-"""How arguments, variables and what people type become checked settings. It imports no torch."""
+"""Parses and validates arguments, options and environment variables. It imports no torch."""

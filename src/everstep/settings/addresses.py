@@ -1,4 +1,4 @@
-"""Addresses as people write them. Nothing here asks the resolver or opens a connection.
+"""Parses hosts, ports and lighthouse URLs. Nothing here queries DNS or opens a connection.
 
 A request must never go to a host that nobody wrote. The resolver takes `29777` for 0.0.116.81 and
 `010.0.0.1` for 8.0.0.1, and it looks `None` up in the search domain. So a number alone is a port
@@ -131,7 +131,7 @@ def _lighthouse_url(text: str, default_port: int) -> str:
 
 
 def _plain(text: str) -> str:
-    """Return the text as the resolver would see it, to which a wide digit is a digit."""
+    """Normalize Unicode as the resolver does, so that a full-width digit counts as a digit."""
     return bare(unicodedata.normalize("NFKC", text).replace("\u3002", "."))
 
 
@@ -157,7 +157,7 @@ def _ipv6(name: str) -> str:
 
 
 def _ipv4(name: str) -> str:
-    """Accept numbers only where the resolver makes of them what their writer did."""
+    """Accept a numeric host only if the resolver would read it as its writer meant it."""
     try:
         resolved = socket.inet_ntoa(socket.inet_aton(name))
     except OSError:

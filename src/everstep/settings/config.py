@@ -60,7 +60,7 @@ class GroupSettings:
 class ManagerSettings:
     """The checked settings of a Manager. `manager_settings` makes them. Raises ConfigError."""
 
-    # This is a result of `lighthouse_url`. With None the group trains alone, without a network.
+    # A URL, as `lighthouse_url` returns it. With None the group trains alone, without a network.
     lighthouse: str | None = None
     job_id: str = "default"
     token: bytes | None = dataclasses.field(default=None, repr=False)
@@ -130,11 +130,11 @@ class LighthouseSettings:
     - `bind`, `port`: where it listens. Port 0 takes any free port. Any address but loopback needs
       a `token`.
     - `min_replicas`: a job does not train with fewer groups.
-    - `join_timeout_s`: a new job waits so long for expected groups, and then begins without them.
-    - `heartbeat_timeout_s`: a member that is silent for so long is suspected.
-    - `link_grace_s`: a member whose link has closed has so long to connect again.
-    - `node_timeout_s`: a node that is silent for so long counts as dead.
-    - `stuck_timeout_s`: one group may keep all others waiting for so long. With None the limit is
+    - `join_timeout_s`: how long a new job waits for expected groups before it begins without them.
+    - `heartbeat_timeout_s`: how long a member may be silent before it is suspected.
+    - `link_grace_s`: how long a member may take to reconnect after its link has closed.
+    - `node_timeout_s`: how long a node may be silent before it counts as dead.
+    - `stuck_timeout_s`: how long one group may keep all others waiting. With None the limit is
       learned from each job's steps. It is then at least `stuck_floor_s`, and `stuck_initial_s` in
       the first steps of a process.
     - `state_dir`: jobs are remembered in this folder. Without it or `state`, they end with the
@@ -144,7 +144,7 @@ class LighthouseSettings:
     - `token`: the job token, which every client must prove to have.
     - `tls_cert`, `tls_key`: with these files it serves TLS.
     - `jobs`: only these jobs are served. If there are none, any job is, up to `jobs_max` at once.
-    - `events_kept_max`: so many events of each job are kept for readers that come late.
+    - `events_kept_max`: how many events of each job are kept for readers that come late.
     - `own_user_reads`: processes of this user on this machine read over HTTP without the token.
     - `crash_loop_limit` has no effect. Programs of release 0.1.0 may give it.
     - `notify`, `notify_goodput`: the `--notify` of `everstep lighthouse`, and its limit.
@@ -176,7 +176,7 @@ class LighthouseSettings:
     def __post_init__(self) -> None:
         if self.crash_loop_limit != CRASH_LOOP_LIMIT:
             say_outdated("crash_loop_limit", NO_CRASH_LOOPS)
-        self._read_as_written()
+        self._normalize()
         check_count("port", self.port, 0, 65535)
         check_count("min_replicas", self.min_replicas, 1, REPLICA_GROUPS_MAX)
         check_count("jobs_max", self.jobs_max, 1, 1_000_000)
@@ -199,8 +199,8 @@ class LighthouseSettings:
         if (self.tls_cert is None) != (self.tls_key is None):
             raise ConfigError("--tls-cert and --tls-key belong together: give both, or neither")
 
-    def _read_as_written(self) -> None:
-        """Make `localhost` of `LOCALHOST`, `::1` of `[::1]`, and the home folder of `~`."""
+    def _normalize(self) -> None:
+        """Convert `LOCALHOST` to `localhost`, `[::1]` to `::1`, `~` to the home folder."""
         if not spelling.bare(self.bind):
             raise ConfigError("bind is empty: give an address, 127.0.0.1 or 0.0.0.0, say")
         object.__setattr__(self, "bind", addresses.HOST.of(self.bind, "bind"))
@@ -213,11 +213,11 @@ class LighthouseSettings:
         return self.heartbeat_timeout_s / 4
 
 
-# torch's NCCL watchdog ends the process when a peer dies, unless it finds the first two of these
-# when a process group is made. They replace the values in the environment. torchrun sets the first
-# to 1 for every job, so that value is not the user's wish.
+# These override the environment. torch's NCCL watchdog ends the process when a peer dies, unless
+# ASYNC_ERROR_HANDLING and ENABLE_MONITORING are both 0 when the process group is made. torchrun
+# sets ASYNC_ERROR_HANDLING to 1 for every job, so that value is not the user's choice.
 #
-# With more ranks than the third allows (128 by default), several ranks each make an id for NCCL.
+# With more ranks than RANKS_PER_ROOT (128 by default), several ranks each make an id for NCCL.
 # Everstep passes on only the id of rank 0.
 NCCL_VARIABLES = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
@@ -226,13 +226,13 @@ NCCL_VARIABLES = {
 }
 # The user's own values win over these. With a flight recorder torch's watchdog imports Python
 # modules on its own thread after an error. Without a timeout a communicator that never connects
-# keeps a thread for half an hour. Both are so up to torch 2.14.
+# blocks a thread for half an hour. Both problems exist up to torch 2.14.
 NCCL_DEFAULTS = {"TORCH_FR_BUFFER_SIZE": "0", "TORCH_NCCL_NONBLOCKING_TIMEOUT": "300"}
 
 
 def _missing_nccl_defaults(environ: Mapping[str, str]) -> dict[str, str]:
     given = set(environ)
-    # This is the older name of that variable, and torch prefers the newer one.
+    # This is the older name of TORCH_FR_BUFFER_SIZE. Setting the new name would override it.
     if "TORCH_NCCL_TRACE_BUFFER_SIZE" in given:
         given.add("TORCH_FR_BUFFER_SIZE")
     return {name: value for name, value in NCCL_DEFAULTS.items() if name not in given}
@@ -241,9 +241,10 @@ def _missing_nccl_defaults(environ: Mapping[str, str]) -> dict[str, str]:
 def with_nccl_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the environment for a worker of a replica group, whose script may make NCCL groups.
 
-    torch reads some variables once, for its first group. And an error in one of Everstep's groups
-    alarms the monitor of that first group. An error within the script's own group may still end
-    the process, as under torchrun.
+    The variables must be set from the start, for two reasons. torch reads some of them only once,
+    for its first process group. And an error in one of Everstep's process groups triggers the NCCL
+    monitor of that first process group. TORCH_NCCL_ASYNC_ERROR_HANDLING is left alone, so an error
+    in the script's own process group may still end the process, as under torchrun.
     """
     needed = dict(NCCL_VARIABLES)
     del needed["TORCH_NCCL_ASYNC_ERROR_HANDLING"]
@@ -380,7 +381,7 @@ def job_token(
     text = spelling.variable(env, "EVERSTEP_TOKEN").strip()
     if not text:
         return None
-    # `fsencode` restores the very bytes that were set, even if they are no UTF-8.
+    # `fsencode` restores the exact bytes that were set, even if they are not valid UTF-8.
     found = _token_in(os.fsencode(text))
     check_token("EVERSTEP_TOKEN", found)
     return found
@@ -412,14 +413,15 @@ def read_token_file(path: Path) -> bytes:
 def _token_in(content: bytes) -> bytes:
     """Return the token without what editors and container runtimes have put around it.
 
-    A token of random bytes is no text, and loses only the blanks around it.
+    A binary token is not decoded, and is only stripped of surrounding whitespace.
     """
     try:
         text = spelling.bare(spelling.decoded(content)).replace("\r\n", "\n")
     except UnicodeDecodeError:
         return content.strip()
     is_text = "".join(text.split()).isprintable()
-    # Earlier releases took a token that is long enough only with its quotes, so it keeps them.
+    # Earlier releases counted the quotes as part of the token. A token that would be too short
+    # without them keeps them, so that it stays valid.
     needs_its_quotes = 0 < len(text.encode()) < TOKEN_BYTES_MIN and content[:1] in (b'"', b"'")
     return text.encode() if is_text and not needs_its_quotes else content.strip()
 
@@ -432,7 +434,7 @@ def path_of(path: str | os.PathLike[str]) -> Path:
 def lighthouse_url(address: str, name: str = "lighthouse") -> str:
     """Turn `host:port`, a port alone or an http(s) URL into a URL without a final slash.
 
-    A comma separates several. Raises ConfigError, which begins with `name`.
+    Several addresses are separated by commas. Raises ConfigError, which begins with `name`.
     """
     try:
         return ",".join(addresses.lighthouse_urls(str(address), LIGHTHOUSE_PORT))

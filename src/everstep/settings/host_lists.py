@@ -1,7 +1,7 @@
 """Reads the names of a job's other machines from what Slurm or Kubernetes tells each of them.
 
-A node asks these for its job, in case the node of `--rdzv-endpoint` is dead. They are only hints,
-so a list that cannot be read counts as empty.
+If the node of `--rdzv-endpoint` is dead, an agent asks these machines where the job's lighthouse
+is. The names are only hints, so a list that cannot be parsed counts as empty.
 """
 
 import itertools
@@ -16,7 +16,7 @@ SLURM_VARIABLES = ("SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST")
 
 
 def scheduled_hosts(environ: Mapping[str, str], endpoint_host: str, nodes: int) -> list[str]:
-    """Return the first hosts of the job that the scheduler has started. It has so many `nodes`."""
+    """Return the first few hosts of the scheduler's job. `nodes` is the job's number of nodes."""
     names: Iterator[str] = iter(())
     if listed := next(filter(None, (spelling.variable(environ, v) for v in SLURM_VARIABLES)), ""):
         names = _slurm_hosts(listed)
@@ -48,7 +48,7 @@ def _expanded(pattern: str) -> Iterator[str]:
 
 
 def _sibling_pods(endpoint_host: str, nodes: int) -> Iterator[str]:
-    """Name the pods beside pod 0 of an indexed Job, a JobSet, a StatefulSet or a PyTorchJob."""
+    """Derive the other pods' names from pod 0's (indexed Job, JobSet, StatefulSet, PyTorchJob)."""
     pod, dot, domain = endpoint_host.partition(".")
     if pod.endswith("-master-0"):
         stem = pod.removesuffix("master-0") + "worker-"

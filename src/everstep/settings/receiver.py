@@ -20,7 +20,7 @@ _MAIL_ADDRESS = re.compile(r"(mailto:)?[\w.+-]+@[\w.-]+")
 
 @dataclasses.dataclass(frozen=True)
 class Receiver:
-    """Where notifications go. Exactly one of the two is set."""
+    """Where notifications go. Exactly one of `url` and `command` is set."""
 
     url: str = dataclasses.field(default="", repr=False)
     command: str = dataclasses.field(default="", repr=False)
@@ -50,7 +50,7 @@ def receiver(text: str, where: str = "--notify") -> Receiver | None:
             f"{where} is a mail address: give a command that sends the mail, such as "
             "'mail -s everstep ADDRESS'"
         )
-    # Quotes around all of a command are left over from a file of variables.
+    # Quotes around a whole command are left over from an env file, unless they quote a path.
     is_quoted_once = spelling.trimmed(text).count(spelling.trimmed(text)[0]) == 2
     is_one_program = "/" in bare.partition(" ")[0]
     return Receiver(

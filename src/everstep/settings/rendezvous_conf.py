@@ -26,7 +26,7 @@ OF_TORCH = (
     "keep_alive_interval",
     "keep_alive_max_attempt",
 )
-# torch puts this `timeout` into every configuration, so it is not the user's wish.
+# torch puts this `timeout` into every configuration, so this value counts as not given.
 TORCHRUN_TIMEOUT_S = 900
 # The first of these variables that is set gives the node's number.
 NUMBER_VARIABLES = ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "GROUP_RANK", "SLURM_NODEID")
@@ -102,9 +102,9 @@ class NodeNumber:
     """What the scheduler, or the command line, says about this node."""
 
     number: int | None = None
-    # The scheduler has started so many nodes, spares included. It is 0 if that is not known.
+    # The number of nodes that the scheduler has started, spares included, or 0 if unknown.
     tasks: int = 0
-    # The nodes' numbers are their ranks, unless somebody asks for another policy.
+    # Whether `number` is used as the node's rank when `--rdzv-conf ranks` is not given.
     is_default: bool = False
     # The id of the Slurm job that this node belongs to, if there is one.
     job: str = ""
@@ -118,7 +118,7 @@ def scheduled(environ: Mapping[str, str]) -> NodeNumber:
             continue
         number = count_in(environ, variable)
         if variable.startswith("SLURM_") and number == 0 and slurm.tasks == 1:
-            # The only task of every job has this number, so it tells no nodes apart.
+            # Every Slurm job with a single task has the number 0, so it cannot tell nodes apart.
             continue
         if variable == "SLURM_PROCID":
             return NodeNumber(number=number, tasks=slurm.tasks, is_default=True, job=slurm.job)
@@ -127,7 +127,7 @@ def scheduled(environ: Mapping[str, str]) -> NodeNumber:
 
 
 def _policy(name: str, node: NodeNumber, nodes_max: int) -> RankPolicy:
-    """Return how nodes get their ranks. `name` is the key `ranks`, and may be empty."""
+    """Return how nodes get their ranks. `name` is the value of `--rdzv-conf ranks`, or ""."""
     if not name:
         is_numbered = node.is_default and node.number is not None and node.number < nodes_max
         has_spares = node.tasks > nodes_max

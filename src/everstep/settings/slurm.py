@@ -20,14 +20,14 @@ class SlurmTask:
     job: str = ""
     # Slurm's name for this machine.
     node: str = ""
-    # So many tasks were started together with this one, which counts too. 0 means unknown.
+    # The number of tasks that were started together, including this one. 0 means unknown.
     tasks: int = 0
     # The batch script has started this process itself, without `srun`.
     is_in_batch_script: bool = False
 
 
 def slurm_task(environ: Mapping[str, str]) -> SlurmTask:
-    """Read Slurm's variables. Raises ConfigError for a number that is none."""
+    """Read Slurm's variables. Raises ConfigError if a numeric one is malformed."""
     job = spelling.variable(environ, "SLURM_JOB_ID")
     node = spelling.variable(environ, "SLURMD_NODENAME")
     if not spelling.variable(environ, "SLURM_PROCID"):

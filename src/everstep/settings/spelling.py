@@ -1,8 +1,10 @@
-"""How people write values: one reader for each kind, shared by options, variables and keys.
+"""Parses the values of options, environment variables and config keys.
+
+Each type of value, such as a count or a duration, is a `Kind`. Its *reader* is the parse function.
 
 Text arrives as editors, shells and container runtimes leave it: with blanks or a carriage return
 around it, with a byte-order mark, or inside the quotes that Docker's `--env-file` keeps. A reader
-takes all that off. What can mean two things is refused, with the words to write instead.
+strips all that. An ambiguous value is refused, with an error that says what to write instead.
 Addresses are read in addresses.py.
 """
 
@@ -23,10 +25,10 @@ T_co = TypeVar("T_co", covariant=True)
 # A value before it is read. Only a file can have a list or a table.
 Written = str | tuple[str, ...] | Mapping[str, str]
 
-# The byte-order mark, and the space without width that comes along when a web page is copied.
+# The byte-order mark, and the zero-width space that comes along when a web page is copied.
 INVISIBLE = "\ufeff\u200b"
 NO_BREAK_SPACE = "\xa0"
-# Word processors and chats make typographic quotes of straight ones.
+# Word processors and chat programs turn straight quotes into typographic ones.
 QUOTES = ('""', "''", "\u201c\u201d", "\u2018\u2019")
 FLAG_WORDS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 # In place of the command of a health check, this word means no checks at all.
@@ -49,7 +51,7 @@ log = logging.getLogger("everstep")
 
 
 class Misspelled(ValueError):
-    """A reader cannot read a text, and its message tells people what to write instead."""
+    """A parse error whose message tells the user what to write instead."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,7 +68,7 @@ class Kind(Generic[T_co]):
     read_table: Callable[[Mapping[str, str]], T_co] | None = None
 
     def of(self, written: Written, where: str) -> T_co:
-        """Return the value. Raises ConfigError, which begins with `where` it was written."""
+        """Parse the value. Raises ConfigError, which begins with `where`: the value's source."""
         try:
             if isinstance(written, str):
                 return self.read(written)
@@ -100,7 +102,7 @@ def bare(text: str) -> str:
 
 
 def name(text: str) -> str:
-    """Return a name. It keeps its quotes, since a job that is stored under them must be found."""
+    """Return a name. Quotes are kept, since a job may already be stored under the quoted name."""
     found = trimmed(text)
     if bare(found) != found:
         log.warning(
@@ -233,7 +235,7 @@ def limit(text: str) -> float | None:
 
 
 def items(text: str) -> tuple[str, ...]:
-    """Read words that commas or blanks separate."""
+    """Read words that are separated by commas or whitespace."""
     found = (bare(item) for item in re.split(r"[,\s]+", bare(text)))
     return tuple(item for item in found if item)
 
@@ -254,7 +256,7 @@ def pairs(text: str, sign: str) -> dict[str, str]:
 
 
 def listed(said: str, read: Callable[[str], T]) -> Kind[T]:
-    """Return a kind of which a file may have a list, in place of one text with commas."""
+    """Return a Kind that accepts comma-separated text or, from a config file, a list."""
     return Kind(said, read, read_list=lambda written: read(",".join(written)))
 
 

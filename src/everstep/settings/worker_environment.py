@@ -12,9 +12,9 @@ import os
 from collections.abc import Iterator, Mapping
 
 # These variables tell a process its place among the ranks.
-_PLACE = ("RANK", "WORLD_SIZE")
+_RANK_VARIABLES = ("RANK", "WORLD_SIZE")
 
-# An agent gives its workers these variables, or they say where the nodes of their job meet.
+# `without_job` removes these: what an agent sets for its workers, and where the job's nodes meet.
 _OF_THE_JOB = (
     "RANK",
     "LOCAL_RANK",
@@ -34,7 +34,7 @@ _PREFIXES_OF_THE_JOB = ("TORCHELASTIC_", "PET_", "EVERSTEP_")
 
 
 def monitor_paths() -> tuple[str, str] | None:
-    """Return the paths of the page that the rank monitor reads, and of the place that wakes it.
+    """Return the paths of the rank monitor's shared memory (the page), and of the pipe to it.
 
     Returns None if this process has no monitor.
     """
@@ -121,7 +121,7 @@ def set_rank(rank: int, world_size: int) -> None:
 @contextlib.contextmanager
 def restored_rank() -> Iterator[None]:
     """Undo, when the block ends, what `set_rank` has changed within it."""
-    before = {name: os.environ.get(name) for name in _PLACE}
+    before = {name: os.environ.get(name) for name in _RANK_VARIABLES}
     try:
         yield
     finally:

@@ -1,6 +1,8 @@
 """The Checkpointer: when a checkpoint is due, who writes it, and what the log says about it.
 
-What happens in the folder is in train/checkpoints/.
+The code that writes, reads and deletes the files is in train/checkpoints/. The engine calls the
+methods here through `Checkpoints` (engine/live_state.py), which documents them. A *history* is one
+unbroken run of the job's steps, which begins at step 0 or at a checkpoint.
 """
 
 import contextlib
@@ -32,11 +34,11 @@ from everstep.train.manager import Manager, engine_of
 
 MINUTES_MAX = 1e6
 TIMEOUT_MAX_S = 1e6
-# By default a save may stand still for a minute, and for as long as its bytes take at this rate:
-# some file systems upload a whole file when it is closed.
+# By default a save may make no progress for a minute, plus the time that its bytes take at this
+# rate. Some file systems upload a whole file only when it is closed.
 TIMEOUT_BASE_S = 60.0
 TIMEOUT_BYTES_PER_S = 10e6
-# A checkpoint that is due, and has waited so long for the one before, is mentioned in the log.
+# A warning is logged when a checkpoint that is due has waited this long for the previous one.
 SAY_BEHIND_S = 10.0
 SECTION = "everstep:checkpoint"
 
@@ -64,11 +66,11 @@ class Checkpointer(Checkpoints):
 
     `folder` is a path, or a URL that fsspec knows (`s3://...`); the same for all groups.
     `every_steps` and `every_minutes` may both be given; without them it is every 10 minutes. The
-    newest `keep` stay. A save that stands still for `timeout_s` is given up; by default that is a
-    minute, and a second more for each 10 MB. A call to the storage that fails is made eight times
-    within `retry_s`.
+    newest `keep` checkpoints are kept. A save that makes no progress for `timeout_s` is given up;
+    by default that is a minute, plus a second for each 10 MB. A call to the storage that fails is
+    tried up to eight times within `retry_s`.
 
-    Raises ConfigError where nothing can be written at the start. Later an error is logged, and
+    Raises ConfigError if the folder cannot be written at the start. A later error is logged, and
     training goes on.
     """
 
@@ -107,14 +109,14 @@ class Checkpointer(Checkpoints):
         self._said_folders: set[str] = set()
         # When the last checkpoint was due, whoever wrote it.
         self._due_at = time.monotonic()
-        # Since when one is due that cannot begin, because the one before is still being written.
+        # When a checkpoint became due that has not begun yet, as while the previous one is written.
         self._behind_since: float | None = None
-        # The step of this process's state. It is None where another group writes.
+        # The step of this process's state, or None if another group writes the checkpoints.
         self._step: int | None = None
-        # The step that was saved last, or begun with.
+        # The step that was saved last, or that the job has resumed from.
         self._saved_step: int | None = None
         self._save: BackgroundSave | None = None
-        # So many saves in a row were given up. Each doubles the default limit of the next.
+        # The number of saves in a row that timed out. Each doubles the next one's default timeout.
         self._given_up = 0
         engine.set_checkpoints(self)
 
@@ -136,7 +138,10 @@ class Checkpointer(Checkpoints):
         self.saves_to = self._storage.url
 
     def _write_probe(self, session: str) -> bool:
-        """See that the folder can be written. Return False if it is full, which stops no start."""
+        """Write an empty file to check that the folder is writable.
+
+        Return False if the storage is full, which does not keep the job from starting.
+        """
         try:
             self._storage.write(_probe_name(session), lambda _: None)
         except StorageFailed as error:
@@ -152,7 +157,7 @@ class Checkpointer(Checkpoints):
         return True
 
     def _find_probe(self, first_url: str) -> None:
-        """See that this rank's folder is that of rank 0, whatever it is called here."""
+        """Check that this rank sees rank 0's probe file, and switch to rank 0's URL if need be."""
         probe = _probe_name(self._session)
         if probe in self._storage.list():
             return
@@ -236,7 +241,10 @@ class Checkpointer(Checkpoints):
             )
 
     def _enter(self, history: str) -> Writer:
-        """Be a writer in this history. Without a lighthouse all histories have one name."""
+        """Return the Writer for this history, and make it first if the history is new.
+
+        Without a lighthouse every history has the same name, so the session's name is used instead.
+        """
         source = self._session if history == _ALONE else history
         name = files.digest_of(source.encode())
         if self._writer is None or self._writer.ownership.history != name:
@@ -258,7 +266,7 @@ class Checkpointer(Checkpoints):
         return ranks.exchange(f"checkpoints {name}", value)
 
     def _say(self, text: str, *values: object) -> None:
-        """Say it once for the group. It is a warning so that it shows without any setup."""
+        """Log on rank 0 only. The level is WARNING, so the line shows without logging setup."""
         if self._rank == 0:
             log.warning(text, *values)
 
@@ -295,8 +303,8 @@ class Checkpointer(Checkpoints):
 
     def save(self, state: Mapping[str, object]) -> None:
         self.is_asked_for = False
-        if self._has_news:
-            # Rank 0 asks for a checkpoint only when the one before is over for all.
+        if self._is_unsaved:
+            # Rank 0 asks for a checkpoint only when the previous save is over for all ranks.
             if self._save is not None:
                 self._save.cancel()
             with _not_a_hang():
@@ -305,7 +313,7 @@ class Checkpointer(Checkpoints):
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         self.is_asked_for = False
         with _not_a_hang():
-            if state is not None and self._has_news:
+            if state is not None and self._is_unsaved:
                 self._begin_save(state(), is_last=True)
             while self._save is not None and not self._save.wait(WAIT_SLICE_S):
                 here.heartbeat()
@@ -325,7 +333,7 @@ class Checkpointer(Checkpoints):
             agent_notes.note_saved(self._step)
 
     @property
-    def _has_news(self) -> bool:
+    def _is_unsaved(self) -> bool:
         return self._step is not None and self._step != self._saved_step
 
     def _begin_save(self, state: Mapping[str, object], *, is_last: bool) -> None:
@@ -366,7 +374,7 @@ def _check_time(name: str, value: object, most: float) -> None:
 
 @contextlib.contextmanager
 def _not_a_hang() -> Iterator[None]:
-    """Tell the rank monitor that this has a limit of its own."""
+    """Tell the rank monitor that the block has its own timeout, and must not count as a hang."""
     here.describe(SECTION, is_judged=True)
     try:
         with here.section(SECTION):

@@ -2,8 +2,8 @@
 
 A script hands `dcp.load` today's `state_dict()` to be filled, and torch refuses a checkpoint that
 lacks any key of it. So each key that a state gains, even its version, would lock all older
-checkpoints out. A state has no say in how it is loaded, and the script makes the call. That leaves
-one way: torch's default planner is extended, for Everstep's states alone.
+checkpoints out. The script calls `dcp.load` itself, and a state cannot control how it is loaded.
+That leaves one way: torch's default planner is patched, with effect on Everstep's states alone.
 """
 
 import functools
@@ -15,7 +15,7 @@ PLANNERS = "torch.distributed.checkpoint.default_planner"
 
 
 def let_dcp_omit_keys(beside: str) -> None:
-    """From now on `dcp.load` drops keys that the checkpoint lacks from dicts that have `beside`.
+    """Make `dcp.load` drop the keys that the checkpoint lacks, in dicts with the key `beside`.
 
     Nothing happens in a script that has not imported torch.distributed.checkpoint.
     """

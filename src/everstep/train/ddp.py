@@ -145,14 +145,14 @@ class DistributedDataParallel(torch.nn.Module):
         raise ConfigError("leave register_comm_hook() out: Everstep sends gradients as they are")
 
     def _load(self, state: dict[str, Any]) -> None:
-        """Take over the job's state of the module, if it has the names that this module has."""
+        """Load the job's state into the module, unless the state lacks keys that the module has."""
         own = self._save_state()
         self._reducer.differing = sorted(state.keys() ^ own.keys()) if own.keys() - state else []
         if self._reducer.differing:
             # The script may be about to change the module, such as by pruning. The next forward
             # pass loads the state again.
             return
-        # The copy keeps the `_metadata` that torch hangs on a state.
+        # `copy.copy` keeps the `_metadata` attribute that torch sets on a state_dict.
         state = copy.copy(state)
         self._reducer.late_entries.expect({it: state.pop(it) for it in state.keys() - own})
         state.update(self._own_initial_values())
@@ -169,7 +169,11 @@ class DistributedDataParallel(torch.nn.Module):
         return {name: own[name] for name in buffers if own[name].shape != theirs[name].shape}
 
     def _own_initial_values(self) -> dict[str, Any]:
-        """Return what this group keeps of its own, if the job is about to make its first step."""
+        """Return the entries that keep this group's own values when the job's state is loaded.
+
+        These are the ones that the options exclude from the initial sync. There are none after the
+        job's first step, or if the state is from a checkpoint.
+        """
         engine = self._engine
         if engine.batches_committed > 0 or engine.live_state.is_from_checkpoint:
             return {}
@@ -187,7 +191,7 @@ class DistributedDataParallel(torch.nn.Module):
 
 
 def reducer_of(wrapper: DistributedDataParallel) -> Reducer:
-    """Return what follows the wrapped module's passes, for the integrations of trainers."""
+    """Return the wrapper's Reducer, which tracks the module's passes, for trainer integrations."""
     return wrapper._reducer
 
 
@@ -207,7 +211,10 @@ class Unmanaged(torch.nn.Module):
 
 
 def _warn_of_ignored_parameters(engine: Engine, module: torch.nn.Module) -> None:
-    """In a group of several ranks they are parts, which each rank has for itself."""
+    """Warn that parameters which torch's DDP is told to ignore are averaged all the same.
+
+    A group of several ranks gets no warning. There they are parts that each rank holds alone.
+    """
     ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
     for name, parameter in module.named_parameters():
         if name in ignored and parameter.requires_grad:

@@ -29,7 +29,7 @@ ONLY_TUNING = (
     "check_reduction",
 )
 _TAKE_EFFECT = ("broadcast_buffers", "forward_sync_buffers", "init_sync", "device_ids")
-# These are refused, unless they are None.
+# These options are refused, unless they are None or a process group of all members.
 _REMEDIES = {
     "mixed_precision": "leave it out, and run the forward pass within torch.autocast(...)",
     "device_mesh": "leave it out. The gradients are averaged over all replica groups",
@@ -43,7 +43,7 @@ class DdpOptions:
 
     # Forward passes begin with the first group's buffers.
     shares_buffers: bool
-    # All groups begin with the first one's parameters, and with its buffers.
+    # Whether all groups begin with the first group's parameters, and whether with its buffers.
     shares_initial_parameters: bool
     shares_initial_buffers: bool
     # The tensors among the arguments of a forward pass are moved to this device.

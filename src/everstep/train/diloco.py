@@ -35,7 +35,9 @@ def nesterov(parameters: Parameters) -> torch.optim.Optimizer:
 
 
 class DiLoCo:
-    """Call its `step()` for the optimizer's. Every `sync_every` steps the groups agree on weights.
+    """Each group trains alone, and every `sync_every` steps the groups agree on weights.
+
+    Call its `step()` in place of the optimizer's:
 
         diloco = es.DiLoCo(manager, net, adamw, sync_every=500)
         for x, y in sampler.batches(loader):
@@ -45,10 +47,10 @@ class DiLoCo:
 
     - `outer_optimizer` makes the optimizer that moves the agreed weights. Its gradient is the
       groups' average distance from them.
-    - `fragments`: so many parts of the model take turns, one every `sync_every / fragments` steps.
-      A list of modules names the parts.
-    - `delay`: a part travels while so many more steps are made. The group then goes on with
-      `alpha` * its own weights + (1 - `alpha`) * the agreed ones.
+    - `fragments`: the number of parts that the model is split into, or a list of modules that are
+      the parts. They are averaged in turn, one every `sync_every / fragments` steps.
+    - `delay`: the number of steps that are made while a part is being averaged. The group then goes
+      on with `alpha` * its own weights + (1 - `alpha`) * the agreed ones.
     - `ranks`: as for DistributedDataParallel. Ranks that hold copies average their gradients within
       the group in `step()`.
 
@@ -76,7 +78,7 @@ class DiLoCo:
         check_count("fragments", count, 1, sync_every)
         if sync_every % count:
             raise ConfigError(f"sync_every={sync_every} is no multiple of fragments={count}")
-        # So many inner steps lie between two averages.
+        # The number of inner steps (steps of `optimizer`) between two averages.
         self.interval = sync_every // count
         check_count("delay", delay, 0, self.interval - 1)
         if not 0.0 <= alpha < 1.0:
@@ -86,7 +88,7 @@ class DiLoCo:
                 "Everstep's own wrappers average in every step: pass torch's module and optimizer"
             )
         engine.holdings.add(name, module, ranks)
-        # Each group has weights of its own between two averages, so none could follow another's.
+        # Each group has its own weights between two averages, so `join="run_along"` cannot work.
         engine.runs_along = False
         self._engine = engine
         self._name = name
@@ -95,7 +97,7 @@ class DiLoCo:
         self._within_group: CopiedGradients | None = None
         self._delay = delay
         self._alpha = alpha
-        # So many inner steps were made since the last average.
+        # The number of inner steps since the last average.
         self.made = 0
         # Until the first step the script may still load other weights into the module.
         self._is_new = True
@@ -123,7 +125,7 @@ class DiLoCo:
         manager.register(f"{name}.outer", self.outer_optimizer)
 
     def step(self) -> StepResult | None:
-        """Step the optimizer. If an average was due, return what has become of it, and else None.
+        """Step the optimizer. Return the result of the average if one was due, and otherwise None.
 
         An average that does not commit changes nothing. The group goes on from its own weights, and
         the next average includes them.
@@ -154,7 +156,7 @@ class DiLoCo:
             self._within_group = CopiedGradients(copies.siblings, reduce=lambda _: None)
 
     def note_step(self) -> StepResult | None:
-        """Do what `step` does after the optimizer's step, for a script that makes that itself."""
+        """Do what `step` does after the optimizer's step, for a script that steps it by itself."""
         self.made += 1
         fragment = self._fragments[self._engine.current_step() % len(self._fragments)]
         if self.made == self.interval - self._delay:
@@ -225,7 +227,7 @@ class _Fragment:
         self._buckets: list[Bucket] = make_buckets(agreed)
 
     def send(self, engine: Engine) -> None:
-        """Begin to average how far each group has come."""
+        """Begin to average the difference between the agreed weights and each group's own."""
         with torch.no_grad():
             for own, agreed in zip(self._own, self._agreed, strict=True):
                 agreed.grad = agreed - own

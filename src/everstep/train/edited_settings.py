@@ -1,8 +1,8 @@
-"""Notices that a script was edited: it makes its optimizer with other settings than the job had.
+"""Warns when an edit of the script's optimizer settings, such as the learning rate, has no effect.
 
-A checkpoint, or another group, brings the job's learning rate and schedule along, and these count.
-Comparing them with the script's shows nothing, since they move while the job trains. So the job
-remembers what it began with, and that is compared.
+The state from a checkpoint or from another group includes the job's learning rate and schedule,
+which replace the script's. These values change while the job trains, so comparing them with the
+script's would not show an edit. So the job remembers its initial settings, and those are compared.
 """
 
 import logging
@@ -35,7 +35,7 @@ log = logging.getLogger("everstep")
 
 
 class EditedSettings:
-    """The settings of one optimizer and its schedulers: this script's, and the job's first."""
+    """The settings of an optimizer and its schedulers, in this script and at the job's start."""
 
     def __init__(self) -> None:
         self._of_script: dict[str, str] = {}
@@ -52,7 +52,7 @@ class EditedSettings:
         self._of_job = dict(state)
 
     def say_unused(self, current: Mapping[str, str], *, is_from_checkpoint: bool) -> None:
-        """Name what the script has changed in vain. `current` holds what was loaded."""
+        """Warn of the script's edited settings that were overridden by `current`, as loaded."""
         # A job of an earlier release does not know what it began with.
         if not self._of_job and not is_from_checkpoint:
             return

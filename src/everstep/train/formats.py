@@ -80,6 +80,6 @@ RNG = Format(
     of="an RngState",
     version=3,
     required=("torch", "python"),
-    # A state without an owner is taken over as it is.
+    # A state without an owner is loaded as it is, and no new seed is derived from it.
     defaults={"owner": None},
 )

@@ -1,6 +1,8 @@
 """The Manager: this replica group's part in the job, as a training script sees it.
 
-It has what users call, with the explanations that they need. engine/engine.py does the work.
+This file holds the methods that users call, and their documentation. engine/engine.py does the
+work. A *replica group* is the processes that hold one copy of the model. The *lighthouse* is the
+server that decides which groups train together. A step *commits* in all groups, or in none.
 """
 
 import atexit
@@ -34,9 +36,10 @@ STEPS_MAX = 1 << 48
 
 
 def engine_of(manager: "Manager", call: str = "") -> Engine:
-    """Return the engine behind a Manager. `call` names the class that it was handed to.
+    """Return the engine behind a Manager. Raises ConfigError if `manager` is not a Manager.
 
-    Raises ConfigError for anything else: torch's classes of the same names take no Manager.
+    That mistake is easy to make, since torch's classes of the same names take no Manager. `call` is
+    the name of the class that the script is constructing, such as "Optimizer", for the message.
     """
     given: object = manager
     if not isinstance(given, Manager):
@@ -51,7 +54,7 @@ class Manager(FormerMethods):
     """This process's part in the job. `with es.Manager() as manager:` joins the job and leaves it.
 
     A process has one Manager. Without a lighthouse the script trains alone, with no network.
-    Arguments win over the variables that are named beside them.
+    An argument overrides the environment variable that is named beside it.
 
     - `lighthouse` (EVERSTEP_LIGHTHOUSE), `job_id` (EVERSTEP_JOB_ID), `token_file`
       (EVERSTEP_TOKEN_FILE): where the job is. `everstep run` sets the variables.
@@ -60,22 +63,23 @@ class Manager(FormerMethods):
     - `group_rank` (RANK), `group_size` (WORLD_SIZE): this process among the ranks of its group.
       All ranks make the same steps.
     - `min_replicas`: with fewer replica groups no step commits. The job waits, and says so.
-    - `init_sync`: before step 1, all groups take over the initial weights of the first.
+    - `init_sync`: before step 1, all groups take over the initial weights of the first group.
     - `backend`: "gloo" reduces tensors on the CPU. "nccl" also reduces those on this process's
       current GPU.
-    - `host`: the local address at which other groups reach this one. By default it is the address
-      on the way to the lighthouse.
-    - `connect_timeout_s`: how long the start waits for the lighthouse.
+    - `host`: the local address at which other groups reach this one. By default it is the local
+      address of the connection to the lighthouse.
+    - `connect_timeout_s`: how long `start()` or `with` waits for the lighthouse.
     - `collective_timeout_s`: how long a reduction may take before it counts as failed.
-    - `proactive_recovery` (EVERSTEP_PROACTIVE_RECOVERY): the notice of a peer's failure ends this
-      group's reductions at once. That is the default. Without it they must fail by themselves.
+    - `proactive_recovery` (EVERSTEP_PROACTIVE_RECOVERY): if True, the default, this group's
+      reductions are aborted as soon as the lighthouse reports a peer's failure. If False, they run
+      until they fail by themselves or reach `collective_timeout_s`.
     - `recovery_transport`: how live state reaches a group that joins: "http", "process_group", or
       an object of your own. All groups need the same.
     - `join` (EVERSTEP_JOIN): how a group joins a job that trains. With "run_along", the default, it
       follows the steps, and takes the state over while the others train. With "wait" they keep
       still until it has the state.
-    - `compare_within`: within so many steps, every byte of the weights is compared between the
-      groups. 0 compares nothing.
+    - `compare_within`: the number of steps within which every byte of the weights is compared
+      between the groups. 0 compares nothing.
     - `on_difference`: what happens when weights differ and no majority agrees. "stop" raises
       ReplicasDiffer in all groups. "level" logs it, and all take over the first group's weights.
     - `drain_on_sigterm`: SIGTERM asks to leave at a step boundary, as `drain()` does, and a second
@@ -83,9 +87,9 @@ class Manager(FormerMethods):
     - `drain_grace_s`: how long a group that is asked to leave waits for a step boundary, and for
       another group to take over state that only it holds.
 
-    Call all methods from the training thread, except `report_error`, `drain` and `metrics`. The
-    start raises ConfigError, LighthouseUnreachable and LighthouseRefused. If their cause comes
-    later, the next step raises them.
+    Call all methods from the training thread, except `report_error`, `drain` and `metrics`.
+    `start()` and `with` may raise ConfigError, LighthouseUnreachable or LighthouseRefused. If such
+    an error arises after the start, the next step raises it.
     """
 
     def __init__(
@@ -119,7 +123,7 @@ class Manager(FormerMethods):
         if on_difference not in ("stop", "level"):
             raise ConfigError(f"on_difference={on_difference!r} is unknown; use 'stop' or 'level'")
         check_count("compare_within", compare_within, 0, 1 << 31)
-        # These are checked at the start, together with the variables.
+        # These are checked in `start`, together with the environment variables.
         settings = {
             "lighthouse": lighthouse,
             "job_id": job_id,
@@ -188,8 +192,9 @@ class Manager(FormerMethods):
         """Iterate until the job has made `count` steps: `for step in manager.steps(1000):`.
 
         `step` is the number of steps that the job has committed, so an undisturbed job counts as
-        `range(count)` does. After a restart or a return the loop begins at the job's step, and it
-        ends in all groups after the same step. A step that did not commit comes again.
+        `range(count)` does. In a group that is restarted or joins again, the loop begins at the
+        job's current step. It ends in all groups after the same step. If a step does not commit,
+        its number is yielded again.
 
         Every optimizer's `step()` counts as one. `len()` is the number of steps left, for tqdm.
         """
@@ -203,15 +208,17 @@ class Manager(FormerMethods):
         """Begin a step: join the job, take over its state and wait for other groups, as needed.
 
         The sampler, `zero_grad()` and the forward pass do this, too. Within a step it returns at
-        once. A script that calls it at the top of its loop has returning groups enter there.
+        once. If the script calls it at the top of its loop, groups that join again enter the
+        training at that call.
         """
         self._engine.start_step()
 
     def allreduce(self, tensor: torch.Tensor, op: str = "avg") -> AllReduce:
         """Reduce a tensor of the script's own over the replica groups, in place, within the step.
 
-        `op` is "avg", "sum", "min" or "max". The tensor changes in `wait()`, or else at the vote.
-        What it holds then is final, and the same in every group, whatever fails.
+        `op` is "avg", "sum", "min" or "max". The tensor gets the result in the returned handle's
+        `wait()`, or else when the groups vote on the step. The result is final, and the same in
+        every group, whatever fails.
 
         Where the ranks of a group hold copies of the model, all ranks of all groups take part.
         Else each rank reduces with the same rank of the other groups.
@@ -247,8 +254,9 @@ class Manager(FormerMethods):
         its number of correct answers.
 
         Every rank calls this between two steps, after the same one, and all get the same bits. If a
-        group dies meanwhile, the others evaluate its share as well. Ranks that hold copies of the
-        model share their group's batches out again. Ranks that hold parts all evaluate the same.
+        group dies meanwhile, the others evaluate its share as well. Within a group, ranks that hold
+        copies of the model split the group's share among themselves. Ranks that hold parts of the
+        model all evaluate the same batches.
         """
         return self._engine.evaluate(batches, measure)
 
@@ -295,7 +303,10 @@ class Manager(FormerMethods):
         load_state_dict: Callable[[Any], object],
         state_dict: Callable[[], Mapping[str, object]],
     ) -> None:
-        """Do as `register`, for plain values: `state_dict` returns them, the other sets them."""
+        """Register plain values, as `register` does for an object.
+
+        `state_dict()` returns the values, and `load_state_dict(values)` sets them.
+        """
         engine = self._engine
         engine.comparison.watch(key, state_dict)
         engine.live_state.register(key, state_dict, load_state_dict, may_replace=engine.has_begun)
@@ -303,7 +314,8 @@ class Manager(FormerMethods):
     def state_dict(self) -> dict[str, Any]:
         """Return the job's step and counts, for a checkpoint that the script writes by itself.
 
-        The job's web page takes this call for the time of the newest checkpoint.
+        Each call counts as a checkpoint: the job's web page measures the newest checkpoint's age
+        from it.
         """
         engine = self._engine
         engine.live_state.checkpoints.saved_at = time.monotonic()
@@ -351,21 +363,27 @@ class Manager(FormerMethods):
     def current_step(self) -> int:
         """Return how many steps the job has committed, as far as this group knows.
 
-        If the script has made an optimizer, this joins the job. So a group that comes back learns
-        where the others are. It enters at this call if that is the condition of the loop.
+        If the script has made an optimizer, this joins the job, so a group that comes back learns
+        the step of the others. If this call is in the condition of the training loop, such a group
+        enters the training here.
         """
         return self._engine.step_for_script()
 
     def batches_committed(self) -> int:
-        """Return the sum of the participating groups over all committed steps."""
+        """Return the number of participating groups, summed over all committed steps."""
         return self._engine.batches_committed
 
     def num_participants(self) -> int:
-        """Return how many replica groups train now. One that still runs along does not count."""
+        """Return how many replica groups train now.
+
+        A group that is still joining with `join="run_along"` does not count.
+        """
         return self._engine.num_participants()
 
     def participating_rank(self) -> int | None:
-        """Return this group's rank among the training groups that made the last step, or None.
+        """Return this group's rank among the training groups that made the last step.
+
+        It is None if this group has not joined the job yet, or did not make the last step.
 
         Before the job's first step it is the rank among all groups that have joined. Groups that
         have returned after a failure come last. To log or to save on one rank, use `is_main`.
@@ -380,8 +398,8 @@ class Manager(FormerMethods):
         """Return how the job does, such as for `wandb.log(manager.metrics(loss=loss))`.
 
         The numbers are the groups that train, the steps a second over the last 50 steps, the
-        goodput over all restarts of the job, and the seconds that this process has spent on what.
-        `loss` comes back among them, and the job's web page and `everstep top` show it.
+        goodput over all restarts of the job, and this process's seconds in each activity.
+        `loss` is returned with them, and the job's web page and `everstep top` show it.
         """
         engine = self._engine
         replica = engine.presence.replica

@@ -1,9 +1,10 @@
 """`manager.process_group`: the quorum's members as a process group, for code that wants one.
 
-Each operation is a reduction of the step (engine/journal.py). When a member fails it is repeated
-with those that are left, and its result is the same on all of them. Members are told apart by their
-names and never by their ranks, since one script may have asked for its rank before a failure, and
-another after it.
+The members are the replica groups that train together. Each operation runs as an all-reduce of the
+current step (engine/journal.py). When a member fails, the operation is repeated with the remaining
+members, and its result is the same on all of them. Members are told apart by their names and never
+by their ranks, since one member's script may have asked for its rank before a failure, and
+another's after it.
 """
 
 import datetime
@@ -75,7 +76,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
     def getGroupName(self) -> str:  # noqa: N802 - torch's name
         return self._name
 
-    # ---- the operations, which leave out the overloads of torch's that take no `opts`
+    # ---- the operations; torch's overloads that take no `opts` are not implemented
 
     def allreduce(self, tensors: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
@@ -241,7 +242,7 @@ class Ended(torch.distributed.Work):
         outputs: Any,
         take: Callable[[], object] = lambda: None,
     ) -> None:
-        """`take` puts what was reduced where the script sees it."""
+        """`take` copies the reduced values into the script's output tensors."""
         super().__init__()
         self._handles = handles
         self._outputs = outputs
@@ -264,8 +265,8 @@ class Ended(torch.distributed.Work):
         return future
 
 
-# Each row begins with a head, whose first byte is 1 if the row was filled. The head's length keeps
-# what follows aligned for every dtype.
+# Each row begins with a header, whose first byte is 1 if the row was filled. The header's length
+# keeps the data behind it aligned for every dtype.
 _HEAD_BYTES = 16
 
 

@@ -6,7 +6,8 @@ There are three ways to get to that batch. The best one that the shard's loader 
 2. Ask a DataLoader over a map-style dataset for the remaining indices alone.
 3. Read from the beginning, and drop what is committed.
 
-The ranks of a group take the loader's batches in turn. All counts here are of such rounds.
+The ranks of a group take the loader's batches in turn. A *round* is one batch for each rank, and
+every count of batches in this file is a count of rounds.
 """
 
 import itertools
@@ -25,7 +26,7 @@ log = logging.getLogger("everstep")
 
 
 class LoaderState(NamedTuple):
-    """The state of a shard's loader after it has given so many `batches`."""
+    """The state of a shard's loader after it has yielded `batches` batches."""
 
     batches: int
     # The loader's `state_dict()` and a digest of what it gives next, as `pack` has packed them.
@@ -33,7 +34,7 @@ class LoaderState(NamedTuple):
 
 
 class OpenShard:
-    """Gives a shard's batches, and gives again what an aborted step has taken.
+    """Returns a shard's batches one by one, and repeats those that an aborted step has taken.
 
     It reads one batch ahead, in order to know which one is the last.
     """
@@ -58,8 +59,8 @@ class OpenShard:
             hasattr(self._loader, it) for it in ("state_dict", "load_state_dict")
         )
         self._batches: Iterator[Any] = iter(())
-        # So many batches of the shard are read. The buffer has those that are not committed, and
-        # the step at hand has taken the first `_taken` of them.
+        # `_read` counts the shard's batches that were read. `_buffer` has those that are not
+        # committed, and the current step has taken the first `_taken` of them.
         self._read = 0
         self._buffer: list[Any] = []
         self._taken = 0
@@ -80,7 +81,7 @@ class OpenShard:
     def _begin_at_state(self, state: LoaderState) -> bool:
         """Load the state, and return whether the loader goes on with the batches that it should.
 
-        Some do not, such as those of `datasets` with a shuffle.
+        Some loaders do not, such as those of the `datasets` library with a shuffle.
         """
         of_loader, digest_of_next = unpack(state.content)
         self._loader.load_state_dict(of_loader)
@@ -118,7 +119,7 @@ class OpenShard:
         return self._buffer[self._taken - 1]
 
     def commit(self, batches: int) -> None:
-        """Drop so many of the batches that were taken, the oldest first."""
+        """Count the oldest `batches` of the taken batches as committed, and drop them."""
         self.committed += batches
         self._taken -= batches
         del self._buffer[:batches]
@@ -147,7 +148,7 @@ class OpenShard:
             return False
         if self.state is not None and self.state.batches == self._read:
             return False
-        # The first batch counts, too, so that a state that cannot be packed shows at once.
+        # A state is also taken after the first batch, so one that cannot be packed fails early.
         return self._read == 1 or self._read % self._state_every == 0
 
     def _own_of(self, batches: list[Any]) -> Any:

@@ -21,7 +21,7 @@ from everstep.train.optimizer_checks import check_optimizer, check_schedulers
 from everstep.train.optimizer_state import load_state_of, name_of, state_of
 from everstep.train.script_schedulers import ScriptSchedulers
 
-# If the script steps the named schedulers after so many steps in a row, it always does.
+# If the script also steps the `schedulers=` after this many steps in a row, it gets a ConfigError.
 STEPPED_TWICE_MAX = 3
 
 
@@ -44,9 +44,9 @@ class Optimizer(torch.optim.Optimizer):
     - `skip_nonfinite`: abort the step on every member if an averaged gradient is infinite or NaN.
     - `before_step` is called in `step()`, before the vote. It serves scripts of release 0.1.0.
 
-    `zero_grad()` begins a step. If the script calls it right after `step()`, the forward pass does.
-    A step that was reduced and never decided, since a GradScaler skipped it, is voted down in
-    `zero_grad()`.
+    `zero_grad()` begins a step. If the script calls it right after `step()`, the next forward pass
+    begins the step instead. When a GradScaler skips `step()` after the gradients were reduced,
+    `zero_grad()` aborts that step.
     """
 
     # A fused optimizer would skip an infinite step by itself, after the vote. This makes the
@@ -77,14 +77,14 @@ class Optimizer(torch.optim.Optimizer):
         self._script_schedulers = ScriptSchedulers(optimizer, self)
         self._skip_nonfinite = skip_nonfinite
         self._name = name
-        # How many modules had been wrapped when `_check_averaged` last looked.
+        # The number of wrapped modules at the last check in `_check_averaged`.
         self._checked_at = 0
         self._schedulers = schedulers
         # The `last_epoch` of each of these schedulers after the last committed step.
         self._stepped_to: list[int] = []
-        # After so many steps in a row the script has stepped them, too.
+        # The number of steps in a row after which the script has also stepped these schedulers.
         self._stepped_twice = 0
-        # If the state that was to be taken over does not fit, this describes the job's optimizer.
+        # The `_kind` of the job's optimizer if its state did not fit this one, and otherwise "".
         self._their_kind = ""
         self._edited = EditedSettings()
         self._fed = FedParameters()
@@ -169,7 +169,7 @@ class Optimizer(torch.optim.Optimizer):
         }
 
     def _check_schedulers(self) -> None:
-        """Raise ConfigError if the script steps the schedulers that this optimizer steps, too."""
+        """Raise ConfigError if both the script and this optimizer step the schedulers."""
         counts = self._scheduler_counts()
         if counts and counts == [count + 1 for count in self._stepped_to]:
             self._stepped_twice += 1
@@ -192,7 +192,7 @@ class Optimizer(torch.optim.Optimizer):
         self._optimizer.zero_grad(set_to_none=set_to_none)
 
     def _prepare(self) -> None:
-        """Look at the script's objects before this group joins, while nobody waits for it."""
+        """Find the schedulers and note the settings before joining, while no other group waits."""
         schedulers = self._script_schedulers.find()
         # A script that has loaded a checkpoint of its own no longer has its first settings.
         if self._engine.batches_committed == 0:
@@ -260,7 +260,7 @@ class Optimizer(torch.optim.Optimizer):
         return bool(gradients) and not any(bool(gradient.any()) for gradient in gradients)
 
     def _are_gradients_finite(self) -> bool:
-        """Each rank looks at its own parts. If one objects, the step aborts for all."""
+        """Check this rank's gradients only. If any rank finds a bad one, all abort the step."""
         return all(bool(torch.isfinite(gradient).all()) for gradient in self._gradients())
 
     def _gradients(self) -> list[torch.Tensor]:

@@ -46,10 +46,11 @@ def _copy_settings(source: torch.optim.Optimizer, target: torch.optim.Optimizer)
 
 
 def load_exactly(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
-    """Call `load_state_dict`, and take back what torch's does to the state of each parameter.
+    """Call `load_state_dict`, and undo the changes that it makes to each parameter's state.
 
-    It casts every tensor there to the parameter's dtype, so the fp32 momentum of bf16 weights
-    loses two thirds of its digits, and a counter of integers becomes a float. It also garbles text.
+    torch casts every tensor of that state to the parameter's dtype, so the fp32 momentum of bf16
+    weights loses two thirds of its digits, and an integer counter becomes a float. It also garbles
+    strings.
     """
     optimizer.load_state_dict(state)
     saved = state.get("state")

@@ -21,7 +21,7 @@ class RngState:
     that takes over another's state begins with a seed made of that state and of its own name.
 
     Without a manager it is as in release 0.1.0: the script registers it, and a group that joins
-    draws the same numbers as its donor.
+    draws the same numbers as the group whose state it takes over.
     """
 
     def __init__(self, manager: Manager | None = None) -> None:

@@ -1,14 +1,15 @@
 """Which samples have been trained on, and which member draws which of the others.
 
-Samples stand in one endless line of positions, epoch after epoch. A step cuts the uncommitted
-positions into blocks of one batch each. Every member has a slot, and its j-th batch is block
-`j * slots + slot`. With three members and two batches each:
+Samples are numbered in one endless stream of *positions*, epoch after epoch. A step cuts the
+uncommitted positions into *blocks* of one batch each. Every member (a replica group that trains)
+has a *slot*, and its j-th batch is block `j * slots + slot`. With three members and two batches
+each:
 
     block    0  1  2  3  4  5
     slot     0  1  2  0  1  2
 
 If the member in slot 1 dies, blocks 0, 2, 3 and 5 commit. The positions of blocks 1 and 4 become
-holes, which the next step draws first. So the line depends on nothing but what was committed.
+*holes*, which the next step draws first. So the stream depends on nothing but what was committed.
 """
 
 from collections.abc import Iterable, Sequence
@@ -37,7 +38,7 @@ class SampleStream:
         return positions
 
     def commit(self, numbers: Iterable[int], batch_size: int) -> None:
-        """Note that these blocks of the step have counted, and that those between them have not."""
+        """Commit these blocks of the step. The positions of blocks between them become holes."""
         wanted = sorted(numbers)
         if not wanted:
             return
@@ -62,10 +63,10 @@ class SampleStream:
 
 
 def slots_of(last_contributors: Sequence[str], members: Sequence[str]) -> list[str]:
-    """Return who draws in which slot: the last step's contributors in their order, then the new.
+    """Return the member of each slot: the last step's contributors in order, then new members.
 
-    Members may learn of a death or of a joiner at different times. Since a contributor's slot never
-    moves, what the contributors draw does not overlap all the same.
+    Members may learn of a death or of a joiner at different times. The contributors' samples still
+    do not overlap, because a contributor's slot never moves.
     """
     known = set(last_contributors)
     return [*last_contributors, *(member for member in members if member not in known)]

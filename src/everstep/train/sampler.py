@@ -1,17 +1,19 @@
 """A batch sampler that follows the quorum: each sample counts once, whoever comes or dies.
 
-sample_stream.py explains positions, blocks and slots. A DataLoader's workers fetch ahead, so the
+The *quorum* is the replica groups that train together, and each is a *member*. A *position* numbers
+a sample across all epochs, a *block* is the positions of one batch, and a member's *slot* says
+which blocks of a step it draws (sample_stream.py). A DataLoader's workers fetch ahead, so the
 blocks that this member has drawn pass through these places:
 
     drawn for the loader  ->  `_ahead`  ->  given to the script  ->  `_used`  ->  committed
 
 When the quorum changes, the blocks in `_ahead` may belong to another member. They are forgotten,
-and `_stale` counts the batches that the loader will still deliver for them, and that are dropped.
+but the loader will still deliver their batches. `_stale` counts those batches, which are dropped.
 
 With `global_batch_size` the number of steps must not depend on failures. So the samples that a step
-lacked are owed: the last steps of the epoch each take a block more, and the very last one takes
-what remains. What that one lacks is owed in the next epoch. The job's last step commits only when
-nobody's blocks are missing.
+lacked are *owed*: the last steps of the epoch each take one more block, and the epoch's final step
+takes what remains. Samples that the final step lacks are owed in the next epoch. The job's last
+step commits only when no member's blocks are missing.
 """
 
 import collections
@@ -72,7 +74,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     is tensor parallel and nothing else, all draw the same. `shard=(i, n)` overrules that: this rank
     draws the i-th of n shares of its group's samples. With `(0, 1)` all ranks draw the same.
 
-    With `global_batch_size` each step has so many samples, however many groups there are. Each
+    `global_batch_size` fixes the number of samples in a step, however many groups there are. Each
     group takes its share in batches of `batch_size`, and the gradients are averaged over all
     samples. When a group dies, the others do its part from the next step on. The samples that its
     last step lacked make the epoch's last steps larger, so the job has
@@ -125,9 +127,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         # The shuffled order of the indices, for the newest epochs.
         self._orders: dict[int, torch.Tensor] = {}
 
-        # These are the job's, and equal on every member.
+        # The next three fields are the job's state, and are equal on every member.
         self._stream = SampleStream()
-        # So many samples were missing in steps of `global_batch_size`.
+        # With `global_batch_size`, the number of samples that steps have lacked and are still owed.
         self._owed = 0
         # The members that made the last committed step. They keep their slots.
         self._contributors: list[str] = []
@@ -137,9 +139,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._epoch = 0
         self._epochs = 0
         self._is_endless = False
-        # The loader is being read by way of `batches()` or `steps()`.
+        # True while the loader is read through `batches()` or `steps()`.
         self._is_wrapped = False
-        self._has_said_longer = False
+        self._has_warned_of_steps = False
         self._has_said_validates = False
 
         # A step has `_blocks` blocks, of which this member takes `_share`. That is 0 if there are
@@ -153,7 +155,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._ahead: collections.deque[list[int]] = collections.deque()
         self._stale = 0
         self._used: list[list[int]] = []
-        # So many of the used blocks are in gradients that have been reduced.
+        # The number of blocks in `_used` whose gradients have been reduced.
         self._reduced = 0
 
         self._name = add_source(manager, self, name, "sampler")
@@ -231,7 +233,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return self._job_epoch
 
     def _endless_batches(self, loader: Any) -> Generator[Any, None, None]:
-        """Iterate until the end of an epoch that never comes, and skip nothing on the way there."""
+        """Iterate across epochs without end, and skip no samples between them."""
         self._is_endless = True
         self._epoch = EPOCHS_MAX - 1
         self._epochs = EPOCHS_MAX
@@ -290,8 +292,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             is_beyond = self._is_beyond_epoch(number)
             if is_beyond and not self._ahead:
                 return
-            # Whether the epoch really ends here shows only when the steps before are decided. Until
-            # then the loader is kept busy with a batch that `_accept` will drop.
+            # Whether the epoch really ends here is known only once the earlier steps are decided.
+            # Until then the loader is kept busy with a batch that `_accept` will drop.
             self._ahead.append([] if is_beyond else block)
             yield [self._index(position) for position in block]
 
@@ -355,7 +357,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._stream.holes = list(state["holes"])
         owed_blocks = state["owed"] // self._batch_size if self._global_batch_size else 0
         self._owed = owed_blocks * self._batch_size
-        # Those who made a checkpoint's last step are gone, and need no slot.
+        # The members that made a checkpoint's last step are gone, and need no slot.
         is_from_checkpoint = self._engine.live_state.is_from_checkpoint
         self._contributors = [] if is_from_checkpoint else list(state["contributors"])
         if state["length"] not in (None, self._length):
@@ -423,7 +425,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._stream.commit(numbers, self._batch_size)
             self._contributors = [str(member) for member in decision.contributions]
         elif self._may_be_last_step:
-            # Those who are left share out the slots anew. All know that this step was aborted.
+            # The remaining members assign the slots anew. All of them know that this step aborted.
             self._contributors = []
         if decision.is_left_out:
             self._used.clear()
@@ -438,8 +440,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _blocks_of(self, contributions: Contributions) -> Iterable[int]:
         """Return the numbers of all blocks that have counted in this step.
 
-        The contributions are those of one rank of each group. Its other ranks have drawn as often,
-        which the group has checked before it voted.
+        `contributions` has one rank of each group. The group's other ranks have drawn the same
+        number of batches, which the group has checked before it voted.
         """
         shard, shards = self._shard
         common = contributions.common(shards)
@@ -456,12 +458,15 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     # ---- the number of steps
 
     def _count_absent(self, contributions: Contributions) -> None:
-        """Note what a committed step lacked, before the stream moves on."""
+        """Update `_owed` after a committed step, or warn once that the epochs take more steps.
+
+        Call this before the step is committed to `_stream`.
+        """
         if self._global_batch_size is not None:
             change = self._missing_blocks(contributions) - self._extra_blocks
             self._owed = max(0, self._owed + change * self._batch_size)
-        elif len(contributions) < self._engine.announced_groups and not self._has_said_longer:
-            self._has_said_longer = True
+        elif len(contributions) < self._engine.announced_groups and not self._has_warned_of_steps:
+            self._has_warned_of_steps = True
             is_first = self._engine.rank_name == f"{next(iter(contributions)).replica_id}/0"
             # A trainer asks for endless epochs, and counts the steps itself.
             if is_first and self._epochs < EPOCHS_MAX:
@@ -496,7 +501,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     @property
     def _reached(self) -> int:
-        """Return the position that says in which epoch the job is. Owed samples count as done."""
+        """Return the position that determines the job's epoch. Owed samples count as done."""
         if self._global_batch_size is None:
             return self._stream.first_uncommitted
         return self._stream.cursor - len(self._stream.holes) + self._owed
@@ -517,7 +522,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return self._owed // self._batch_size // self._shard[1]
 
     def _skip_to(self, epoch: int) -> None:
-        """Give up what is left of the epochs before this one."""
+        """Skip the remaining samples of the epochs before `epoch`."""
         if self._job_epoch < epoch and not self._is_endless:
             self._owed = 0
             self._stream.skip_to(epoch * self._length)
@@ -566,7 +571,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 self._used.clear()
 
     def _draw(self, number: int) -> list[int]:
-        """Return the positions of this member's batch. The step at hand begins with number 0."""
+        """Return the positions of this member's batch `number`, counted from the current step."""
         slot = self._slot % self._blocks_a_step(self._slots)
         return self._stream.block(self._number(number, slot, self._slots), self._batch_size)
 
@@ -631,7 +636,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._ahead.clear()
 
     def _index(self, position: int) -> int:
-        """Return the dataset's index for a position in the line."""
+        """Return the dataset's index for a position in the sample stream."""
         epoch, offset = divmod(position, self._length)
         if not self._shuffle:
             return offset
@@ -674,7 +679,7 @@ def in_steps(
 ) -> Iterator[Iterator[Any]]:
     """Yield an iterator over the batches of each step.
 
-    `wants_more(number)` says whether a step takes another batch after so many.
+    `wants_more(number)` returns whether a step that has `number` batches takes another.
     """
     # The batches are closed as soon as the script leaves its loop, even if it still holds a step.
     with contextlib.closing(batches):

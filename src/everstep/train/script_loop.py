@@ -5,7 +5,8 @@ from collections.abc import Callable, Iterator
 
 from everstep.errors import ConfigError
 
-# An iteration may accumulate gradients, or its step may not commit. So many in a row are a mistake.
+# An iteration may end without a committed step: it accumulates gradients, or its step aborts. This
+# many such iterations in a row mean a mistake in the script.
 ITERATIONS_WITHOUT_STEP_MAX = 10_000
 
 log = logging.getLogger("everstep")

@@ -3,8 +3,8 @@
 Two things must hold for them: a joiner takes over their state, and a `scheduler.step()` after an
 aborted step does not count.
 
-An optimizer does not know its schedulers. Only they know it. So they are found by asking the
-garbage collector who refers to the optimizer, which torch leaves no other way for.
+A scheduler refers to its optimizer, but the optimizer has no reference back. So the schedulers are
+found with `gc.get_referrers`; torch offers no other way.
 """
 
 import copy
@@ -32,8 +32,8 @@ class ScriptSchedulers:
         self._optimizers = optimizers
         self._found: dict[str, Any] | None = None
         self._snapshot: _Snapshot | None = None
-        # Whether the script steps the schedulers after each step, and not after each epoch. What
-        # it does after the first committed step shows that. Until then this is None.
+        # True if the script steps the schedulers after each step, False if after each epoch. This
+        # is learned from what the script does after the first committed step, and None until then.
         self._follows_steps: bool | None = None
 
     def find(self) -> dict[str, Any]:
@@ -68,7 +68,7 @@ class ScriptSchedulers:
             group.update(settings)
 
     def step_decided(self, is_committed: bool) -> None:
-        """Take a snapshot if one is needed: to learn the script's habit, or to return to it."""
+        """Take a snapshot if it is needed to learn `_follows_steps`, or for `take_back`."""
         self._snapshot = None
         is_learning = self._follows_steps is None
         is_needed = is_committed if is_learning else not is_committed

@@ -1,8 +1,11 @@
 """Which member reads which shard of a ShardedLoader, and how far each shard is committed.
 
-Shards are read in their order, and a member keeps its shard until that ends. The shard of a member
-that has died is the next that anybody begins. The queue depends on the committed steps alone, so
-every member computes the same one without asking anybody.
+Shards are read in order, and a member (a replica group that trains) keeps its shard to the end. If
+a member dies, its shard is the next one to be handed out. The queue depends on the committed steps
+alone, so every member computes the same queue without communication.
+
+A member's *slot* is its number among the readers of a step. Its *path* is the shards, at most two,
+that it may read in that step.
 """
 
 from collections.abc import Mapping
@@ -19,7 +22,7 @@ class ShardQueue:
         self.shards = shards
         # This is the first shard that nobody has begun.
         self.next = 0
-        # For each shard that was begun and has not ended, so many batches are committed.
+        # The number of committed batches of each shard that was begun and has not ended.
         self.begun: dict[int, int] = {}
         # The members that made the last committed step, in the order of their slots, and the shard
         # that each of them holds.

@@ -1,7 +1,8 @@
 """Batches from data that streams: a list of shards, each read by one replica group at a time.
 
 shard_queue.py says who reads which shard, and open_shard.py reads one. This file hands the batches
-to the script, and tells the other members what this group has read.
+to the script, and tells the other groups what this group has read. A group's *slot* is its number
+among the readers of a step. Its *path* is the shards, at most two, that it may read in that step.
 """
 
 import functools
@@ -39,12 +40,13 @@ class ShardedLoader(Generic[Shard]):
     DataLoader. It must always give the same batches in the same order. Each group takes one shard
     at a time, in the order of the list. The shard of a group that has died is the next that anybody
     takes, and goes on after its last committed batch. If the loader has `state_dict` and
-    `load_state_dict`, few batches are read again to get there. Otherwise all earlier ones are.
+    `load_state_dict`, only a few batches are read again to reach that batch. Otherwise the shard is
+    read again from its beginning.
 
     The loop ends on all groups after the same step. Until then, a group that has no shard left gets
     batches that do not count.
 
-    With `batches_per_step` each step has so many batches, however many groups there are. Iterate
+    `batches_per_step` fixes the number of batches in a step, however many groups there are. Iterate
     over `steps()` then. Joiners and checkpoints take the position over, under its `name`, which is
     as for a DistributedSampler. Use the loader on the training thread only.
 
@@ -52,8 +54,8 @@ class ShardedLoader(Generic[Shard]):
     all take the same ones. Where a shard's last batches are too few, several ranks get the same.
     """
 
-    # A loader's state is taken after so many batches, and shared after so many steps. A group that
-    # takes a shard over reads at most these batches and steps again.
+    # A loader's state is taken every STATE_EVERY batches, and shared every STATE_EVERY steps. A
+    # group that takes a shard over rereads at most the batches of these two intervals.
     STATE_EVERY = 100
 
     def __init__(
@@ -79,9 +81,9 @@ class ShardedLoader(Generic[Shard]):
         self._open_shard = open_shard
         self._batches_per_step = batches_per_step
 
-        # These are the job's, and equal on every member.
+        # The next three fields are the job's state, and are equal on every member.
         self._queue = ShardQueue(len(shards))
-        # The history that the queue's readers were members of.
+        # The history in which the queue's readers trained. A resume from a checkpoint changes it.
         self._history = ""
         # The newest state that was shared of each begun shard's loader.
         self._states: dict[int, LoaderState] = {}
@@ -93,12 +95,12 @@ class ShardedLoader(Generic[Shard]):
         # It may read these shards, which are at most two. Between steps this is None.
         self._path: list[int] | None = None
         self._open: dict[int, OpenShard] = {}
-        # So many shards of the path have ended.
+        # The number of shards of the path that have ended.
         self._ended = 0
         # For each shard of the path: the batches drawn, and how many of them have been reduced.
         self._drawn = [1, 0]
         self._reduced = [0, 0]
-        # The script has been given so many batches since the last reduction.
+        # The number of batches that the script has been given since the last reduction.
         self._held = 0
         # This holds the last batch, which is given again when no other is left.
         self._latest: list[Any] = []
@@ -274,10 +276,10 @@ class ShardedLoader(Generic[Shard]):
     check = staticmethod(find_overlap)
 
     def before_vote(self) -> None:
-        """Now and then, share the loader's state, for whoever takes this group's shard over.
+        """Every STATE_EVERY steps, share the loader's state, for whoever takes this shard over.
 
-        Each member fills its own row of a table of zeros, with the state's length and its bytes.
-        The sum of all tables then has every row.
+        This is an all-gather, done as a sum. Each member fills its own row of a table of zeros with
+        the state's length and its bytes, so the sum of all tables has every row.
         """
         self._exchange = None
         if self._engine.current_step() % self.STATE_EVERY:

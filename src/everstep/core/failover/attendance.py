@@ -8,9 +8,9 @@ from everstep.core.failover.letters import Peer
 
 # An agent that was heard within this time counts as answering. Each one asks twice a second.
 ANSWERING_S = 1.2
-# A voter keeps its place through a silence of this length.
+# A silent agent counts as gone after this time. Until then a voter keeps its place.
 GONE_S = 5.0
-# The leader keeps track of at most so many agents.
+# The maximum number of agents that the leader keeps track of.
 AGENTS_MAX = 20_000
 
 
@@ -23,7 +23,7 @@ class Attendance:
     """The agents that one leader has heard, in the order of their arrival."""
 
     def __init__(self, voters: Iterable[Peer], now: float) -> None:
-        """The other voters count as willing. Until they are heard, they do not answer."""
+        """`voters` count as willing to vote, but not as answering until they are heard."""
         self._heard = {voter: _Heard(now - ANSWERING_S, volunteers=True) for voter in voters}
 
     def heard(self, peer: Peer, now: float, volunteers: bool | None = None) -> None:

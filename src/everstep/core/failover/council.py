@@ -4,11 +4,14 @@ A council is the agents that have agreed on one lighthouse. Up to five of them a
 Raft (raft.py). The others only ask who leads. This file adds what Raft leaves to its user:
 
     finding       A new agent asks every address that it knows, and joins the council that answers.
-    founding      If none does, the agent at the endpoint founds one (search.py).
+    founding      If none answers, the agent at the endpoint creates a council (search.py).
     inviting      A leader keeps asking at the endpoint, and wherever a node was lost.
     giving way    Of two councils that meet, one whose job holds no state yet is given up.
     the voters    A leader replaces voters that are gone or leaving (voters.py).
     forcing       One agent takes the lead of a council that has lost its majority for good.
+
+An *agent* is a node's `everstep run`, and an *endpoint* is an address in `--rdzv-endpoint`. The
+leader runs the lighthouse. The agents' messages are called *letters* (letters.py).
 """
 
 import dataclasses
@@ -34,7 +37,8 @@ from everstep.core.failover.voters import next_voters, wanted_voters
 from everstep.core.messages import JournalRecord
 from everstep.core.types import Newest, host_and_port
 
-# An agent asks its leader this often, and all that it knows twice as often while that is silent.
+# The interval at which an agent polls its leader. While the leader is silent, the agent polls every
+# address that it knows, at half this interval.
 ASK_S = 0.5
 INVITE_S = 1.0
 # An agent forces the lead by itself only after this long without a leader. A council that has moved
@@ -42,7 +46,7 @@ INVITE_S = 1.0
 FORCE_S = 3.0
 ABSENT_MAX = 16
 HINTS_MAX = 16
-# A forced lead skips to the next multiple of this term, which no election reaches.
+# A forced lead raises the term past the next multiple of this number, which no election reaches.
 ERA = 1 << 32
 
 
@@ -57,10 +61,11 @@ class CouncilConfig:
     listed: tuple[str, ...] = ()
     # This node has seen the job's voters at these addresses.
     remembered: tuple[str, ...] = ()
-    # This agent is at an endpoint, and founds a council after so long. With None it never does.
+    # How long an agent at an endpoint waits before it may found a council. None means never.
     founds_after_s: float | None = None
     volunteers: bool = True
-    # This node has finished the job with this council, whose last agents may still be ending.
+    # The id of a council with which this node has already finished the job. Its last agents may
+    # still be ending, and this agent does not join it again.
     finished_with: str = ""
 
 
@@ -84,7 +89,7 @@ Event = Letter | NoAnswer | Leave | ForceLead
 
 
 class Council:
-    """The state machine of one agent. After each call, look whether `raft.leader` has changed."""
+    """The state machine of one agent. After each call, check whether `raft.leader` changed."""
 
     def __init__(self, config: CouncilConfig, now: float, raft_type: type[Raft] = Raft) -> None:
         self._config = config
@@ -104,10 +109,10 @@ class Council:
         self._enter("", config.me, now)
 
     def _enter(self, council: str, me: Peer, now: float) -> None:
-        """Know nothing but the council's id. With "" this agent is in none."""
+        """Reset all state, and enter the council with this id. "" means no council."""
         self.id = council
         self.raft = self._raft_type(me, now)
-        # These two are of the newest entry that this agent has heard of, which is at `_position`.
+        # `voters` and `phase` are from the newest entry that this agent has heard of (`_position`).
         self.voters: tuple[Peer, ...] = ()
         self.phase = JobPhase.NEW
         self._position: Position = (0, 0)
@@ -176,7 +181,7 @@ class Council:
         return min(self.raft.next_deadline(), self._ask_at)
 
     def _note_entry(self, now: float) -> None:
-        """Draw the consequences of what Raft has just done."""
+        """Update this council's fields from Raft's newest entry and its leader."""
         raft = self.raft
         if raft.entry.position > self._position:
             self._note_voters(raft.entry.position, raft.entry.voters, _phase_of(raft.entry))
@@ -227,7 +232,7 @@ class Council:
             self.search.note_silent(view.asked_at)
             return []
         if letter.council != self.id and self._gives_way_to(letter.council, view):
-            # What this agent has promised in its old council must not count if it ever returns.
+            # Take a new id: this agent's votes in its old council must not count if it returns.
             me = Peer(f"{self.me.id}+", self.me.address) if self.id else self.me
             self._enter(letter.council, me, now)
             self._ask_at = now
@@ -244,7 +249,7 @@ class Council:
         return out
 
     def _learn(self, sender: Peer, view: View, now: float) -> None:
-        """Learn what another agent of this council knows better."""
+        """Take over what is newer in the View of another agent of this council."""
         self.raft.see_term(view.term, now)
         if view.position > self._position and not self.raft.leads:
             self._note_voters(view.position, view.voters, view.phase)
@@ -265,7 +270,7 @@ class Council:
             return True
         if self.phase is not JobPhase.NEW or view.phase is JobPhase.ENDED:
             return False
-        # Both sides compare alike, so that one of them stays. The older council mostly wins.
+        # Both councils make the same comparison, so one of them stays. Usually that is the older.
         ours = (False, self.raft.leader is not None, self.raft.term, len(self.voters), self.id)
         return (trains, has_leader, view.term, len(view.voters), council) > ours
 
@@ -333,7 +338,8 @@ class Council:
         """Become the only voter, in a term that every agent of the old council will follow.
 
         The dead voters may have committed a newer record than this agent's. Unless the operator
-        has spoken, the lighthouse therefore begins without one, and waits to hear every group.
+        gave the order, the lighthouse therefore begins without a record, and waits to hear from
+        every group.
         """
         entry = self.raft.entry
         has_record = is_operators_wish and self.me in self.voters
@@ -370,7 +376,10 @@ class Council:
         return self._posts(self.raft.write_absent(absent, now)) if absent != before else []
 
     def _with_absent(self, absent: tuple[str, ...], lost: tuple[str, ...]) -> tuple[str, ...]:
-        """Add the addresses at which an agent would listen again. Other ports pass to anybody."""
+        """Return `absent` plus those `lost` addresses that have the port of an endpoint.
+
+        A restarted agent listens on such a port again. Any other port may go to another process.
+        """
         ports = {host_and_port(endpoint)[1] for endpoint in self._config.endpoints}
         kept = [address for address in lost if host_and_port(address)[1] in ports]
         return tuple(dict.fromkeys((*absent, *kept)))[-ABSENT_MAX:]

@@ -1,7 +1,7 @@
-"""Everything that the agents of a job say to each other about its lighthouse.
+"""The messages, called *letters*, with which a job's agents elect who runs the lighthouse.
 
-A letter may be lost, delayed or delivered twice. Releases stay compatible by the rules of
-core/messages.py.
+A *council* is the agents that have agreed on one lighthouse, and its *voters* run Raft. A letter
+may be lost, delayed or delivered twice. Releases stay compatible by the rules of core/messages.py.
 """
 
 import enum
@@ -28,7 +28,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     index: int = 0
     voters: tuple[Peer, ...] = ()
     record: JournalRecord | None = None
-    # The job may have had a record, which the voters that held it have taken with them.
+    # True if the job may have had a record that was lost with the voters that held it.
     is_record_lost: bool = False
     # Nodes have been lost at these addresses. The oldest comes first.
     absent: tuple[str, ...] = ()
@@ -55,7 +55,7 @@ class AskVote(msgspec.Struct, frozen=True, kw_only=True, tag="ask_vote"):
 
     term: int
     newest: Position
-    # The sender only asks whether it would get the vote, and nobody changes anything for that.
+    # A pre-vote: the sender only asks whether it would get the vote. No receiver changes its state.
     is_trial: bool = False
     # The leader has asked the sender to succeed it.
     is_handover: bool = False
@@ -77,7 +77,7 @@ class Append(msgspec.Struct, frozen=True, tag="append"):
 
 
 class Appended(msgspec.Struct, frozen=True, tag="appended"):
-    """The answer to Append. The sender holds the entry of this index and term, or none with 0."""
+    """The answer to Append. `index` is that of the sender's entry of `term`, or 0 without one."""
 
     term: int
     index: int
@@ -112,7 +112,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
 
 
 class NotHere(msgspec.Struct, frozen=True, tag="not_here"):
-    """The sender has got a letter for this id. It has that peer's address, so the peer is dead."""
+    """The peer with this id is dead: a letter for it reached the sender, who has its address."""
 
     id: str
 

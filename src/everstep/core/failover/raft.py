@@ -30,7 +30,7 @@ from everstep.core.messages import JournalRecord
 
 # A leader sends to its voters this often, and a candidate asks them again this often.
 BEAT_S = 0.2
-# A voter that has heard its leader within this time helps nobody to replace it.
+# A voter that has heard its leader within this time refuses its vote to other candidates.
 LOYAL_S = 0.9
 # A leader that has been silent for this long counts as lost.
 SILENCE_S = 1.2
@@ -50,7 +50,7 @@ class Role(enum.Enum):
     """What this agent is in its term."""
 
     FOLLOWER = enum.auto()
-    # It asks whether it would be elected.
+    # The agent asks whether it would be elected (pre-vote).
     TRYING = enum.auto()
     CANDIDATE = enum.auto()
     LEADER = enum.auto()
@@ -72,17 +72,18 @@ class Raft:
         self.term = 0
         self.entry = Entry()
         self.role = Role.FOLLOWER
-        # The leader of this term, unless it is unknown or has fallen silent.
+        # The leader of this term, or None if it is unknown or has fallen silent.
         self.leader: Peer | None = None
         self.leader_heard_at = now
         self._voted_for = ""
         # The next election begins at this time, unless a leader is heard before.
         self._election_at = now + SILENCE_S
+        # Whether the election was already postponed once, because a tick came late.
         self._has_waited_longer = False
         # A leader or a candidate sends again at this time.
         self._beat_at = now
 
-        # A candidate's question, and the ids of those who have said yes.
+        # A candidate's request for votes, and the ids of the voters that have granted it.
         self._question: AskVote | None = None
         self._granted: set[str] = set()
 
@@ -202,7 +203,7 @@ class Raft:
         return self._voted_for in ("", candidate.id)
 
     def _try(self, now: float) -> Out:
-        """Give the leader up, and ask the voters whether they would elect this agent."""
+        """Forget the leader, and begin a pre-vote: ask whether the voters would elect us."""
         self._step_back(now)
         if self.me not in self.entry.voters:
             self._election_at = now + SILENCE_S
@@ -286,7 +287,7 @@ class Raft:
         return self.leads and self.committed >= self._settled_at_index
 
     def change_voters(self, voters: tuple[Peer, ...], now: float) -> Out:
-        """Add or remove one voter. Every majority before and after then have a voter in common."""
+        """Add or remove one voter, so that any old and any new majority have a voter in common."""
         assert self.may_change_voters
         assert self.me in voters
         assert len(set(voters) ^ set(self.entry.voters)) == 1

@@ -1,17 +1,20 @@
-"""Decides when an agent that has found no council may found one (rule V7 of docs/protocol.md)."""
+"""Decides when an agent whose search turned up no council may create one.
+
+A *council* is the agents that have agreed on one lighthouse. This is rule V7 of docs/protocol.md.
+"""
 
 from collections.abc import Collection, Sequence
 
 
 class Search:
-    """What has come of asking each address. All addresses are those of other agents."""
+    """The result of asking each address for a council. All addresses are those of other agents."""
 
     def __init__(self, addresses: Sequence[str], remembered: Collection[str]) -> None:
         """`remembered` are those of the addresses at which this node has seen the job's voters."""
         self._remembered = remembered
-        # Nothing has come of these yet, not even a timeout.
+        # The addresses that have neither answered nor timed out yet.
         self._open = set(addresses)
-        # No council is at these: an agent there has none, or the host says that nothing listens.
+        # The addresses without a council: the agent there has none, or the connection was refused.
         self._empty: set[str] = set()
 
     def note_empty(self, address: str) -> None:
@@ -34,7 +37,7 @@ class Search:
 
     @property
     def allows_founding(self) -> bool:
-        """Whether all have been tried, and this node is not the one that is cut off.
+        """Whether all addresses have been tried, and this node is not the one that is cut off.
 
         Silence is no proof, but machines do stay off for good. So it is enough that the silent
         voters are fewer than the nodes that are known to be without a council, this one included.

@@ -1,7 +1,8 @@
 """Decides which agents are to be voters (rule V5 of docs/protocol.md).
 
-The number of voters is odd, since a fourth voter would survive no more failures than three do. Of
-two nodes only the leader votes: it then survives the other one's death, which two voters would not.
+The *voters* are the agents that run Raft. Their number is odd, since four voters survive no more
+failures than three do. In a job of two nodes only the leader votes. It then keeps its majority when
+the other node dies, which it would not with two voters.
 """
 
 from collections.abc import Collection, Sequence
@@ -30,8 +31,8 @@ def next_voters(
 ) -> tuple[Peer, ...] | None:
     """Return the voters after one change towards `wanted`, or None if there is none to make.
 
-    A change counts from the moment that it is written. So none is made after which the voters that
-    answer would be no majority.
+    A change takes effect as soon as it is written. So a change is made only if the voters that
+    answer are a majority after it.
     """
     unwanted = [voter for voter in voters if voter not in wanted]
     unwanted.sort(key=lambda voter: voter in answering)

@@ -1,7 +1,11 @@
-"""Finds the rank of a node that hangs, from views of its page (monitor/page.py) and of /proc.
+"""Finds which rank of a node hangs.
+
+Each rank records its heartbeats and its open *sections* (named parts of the script) in a page of
+shared memory (monitor/page.py). A *look* is one poll of that page and of /proc, and its result is a
+`View`. A *limit* is a timeout, which is either configured or learned (limits.py).
 
 The judge asks for a look at a rank only when a deadline may have passed. `due` returns the ranks to
-look at. `receive` takes what was seen, judges it, and plans the next look:
+look at. `receive` takes their views, judges them, and plans the next look:
 
 - An activity with a limit is due at that limit, which is its hard deadline. It is also due at a
   share of the limit. That is its soft deadline, after which the rank is suspect.
@@ -37,9 +41,9 @@ import msgspec
 
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Limits, Observed
 
-# Only a hard deadline brings two looks at a rank closer together than this.
+# The minimum interval between two looks at a rank, unless a hard deadline comes sooner.
 LOOK_MIN_S = 0.05
-# A rank is looked at at least this often, so that its limits are learned.
+# The maximum interval between two looks at a rank, so that its limits are learned.
 LOOK_MAX_S = 10.0
 # A suspect is looked at again after this share of the shortest limit. Every rank is looked at
 # after this share of the limit for stopped processes.
@@ -80,9 +84,9 @@ class Section(msgspec.Struct, frozen=True):
     thread: int = 0
     # The thread waits for other ranks in this section.
     waits: bool = False
-    # Anything may happen in this section, so its learned limit has the higher floor.
+    # The section may contain any kind of work, so its learned limit is at least `mixed_floor_s`.
     is_mixed: bool = False
-    # This is one of the first sections of its name in the process. It has the higher floor, too.
+    # This is one of the first sections of its name in the process. `mixed_floor_s` applies, too.
     is_cold: bool = False
     # Somebody else judges this section, so a learned limit does not apply to it here.
     is_judged: bool = False
@@ -101,7 +105,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     # This is the letter that /proc has for the process, such as R, S, D or T.
     state: str = ""
     cpu_s: float = 0.0
-    # The script has said that it wants to be watched no more.
+    # The script has turned the monitoring of this rank off.
     is_over: bool = False
 
     @property
@@ -139,7 +143,7 @@ class Clock(msgspec.Struct, frozen=True):
     section: str = ""
 
     def told(self, now: float) -> str:
-        """Return what people read about this activity."""
+        """Describe this activity, its age and its limit, for a log line."""
         age = now - self.since
         what = {
             Mechanism.INITIAL: f"no heartbeat and no section in the {age:.1f} s since its start",
@@ -188,7 +192,7 @@ class _Rank(msgspec.Struct):
     # The process was first seen in its present state at this instant.
     state_since: float = 0.0
     look_at: float = 0.0
-    # The rank has waited for one that was found to hang, so its time began anew at this instant.
+    # When the rank's timeouts were last restarted, because it had waited for a rank that hung.
     excused_at: float = -math.inf
     is_suspect: bool = False
     is_hung: bool = False
@@ -226,7 +230,7 @@ class HangJudge:
         self._look_soon(now)
 
     def excuse(self, ranks: Iterable[int], now: float) -> None:
-        """Start the time of these ranks again, since they waited for a rank that is being ended."""
+        """Restart the timeouts of these ranks, since they waited for a rank that is being ended."""
         for rank in ranks:
             if rank in self._ranks:
                 self._ranks[rank].excused_at = now
@@ -356,7 +360,7 @@ class HangJudge:
         rank.look_at = look_at
 
     def _look_interval(self, rank: _Rank) -> float:
-        """Return after how long an activity that begins now may need a look."""
+        """Return the polling interval that is short enough for an activity that begins now."""
         policy = self._policy
         share = LOOK_SUSPECT if rank.is_suspect else policy.soft_share
         intervals = [LOOK_MAX_S]
@@ -388,8 +392,8 @@ class HangJudge:
         return []
 
     def _find_hung(self, rank: _Rank, clock: Clock, now: float) -> list[Finding]:
-        """Find who is to blame that this rank has passed its limit (R5). It may be nobody yet."""
-        holders = self._holders(rank, clock)
+        """Find the ranks to blame for this rank's expired limit (R5). There may be none yet."""
+        holders = self._blocking_ranks(rank, clock)
         if not holders:
             return [self._declare_hung(rank, clock, now)]
         overdue: list[Finding] = [
@@ -402,8 +406,8 @@ class HangJudge:
         unlimited = [holder for holder in holders if not self._has_limit(holder)]
         return [self._declare_hung(holder, clock, now, rank.number) for holder in unlimited]
 
-    def _holders(self, waiter: _Rank, clock: Clock) -> list[_Rank]:
-        """Return the ranks that hold this one up, if all that it did for too long was to wait."""
+    def _blocking_ranks(self, waiter: _Rank, clock: Clock) -> list[_Rank]:
+        """Return the ranks that `waiter` waits for, or none if its own process state timed out."""
         if clock.mechanism in (Mechanism.STOPPED, Mechanism.UNINTERRUPTIBLE):
             return []
         others = [rank for rank in self._not_hung() if rank is not waiter]
@@ -420,7 +424,7 @@ class HangJudge:
     def _declare_hung(
         self, rank: _Rank, clock: Clock, now: float, blamed_by: int | None = None
     ) -> Hung:
-        """Mark the rank as hung, and start the time of the ranks again that it has held up."""
+        """Mark the rank as hung, and restart the timeouts of the ranks that waited for it."""
         rank.is_hung = True
         waiting: list[tuple[int, str]] = []
         for other in self._ranks.values():
@@ -440,6 +444,6 @@ def _is_held_by(waiter: _Rank, holder: _Rank, clock: Clock) -> bool:
     if since is None or holder.view.waits_since is not None:
         return False
     # Ranks come out of the same wait at only about the same time. So the holder may have left the
-    # wait before this one a little after the waiter began this one.
+    # previous wait a little after the waiter entered the current one.
     slack_s = clock.limit_s / 2
     return holder.view.passed_at is None or holder.view.passed_at <= since + slack_s

@@ -1,9 +1,10 @@
-"""How a time limit is learned. Both judges of hangs learn in this way.
+"""Learns a time limit for hangs. The agent and the lighthouse both detect hangs with such a limit.
 
 Each process reports the longest interval that it has seen of late. The limit is a safety factor
-times the longest of these reports, and never less than a floor. The judges differ in their numbers:
+times the longest of these reports, and never less than a floor. The two differ in their numbers:
 
-                         an agent (limits.py)              the lighthouse (lighthouse/progress.py)
+                         an agent                          the lighthouse
+    its code             core/hangs/limits.py              core/lighthouse/progress.py
     who reports          the ranks of its node             the members of the quorum
     the interval         a section, or between beats       computing between two collectives
     who measures it      monitor/track.py                  the member, for its Heartbeat

@@ -1,14 +1,15 @@
-"""How long the ranks of a node may take for a section, between heartbeats, and outside sections.
+"""Chooses the time limits after which a rank of this node counts as hung.
 
-A limit comes from the first of these that has one:
+There is a limit for each kind of interval: for each *section* (a named part of the script, such as
+"save"), for the time between heartbeats, and for the time outside of sections. A limit has one of
+three sources, in this order of precedence:
 
-1. A script has *calculated* it, with a RankMonitorClient.
+1. A script has *calculated* it, with a RankMonitorClient. A longer learned limit still raises it.
 2. The user has *given* it, in the agent's settings.
-3. It is *learned* from the intervals that the node's ranks have seen (learning.py).
+3. It is *learned*: by default five times the longest interval that a rank remembers (learning.py).
 
-A rank forgets a long interval slowly: the interval's weight halves after a hundred times its own
-length. So a phase that takes half a percent of a job's time always stays within its limit, while a
-single slow step is forgotten.
+A remembered interval halves after a hundred times its own length. So a single slow step is
+forgotten, while a slow phase that recurs within 200 times its length always stays within its limit.
 """
 
 import dataclasses
@@ -25,7 +26,7 @@ OUTSIDE = "<outside>"
 WARM_UP = 3
 # A limit is learned once one rank has seen this many intervals after its warm-up.
 ENOUGH = 16
-# An interval's weight halves after this many times its own length.
+# A remembered interval halves after this many times its own length.
 HALF_LIFE = 100.0
 
 
@@ -52,8 +53,8 @@ class LimitPolicy:
     safety_factor: float = 5.0
     # No learned or calculated limit is shorter than this.
     floor_s: float = 10.0
-    # This replaces the floor of learned limits where anything may happen: between heartbeats,
-    # outside of sections, and in sections that are marked as mixed.
+    # A higher floor for *mixed* intervals, which hold arbitrary code of the script and are hard to
+    # predict: between heartbeats, outside of sections, and in sections that are marked as mixed.
     mixed_floor_s: float = 300.0
 
 
@@ -66,16 +67,16 @@ class Limits:
         # Each key has the longest limit that any rank has calculated for it.
         self._calculated: dict[str, float | None] = {}
         self._observed_by_rank: dict[Hashable, dict[str, Observed]] = {}
-        # Each key that was observed is in the first of these. It is in the second as well once one
-        # rank has seen ENOUGH of it.
+        # `_learning` has every observed key. `_learned` has those of which one rank has seen ENOUGH
+        # intervals.
         self._learning: dict[str, LearnedLimit[Hashable]] = {}
         self._learned: dict[str, LearnedLimit[Hashable]] = {}
 
     def limit(self, key: str, is_mixed: bool = False) -> float | None:
         """Return the limit in seconds, or None if there is none.
 
-        `is_mixed` asks for the higher floor. That is for a section in which anything may happen,
-        and for the first sections of a process.
+        `is_mixed` asks for `mixed_floor_s`. It is set for sections that hold arbitrary code, and
+        for the first sections of a process.
         """
         policy = self._policy
         learned = self._learned.get(key)
@@ -101,7 +102,7 @@ class Limits:
         return self.limit(key) is None and not self.is_learned(key)
 
     def shortest(self) -> float | None:
-        """Return the shortest limit that an interval could have which begins now."""
+        """Return the shortest limit that is now in force."""
         keys = {*self._calculated, *self._policy.given, *self._learned}
         limits = (self.limit(key) for key in keys)
         return min((limit for limit in limits if limit is not None), default=None)
@@ -123,7 +124,8 @@ class Limits:
             return
         before = self._observed_by_rank.get(rank, {})
         seen = dict(observed)
-        # What the rank's last process saw counts too, until the new one has seen ENOUGH of a kind.
+        # After a restart, the previous process's observations of a key count too, until the new
+        # process has seen ENOUGH intervals of that key.
         inherited = [key for key in before if key not in seen or seen[key].count < ENOUGH]
         merge(seen, [(key, before[key]) for key in inherited])
         if seen == before:
@@ -164,7 +166,7 @@ def merge(into: dict[str, Observed], more: Iterable[tuple[str, Observed]]) -> No
 
 
 def faded(longest_s: float, after_s: float) -> float:
-    """Return what remains of an interval's weight `after_s` later."""
+    """Return how long a remembered interval still counts as, `after_s` seconds later."""
     if longest_s <= 0.0:
         return 0.0
     half_lives = max(after_s / (HALF_LIFE * longest_s), 0.0)

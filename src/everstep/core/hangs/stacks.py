@@ -18,7 +18,7 @@ _THREAD = re.compile(r"^(Current thread|Thread) ", re.MULTILINE)
 _CHILD = "Process "
 _CUT_MARK = "\n..."
 
-# A rank that waits for others stands in a collective, or in a backward pass that ends in one.
+# A rank that waits for others is in a collective, or in a backward pass that ends in one.
 _WAITS_IN_FILES = (
     "torch/distributed/",
     "torch/nn/parallel/distributed.py",
@@ -83,7 +83,7 @@ def waits_for_others(stacks: str) -> bool | None:
             # Such code waits on behalf of its caller, so the caller's frame decides.
             continue
         if function in _WRAPS:
-            # The thread is in the user's module. That has no frame, since it is written in C.
+            # The thread is inside the wrapped module, which shows no frame if it is written in C.
             return False
         return any(part in file for part in _WAITS_IN_FILES) or function in _WAITS_IN_FUNCTIONS
     return False

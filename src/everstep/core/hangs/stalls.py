@@ -2,10 +2,11 @@
 
 All that is known of such a script is when its optimizers step. A long first validation or a final
 upload makes no steps either, so a stall is only reported. The stacks tell more: ranks that are
-*busy* are seen at other lines from look to look, or read and write. Ranks that hang are not.
+*busy* are at different lines from one *look* (a poll) to the next, or do I/O. Ranks that hang do
+neither.
 
     no step for the limit                        a stall, which is reported
-    and no rank has been busy for six floors     it is overdue: `--restart-on-hang` acts
+    and no rank has been busy for 6 * floor_s    it is overdue: `--restart-on-hang` acts
     no step for OVERDUE_BUSY_S                   it is overdue, however busy the ranks are
 
 The limit is learned as those of limits.py are: a safety factor times the longest recent pause.
@@ -21,12 +22,12 @@ from everstep.core.hangs.limits import ENOUGH, WARM_UP, faded
 from everstep.core.hangs.stacks import OURS, main_thread, own_line, waits_for_others
 from everstep.core.status.node_news import Stall
 
-# The floor is this many times as high until the limit is learned, and for ending a rank.
+# `floor_s` is multiplied by this until the limit is learned, and to decide that a stall is overdue.
 CAUTION = 6.0
 OVERDUE_BUSY_S = 1800.0
-# More time than this between two looks means that the machine stood still. It counts against nobody.
+# A longer gap between two looks means that the machine was suspended. The excess is not counted.
 LOOK_MAX_S = 5.0
-# A rank that reads or writes so much between two looks is busy. Idle libraries do less.
+# A rank that reads or writes this much between two looks is busy. Idle libraries do less.
 BUSY_BYTES = 1 << 16
 NAMED_MAX = 3
 STACKS_CHARS_MAX = 8000
@@ -61,24 +62,24 @@ class Sight(NamedTuple):
 class StallJudge:
     """Judges the ranks of one group on one node, which are known by their names.
 
-    At each look call `note`. If that asks for it, pass what the ranks show to `judge`.
+    At each look call `note`. If it returns True, pass each rank's Sight to `judge`.
     """
 
     def __init__(self, policy: StallPolicy) -> None:
         self._policy = policy
         self._looked_at: float | None = None
         self._stepped: dict[str, Stepped] = {}
-        # Each rank has been seen without a step for so long.
+        # For each rank, the seconds that it has been observed without a step.
         self._quiet_s: dict[str, float] = {}
-        # The longest pause had this length, and has faded since this instant.
+        # The longest pause between steps, and when it ended. Its weight decays from then on.
         self._peak_s = 0.0
         self._peak_at = 0.0
         self._warm_up_s = 0.0
         self._limit_s = CAUTION * policy.floor_s
         self._sights: Mapping[str, Sight] = {}
-        # No rank has been busy for so long.
+        # The seconds since any rank was last busy.
         self._still_s = 0.0
-        # The latest stall has this rank to blame most, and perhaps no other rank of the job.
+        # The rank of this node that most likely caused the latest stall.
         self.suspect = ""
 
     @property
@@ -116,7 +117,10 @@ class StallJudge:
         return True
 
     def _learn(self, before: Stepped, after: Stepped) -> None:
-        """Learn from the time between two looks' last steps, which no pause in it exceeds."""
+        """Learn from the time between the last steps seen at two looks.
+
+        That time is an upper bound for every pause between the steps in it.
+        """
         pause_s = after.at - before.at
         if before.steps < WARM_UP:
             self._warm_up_s = max(self._warm_up_s, pause_s)

@@ -50,8 +50,8 @@ class Admission:
         self._detector = state.detector
         self._changes = changes
         self._workers = workers
-        # A contender is a process that claims the replica_id of another. This has a time for each
-        # contender's nonce. If the other process is heard after that time, it is proved to live.
+        # A contender is a process that claims the replica_id of a connected one. This maps its
+        # nonce to a time. If the connected process is heard after that time, it is certainly alive.
         self._judged_at: dict[str, float] = Newest(CONTENDERS_MAX)
         # For each replica_id, this is the incarnation that was last a joiner.
         self._waits_as: dict[str, MemberId] = {}
@@ -66,7 +66,7 @@ class Admission:
         if refusal is None:
             refusal, out = self._strangers.judge(hello, now)
             if refusal is not None:
-                # It is told what becomes of it, so its agent need not end it.
+                # The refusal tells the process what to do, so its agent need not kill it.
                 self._workers.came(hello.workers)
         if refusal is None:
             warning = self._warn_if_one_more(link, hello)
@@ -116,8 +116,8 @@ class Admission:
     def _why_another_job(self, hello: Hello, now: float) -> Refused | None:
         """Keep two nameless jobs apart, or the second would take over the first one's weights.
 
-        Only another script shows that it is another job. The number of groups does not, since any
-        job may get more groups than it announced.
+        Only a different script name shows that a process belongs to another job. The number of
+        groups does not, since any job may get more groups than it announced.
         """
         if self._config.job_id != NAMELESS or hello.report.has_state:
             return None
@@ -211,7 +211,7 @@ class Admission:
             gaps=self._state.gaps,
         )
         out.append(Send(welcome, (link,)))
-        self._expect_less_of(hello.gone, now)
+        self._shorten_wait_for(hello.gone, now)
         quorum_id = hello.report.quorum_id
         if hello.report.has_state and quorum_id is not None:
             current = self._state.current
@@ -229,10 +229,10 @@ class Admission:
         concerned = [member] if member in self._joiners else self._joiners
         return out + releases.tell(self._state, concerned) + self._changes.propose(now)
 
-    def _expect_less_of(self, gone: tuple[MemberId, ...], now: float) -> None:
+    def _shorten_wait_for(self, gone: tuple[MemberId, ...], now: float) -> None:
         """Wait only briefly for members that the newcomer reports as failed.
 
-        The lighthouse died while it handled their failure, so they will hardly connect again.
+        The lighthouse died while it handled their failure, so they are unlikely to reconnect.
         """
         waited_for = self._state.may_return_until
         until = now + self._config.gone_return_timeout_s

@@ -3,8 +3,8 @@
 An agent starts the workers of its node. Its report that a worker has ended is certain, and opens a
 round at once.
 
-When a member is silent on an open link, the lighthouse asks its agent whether the process lives,
-and the agent vouches for it. A process that runs is not dead, however long it is silent, because a
+When a member is silent on an open link, the lighthouse asks its agent whether the process lives.
+The agent's answer is called vouching. A running process is not dead, however long it is silent: a
 C call may hold the GIL. Whether it is stuck is for the ProgressJudge to say. A stopped process is
 suspected at once. If the agent does not answer either, the member is judged as if it had no agent.
 When the others go on without a member for such a reason, its agent kills it, which is called
@@ -49,10 +49,10 @@ from everstep.core.rendezvous.node_messages import (
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import MemberId, Newest
 
-# One agent runs at most so many workers.
+# The maximum number of workers of one agent.
 WORKERS_MAX = 1024
 NAME_CHARS_MAX = 200
-# The lighthouse remembers so many workers that have ended, and as many that are to be killed.
+# The lighthouse remembers this many workers that have ended, and as many that are to be killed.
 KEPT_MAX = 10_000
 DETAIL_CHARS_MAX = 200
 # If a dead group has no agent, whatever starts it again is expected to do so within this time.
@@ -65,7 +65,7 @@ GONE = ("", "Z", "X", "x")
 TEXT_CHARS_MAX = 1000
 LAST_WORDS_CHARS_MAX = 4000
 NOBODY_LEFT = "no other group is left, so the job goes on from its newest checkpoint"
-# At most so many reports of failures wait for the decision of a round.
+# At most this many reports of failures wait for the decision of a round.
 UNTOLD_MAX = 100
 # Members that are left out for these causes are not killed. They end by themselves, or come back.
 NOT_FENCED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)
@@ -93,7 +93,7 @@ class WorkerBook:
         self._ended: dict[str, str] = Newest(KEPT_MAX)
         # These workers must be killed. The value is the history that went on without the worker.
         self._condemned: dict[str, str] = Newest(KEPT_MAX)
-        # These groups finished the job, while the agents on these links were connected.
+        # The groups that finished the job, and the links of the agents that were connected then.
         self._finishers: frozenset[str] = frozenset()
         self._finished_under: frozenset[int] = frozenset()
         # The agents on these links came after that, while one of those was still connected.
@@ -218,7 +218,7 @@ class Agents:
         # These failures were reported, and have not been passed on to all agents yet.
         self._untold: collections.deque[WorkersFailed] = collections.deque(maxlen=UNTOLD_MAX)
         self._told = 0
-        # For each failed group, this says how the others went on, and which link its agent has.
+        # For each failed group: the text on how the others went on, and the link of its agent.
         self._went_on: dict[str, tuple[str, int | None]] = {}
 
     def link_closed(self, closed: int) -> None:
@@ -381,8 +381,9 @@ class Agents:
                     if worker and self._roster.running_as(worker) is peer
                 ]
                 if peer is None:
-                    # It has not said what it holds, and that may be more than the record knows. It
-                    # is ended only if it stands still: its agent is here, and it is not.
+                    # The member has sent no Hello, and may hold newer state than the record knows.
+                    # It is killed only if it evidently hangs: its agent has connected, and it has
+                    # not.
                     theirs = [worker for worker in theirs if worker in self._book.agent_of]
                 if cause is not Cause.SUPERSEDED:
                     self._note_how_others_went_on(member)
@@ -393,8 +394,8 @@ class Agents:
     def _fence_late(self, workers: Iterable[str]) -> list[Effect]:
         """Have an agent that is back kill the workers that the job has gone on without.
 
-        They are spared if the members that went on have died since, because their state then
-        counts.
+        The workers are spared if the members that went on have died since, because the job then
+        needs the workers' state.
         """
         state = self._state
         condemned = self._book.to_fence(workers, state.history)
@@ -414,7 +415,7 @@ class Agents:
     # ---- one line for each incident
 
     def _note_how_others_went_on(self, member: MemberId) -> None:
-        """Keep how the others went on until the group's agent reports the failure.
+        """Save the text on how the others went on, until the group's agent reports the failure.
 
         If the whole node has died, no agent will report it, so the report is made here.
         """
@@ -438,7 +439,7 @@ class Agents:
     def came(self, group: str) -> None:
         """Note that a new process of this group said Hello.
 
-        If its agent disconnects now, the group is not lost.
+        From now on, a disconnect of its old agent is not reported as the group's death.
         """
         if group in self._went_on:
             went_on, _ = self._went_on[group]

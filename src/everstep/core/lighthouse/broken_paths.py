@@ -2,9 +2,9 @@
 
 The evidence is a collective that failed because a peer's host does not answer. A closed connection
 proves nothing: the member that is interrupted first closes its connections, and the others only
-notice that. The first round about a pair just makes new connections. If the second one finds that
-no step has succeeded since, one of the two is left out. It may come back after a pause that doubles
-each time (rule G3a of docs/protocol.md).
+notice that. The first failure round about a pair of members just makes new connections. If a second
+round about that pair finds that no step has succeeded since, one of the two members is left out. It
+may come back after a pause that doubles each time (rule G3a of docs/protocol.md).
 """
 
 import collections
@@ -17,7 +17,7 @@ from everstep.core.types import MemberId, Newest
 # For at least this long after a pause, a single complaint is enough to leave the group out again.
 PROBATION_S = 60.0
 PAUSE_MAX_S = 600.0
-# So many pauses are remembered.
+# The maximum number of pauses that are remembered.
 KEPT_MAX = 1000
 
 # A pair is the replica_ids at the two ends of a path, in sorted order.

@@ -12,7 +12,7 @@ import msgspec
 
 from everstep.core.types import Action, LocalProtocolError, MemberId, Phase, Quorum, Report
 
-# When reports contradict each other, at most so many of them are tried as the true one.
+# When reports contradict each other, at most this many of them are tried as the true one.
 CANDIDATES_MAX = 16
 
 

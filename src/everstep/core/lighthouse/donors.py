@@ -20,7 +20,7 @@ def donor_for(state: JobState, asked: AskDonor) -> Donor:
     wanted = [state.config.min_replicas, asked.min_replicas]
     wanted += [peer.hello.min_replicas for peer in holders]
     if len(holders) < max(wanted):
-        # No step commits, so to keep still for the joiner costs the members nothing.
+        # Too few members to commit a step, so waiting for an ordinary transfer costs them nothing.
         return Donor()
     fitting = [
         peer
@@ -33,7 +33,7 @@ def donor_for(state: JobState, asked: AskDonor) -> Donor:
     def draw(peer: Peer) -> bytes:
         return hashlib.blake2b(f"{asked.replica_id} {peer.member}".encode()).digest()
 
-    # Groups that return together read from different members. Each keeps its member when others
-    # come or go.
+    # The hash spreads groups that return together over different donors, and each group keeps its
+    # donor when other members come or go.
     donor = max(fitting, key=draw)
     return Donor(str(donor.member), donor.hello.lends_at)

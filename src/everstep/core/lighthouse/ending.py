@@ -4,8 +4,8 @@ Most scripts count their steps by themselves, as in `for step in range(1000)`. T
 anew with the process, so a group that has returned would train on alone, past the job's end.
 
 The groups that were there before it know where the end is. Once all of those have finished their
-training, the returned group is *relieved*: it votes on no further step. To leave in any other way
-is no finish, and a group that was added on purpose is never relieved.
+training, the returned group is *relieved*: it votes on no further step. Leaving in any other way
+does not count as finishing, and a group that was added on purpose is never relieved.
 
 Returned groups come last in a quorum. So the group that logs and saves is one that reaches the end
 of its script.
@@ -36,7 +36,10 @@ class Ending:
         self._relieved: dict[MemberId, None] = Newest(KEPT_MAX)
 
     def history_begins(self, founders: Iterable[MemberId]) -> None:
-        """The founders all count from the same step, however often they were started."""
+        """Forget all finishes, and the founders' failures.
+
+        The founders all count from the same step, however often they were started.
+        """
         for founder in founders:
             self.failed.pop(founder.replica_id, None)
         self.finished.clear()
@@ -52,7 +55,7 @@ class Ending:
             self.note_failure(member.replica_id)
 
     def note_goodbye(self, member: MemberId, *, has_finished: bool) -> None:
-        """Note that a member leaves on purpose. If its group comes again, so is that."""
+        """Note that a member leaves on purpose. If its group joins again, it has not "returned"."""
         self.failed.pop(member.replica_id, None)
         self.finished.pop(member.replica_id, None)
         if has_finished:
@@ -65,8 +68,9 @@ class Ending:
     def relieved_in(self, quorum: Quorum) -> tuple[MemberId, ...]:
         """Return the returned members whose older members have all finished, or are relieved.
 
-        No step commits without every member, so those have all finished after the same step. A
-        member stays relieved when they are gone, since a Grant that says so may get lost.
+        No step commits without every member, so the older ones have all finished after the same
+        step. A member stays relieved after they have left, since the Grant that tells it may get
+        lost.
         """
         if not self.finished and not self._relieved:
             return ()

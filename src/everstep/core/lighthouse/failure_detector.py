@@ -58,7 +58,7 @@ class FailureDetector(Generic[MemberT]):
         # be stale, and `_deadline` has the true one.
         self._heap: list[tuple[float, int, MemberT]] = []
         self._pushed = 0
-        # The caller was asked to call `expire` at this time.
+        # What `next_deadline` last returned. The caller should call `expire` at this time.
         self._wake_at: float | None = None
 
     def watch(self, member: MemberT, now: float) -> None:
@@ -150,8 +150,8 @@ class FailureDetector(Generic[MemberT]):
     def _forgive_own_lateness(self, now: float) -> None:
         if self._wake_at is None or now - self._wake_at < LATENESS_MIN_S:
             return
-        # A moment is added, in which what has arrived meanwhile can be read. Without it, the
-        # earliest deadline would be extended exactly to now.
+        # The extra LATENESS_MIN_S leaves time to read the messages that arrived meanwhile. Without
+        # it, the earliest deadline would be extended exactly to now.
         lateness = now - self._wake_at + LATENESS_MIN_S
         self._wake_at = None
         for member in self._deadline:

@@ -1,6 +1,8 @@
 """Decides when groups without state form a job's first quorum, which begins a new history.
 
-This is rule G8 of docs/protocol.md.
+A *history* is one line of committed steps, which begins at step 0 or at a checkpoint. To *found*
+one is to form its first quorum. That never happens while some group may still hold the job's state
+in memory. This is rule G8 of docs/protocol.md.
 """
 
 from collections.abc import Sequence
@@ -90,7 +92,7 @@ class Founding:
         return self._say(f"{here} of {wanted} replica groups are here; {then}", now)
 
     def _has_everybody_begun_anew(self) -> bool:
-        """Return whether as many groups wait without state as the job has, by their own word."""
+        """Return whether all `expected_replicas` groups are here as joiners without state."""
         newest = self._roster.of(next(reversed(self._joiners))) if self._joiners else None
         return newest is not None and 0 < newest.hello.expected_replicas <= len(self._joiners)
 
@@ -241,7 +243,7 @@ class Founding:
     def _say(self, why: str, now: float) -> list[Effect]:
         """Tell the newest joiner why it waits, and tell all joiners at most once a second.
 
-        To tell all of them about each arrival would be a flood.
+        Telling all of them about each arrival would flood the links.
         """
         if why == self._said:
             return []

@@ -1,8 +1,9 @@
-"""How long groups that are to leave wait for a group that has come back (rule G5).
+"""Limits how long *leavers*, the groups that are being drained, wait for a newly started group.
 
-Such a group may compile for minutes, or hang for ever. It holds leavers up in two ways. As a joiner
-it is the successor that the last members would hand their state to. As a member it keeps the others
-from the step boundary at which they leave. Neither lasts longer than the leavers' `drain_grace_s`.
+The new group may compile for minutes, or hang for ever. It can delay leavers in two ways. As a
+joiner, it is the successor that the last members would hand their state to. As a member, it keeps
+the others from reaching the step boundary at which they leave. Neither wait lasts longer than the
+leavers' `drain_grace_s`. This is rule G5 of docs/protocol.md.
 """
 
 import itertools
@@ -11,11 +12,11 @@ from everstep.core.lighthouse.lighthouse_state import JobState, Peer
 from everstep.core.lighthouse.progress import STEPS_ENOUGH, Stuck
 from everstep.core.messages import Activity, Cause
 
-# This is the Manager's default. It stands in for groups of release 0.2.0, which name no grace.
+# The Manager's default `drain_grace_s`. It is used for groups of release 0.2.0, which send none.
 GRACE_S = 20.0
 # The wait takes this share of the grace. In the rest, the leavers come to their step boundary.
 PATIENT_SHARE = 0.8
-# All leavers wait together, so a few of them tell how long that has lasted.
+# The maximum number of leavers that are examined. All wait together, so a few are enough.
 ASKED_MAX = 8
 
 
@@ -31,7 +32,8 @@ def patience_s(state: JobState) -> float:
 def holds_leavers_up(state: JobState, newcomer: Peer, *, is_stopped: bool) -> Stuck | None:
     """Judge after a heartbeat whether leavers have waited too long for this member's first steps.
 
-    A member that fetches the state may be its only heir, so only a stop cuts that short.
+    A member that is fetching the state may be the only one to have it once the leavers are gone.
+    So its recovery is cut short only if the whole job is being stopped.
     """
     beat = newcomer.heartbeat
     if not state.leaving or beat.steps >= STEPS_ENOUGH or beat.activity is Activity.WAITING:

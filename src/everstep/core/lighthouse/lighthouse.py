@@ -6,6 +6,9 @@ survive its own death, before the messages that depend on it.
 
 This file receives every event, and hands most of the work on: a Hello to admission.py, rounds and
 proposals to reconfiguration.py, the first quorum to founding.py, and agents' reports to agents.py.
+
+A *link* is a connection, known by its number. A *suspect* is a member that seems to have failed,
+and that no Grant has left out yet. To *drain* a group is to have it leave at a step boundary.
 """
 
 import msgspec
@@ -65,7 +68,8 @@ class DrainGroup(msgspec.Struct, frozen=True):
     """The operator wants this group to leave at a step boundary, or gives it up if it is missed."""
 
     replica_id: str
-    # The whole job is to stop. That gives up nobody: the others would then begin anew.
+    # The whole job is to stop. A missed group is then not given up, because that would let the
+    # other groups begin a new history.
     is_stop: bool = False
 
 
@@ -77,10 +81,11 @@ class KeepState(msgspec.Struct, frozen=True):
 
 Event = LinkClosed | LinkMessage | StartNewHistory | DrainGroup | KeepState
 
-# A successor has to start first, so the last group waits this many times its grace for one.
+# When the last group is drained, it waits this many times its `drain_grace_s` for another group to
+# take over the state, because that group has to start first.
 SUCCESSOR_GRACES = 3
 # A group that reads a member's state before it joins asks again within this time. If the last
-# member is to leave, that group is told to join at once, and the member waits as long for it.
+# member is to leave, that group is told to join at once, and the member waits this long for it.
 READER_S = 3.0
 ENDED_MEANWHILE = Refused(RefusalCode.JOB_ENDED, "the job ended while this group was joining it")
 
@@ -115,7 +120,8 @@ class LighthouseMachine:
         self._ends_at: float | None = None
         # A failed collective has named these members.
         self._witnessed: dict[MemberId, None] = {}
-        # Until this time a group reads a member's state, and has not said Hello yet.
+        # Until this time, a group that has not sent Hello yet is assumed to be reading the state of
+        # a member (donors.py).
         self._is_read_until = 0.0
         self._workers = WorkerBook()
         self._strangers = Strangers(self._state, self._changes)
@@ -295,7 +301,7 @@ class LighthouseMachine:
         return len(peers) >= wanted
 
     def _take_back(self, member: MemberId, beat: Heartbeat) -> list[Effect]:
-        """Take back a stuck member that moves on before the Grant.
+        """Clear the suspicion against a stuck member that makes progress again before the Grant.
 
         It may be the only one with the state.
         """
@@ -399,7 +405,7 @@ class LighthouseMachine:
             is_waiting = self._changes.stays_until is not None
             if successor_s or not (is_waiting or self._changes.is_stopped):
                 return []
-            # The job is stopped, or the machine is taken back: there is no time to wait.
+            # The job is being stopped, or the node is being preempted: there is no time to wait.
             self._changes.stays_until = None
             return self._changes.propose(now)
         state.leaving[member] = None
@@ -433,8 +439,8 @@ class LighthouseMachine:
             return out + self._changes.propose(now)
         state.note_gone(peer.member.replica_id)
         state.departed[peer.member] = message.had_state
-        # At the end of the training the others are about to leave as well, so there is a grace. If
-        # they go on instead, their next collective fails and tells us at once.
+        # At the end of the training the others are about to leave as well, so no round opens for
+        # `leave_grace_s`. If they go on instead, their next collective fails and tells us at once.
         self._detector.ends(
             peer.member, f"left: {message.reason}", now + self._config.leave_grace_s
         )
@@ -556,7 +562,7 @@ class LighthouseMachine:
         return list(dict.fromkeys([*names, *unheard, *state.missed]))
 
     def is_missed(self, group: str, now: float) -> bool:
-        """Return whether the job waits for this group, or knows it only as another state's."""
+        """Return whether the job waits for this group, or it may hold state outside the quorum."""
         state = self._state
         is_outside = group in state.missed and not state.known_as(group)
         return is_outside or group in way_out.missed_groups(state, now)
@@ -579,7 +585,8 @@ class LighthouseMachine:
             "pace": self._pace.status(now),
             "slow": self._stragglers.status(),
             "ledger": self._books.status(),
-            # Release 0.1.0 held groups back that failed again and again. Programs may still look.
+            # Always empty, and kept for programs that read it. Release 0.1.0 listed here the groups
+            # that it kept out after repeated failures.
             "held": {},
             "waits": self._waits(now),
             "missed": [

@@ -1,7 +1,11 @@
 """The state of one job at the lighthouse: its settings, its processes and its quorums.
 
 All parts of the lighthouse's machine share one JobState. `JobState.persist` picks from it what the
-journal stores.
+journal stores, which is called the job's *record*.
+
+A *holder* is a member that has the training state. A group is *missed* if it may hold state outside
+of the current quorum: no new history begins until it is heard of or given up. A *branch* is the
+sequence of quorums that led to a state (core/branches.py).
 """
 
 import dataclasses
@@ -37,10 +41,10 @@ from everstep.core.types import (
     in_rank_order,
 )
 
-# The lighthouse counts on a member to keep so many member lists. Members keep more than that.
+# The lighthouse assumes that a member remembers this many member lists. Members keep more.
 LISTS_KNOWN_MAX = 8
 STUCK_KEPT_MAX = 1000
-# The journal reserves so many incarnations at a time, so that a group's start costs no write.
+# The journal reserves this many incarnations at a time, so that a group's start costs no write.
 INCARNATIONS_RESERVED = 1000
 CLOSED_KEPT_MAX = 16
 GONE_KEPT_MAX = 100_000
@@ -64,11 +68,11 @@ class Peer(msgspec.Struct):
     leaving: bool = False
     # Its last Hello or Ready showed state, or a heartbeat has counted a step since.
     holds_state: bool = False
-    # By its last Hello, Ready or heartbeat it has stepped aside, and must not be proposed.
+    # `is_away` of its last Hello, Ready or heartbeat. Such a group must not be proposed.
     is_away: bool = False
-    # The agents of these workers were asked whether they live, and have not answered yet.
+    # The workers about which a VouchFor was sent, and which no agent has confirmed as alive yet.
     unvouched: dict[str, None] = {}
-    # What a joiner was told of its release, if that keeps it out (releases.py).
+    # If the joiner's Everstep release keeps it out, the reason that it was sent (releases.py).
     kept_out_for: str = ""
     # It was kept out while the job trained, so newer checkpoints than its own may exist.
     may_be_outdated: bool = False
@@ -190,9 +194,9 @@ class JobConfig:
     # These random names identify a new record of the job, and the histories that it founds.
     lighthouse: str
     history: str
-    # How people reach this lighthouse, for the commands that they are told.
+    # This lighthouse's address, as it appears in the commands suggested to the operator.
     address: str = ""
-    # The Unix time when the machine's clock was at zero, for the times that people are told.
+    # The Unix time at which `now` was 0. It converts `now` to the time of day in messages.
     unix_time_at_zero: float = 0.0
     min_replicas: int = 1
     join_timeout_s: float = 10.0
@@ -204,8 +208,8 @@ class JobConfig:
     stuck_timeout_s: float | None = None
     stuck_floor_s: float = 10.0
     stuck_initial_s: float = 300.0
-    # Two proposals are this long apart for each member of the quorum. The groups that come
-    # meanwhile share the next proposal.
+    # The minimum interval between two proposals is this times the number of members. Groups that
+    # arrive in that interval share the next proposal.
     proposal_pause_s: float = 1e-4
     # A member that cannot reach another stays out for this long the first time.
     path_pause_s: float = 10.0
@@ -233,7 +237,7 @@ class OpenRound(msgspec.Struct):
 
 
 class Stranger(msgspec.Struct, frozen=True):
-    """A process that holds state which is neither served nor known to be outdated."""
+    """A process that holds state outside of the quorum, which is not known to be outdated."""
 
     hello: Hello
     branch: Branch
@@ -278,7 +282,7 @@ class JobState:
             config.job_id, config.lighthouse, epoch=0, incarnation_limit=0
         )
         self._record = record
-        # When this life of the lighthouse began.
+        # When the lighthouse began to serve this job, after its latest start.
         self.began_at = 0.0
         # No history is founded while a group is missed, or while nobody knows who may hold state.
         self.missed: dict[str, Missed] = {}
@@ -286,7 +290,7 @@ class JobState:
         self.strangers: dict[str, Stranger] = {}
         # These groups certainly hold no state: they started anew, died, or were given up.
         self.gone: dict[str, None] = Newest(GONE_KEPT_MAX)
-        # The newest id of the record as it was loaded, or that a Hello has told of since.
+        # The highest quorum id in the record as it was loaded, or in any Hello since.
         self.counter = record.newest
         self.closed = record.closed
         self.start_step = record.start_step
@@ -305,7 +309,7 @@ class JobState:
         self.is_founding = record.is_founding
         self.ended = record.ended
         self.gives_up = record.gives_up
-        # These members have not connected since this lighthouse began. Each has until its time.
+        # The members that have not connected since this lighthouse began, each with its deadline.
         self.may_return_until: dict[MemberId, float] = {}
         self._journaled_workers = dict(record.workers)
         self.incarnation_limit = record.incarnation_limit
@@ -318,7 +322,7 @@ class JobState:
         if may_be_old:
             self.gaps = with_gap(record.gaps, record.newest, self.epoch)
         if self.ended:
-            # Earlier releases did not write what is closed.
+            # The records of earlier releases have no `closed` field.
             self.close(self.issued)
         self._incarnation = self.incarnation_limit
         self.round: OpenRound | None = None
@@ -388,7 +392,7 @@ class JobState:
         return next(self.holders(), None) is not None
 
     def miss(self, group: str, now: float, branch: Branch | None) -> bool:
-        """Note that this group may hold state. Returns whether that is news."""
+        """Note that this group may hold state. Returns whether it was added to `missed`."""
         if group in self.gone or group in self.missed:
             return False
         self.missed[group] = Missed(now, branch)
@@ -401,13 +405,13 @@ class JobState:
     def note_gone(self, group: str) -> None:
         """Note that no process of this group holds state.
 
-        That lasts until one enters a quorum, or says otherwise.
+        The note lasts until the group enters a quorum, or sends a Hello with state.
         """
         self.gone[group] = None
         self.stop_missing(group)
 
     def close(self, branch: Branch) -> None:
-        """Note that the state on this branch counts no more."""
+        """Note that the state on this branch is obsolete."""
         if branch.history and not any(closed.continues(branch) for closed in self.closed):
             self.closed = (*self.closed, branch)[-CLOSED_KEPT_MAX:]
 

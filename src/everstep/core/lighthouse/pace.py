@@ -18,12 +18,12 @@ from everstep.core.types import MemberId, Quorum
 SAMPLE_S = 1.0
 # The current pace is the average over this long.
 RECENT_S = 15.0
-# The graph of the pace has at most so many points. When it is full, every other point is dropped,
+# The graph of the pace has at most this many points. When full, every other point is dropped,
 # and the next ones are twice as far apart.
 POINTS_MAX = 240
-# The usual pace is known from so many points, or from so many slow steps.
+# The number of points needed for the usual pace, and of slow steps averaged for the current pace.
 POINTS_ENOUGH = 3
-# RECENT_S holds too few steps that take longer than this. Their pace comes from their durations.
+# If steps take longer than this, too few fit into RECENT_S, so the pace comes from their durations.
 SLOW_STEP_S = 2.0
 DURATIONS_MAX = 200
 
@@ -33,7 +33,7 @@ WINDOW_S = 60.0
 STEPS_ENOUGH = 10
 # A group is slow if the others wait for it for at least this part of a step's time.
 SHARE = 0.1
-# The sections of a slow group are compared with those of at most so many others.
+# The sections of a slow group are compared with those of at most this many others.
 PEERS_MAX = 100
 
 
@@ -43,7 +43,7 @@ class _Point(NamedTuple):
     at: float
     step: int
     loss: float | None
-    # So many groups trained then.
+    # The number of groups that trained at that time.
     groups: int
 
 
@@ -56,7 +56,7 @@ class Pace:
     def __init__(self, history: str = "") -> None:
         self.history = history
         self._step = -1
-        # The step that was heard first. It is that of a checkpoint, where the history has one.
+        # The first step that a heartbeat reported. After a resume, it is the checkpoint's step.
         self._first_step = -1
         self._stepped_at = 0.0
         self._time = JobTime()
@@ -67,12 +67,12 @@ class Pace:
             maxlen=round(RECENT_S / SAMPLE_S) + 1
         )
         self._points: list[_Point] = []
-        # The latest steps took so many seconds each, as far as heartbeats show it.
+        # The durations of the latest steps in seconds, as estimated from heartbeats.
         self._durations: collections.deque[float] = collections.deque(maxlen=DURATIONS_MAX)
         self._interval_s = SAMPLE_S
 
     def heard(self, beat: Heartbeat, now: float, groups: int = 1) -> None:
-        """Note the heartbeat of a member of the quorum, which has so many `groups`."""
+        """Note the heartbeat of a member of the quorum. `groups` is the quorum's size."""
         if self._first_step < 0:
             self._first_step = beat.step
         has_not_stepped = self._step == self._first_step
@@ -146,7 +146,7 @@ class Pace:
 def _usual(history: list[tuple[_Point, float]]) -> float | None:
     """Return the median of the graph, over the times when the job stepped with all its groups.
 
-    A job that has limped for most of its time must not be taken to go at its usual pace.
+    Otherwise a job that lacked groups for most of its time would seem to go at its usual pace.
     """
     stepping = [(point.groups, rate) for point, rate in history if rate > 0]
     if len(stepping) < POINTS_ENOUGH:

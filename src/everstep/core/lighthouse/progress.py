@@ -27,7 +27,8 @@ from everstep.core.messages import OF_THE_SCRIPT, Activity, Cause, Heartbeat
 from everstep.core.types import MemberId, Quorum
 
 FACTOR = 10.0
-# After this many steps of its process, a member is learned from, and gets the learned limit.
+# Once a member's process has made this many steps, its times count towards the learned limit, and
+# that limit applies to it.
 STEPS_ENOUGH = 10
 # While more members than this still compute, nobody is being waited for.
 LAGGARDS_MAX = 16
@@ -76,11 +77,11 @@ class ProgressJudge:
         self._waiting: dict[MemberId, None] = {}
         # These are those of them that cannot be waiting in a step past the job's end.
         self._waiting_in_earnest: dict[MemberId, None] = {}
-        # At this instant the last member began to wait.
+        # The latest time at which any member began to wait.
         self._waited_since = 0.0
         # Each member's last recovery took this long.
         self._recovery_s: dict[MemberId, float] = {}
-        # The others have gone on this often without each newcomer, which is known by its name.
+        # How often the others have gone on without each newcomer, by replica_id.
         self._went_on_without: dict[str, int] = {}
 
     def beat(self, member: MemberId, beat: Heartbeat, now: float) -> None:
@@ -159,7 +160,7 @@ class ProgressJudge:
     def verdict(self, member: MemberId, now: float) -> Stuck | None:
         """Judge a member after its heartbeat.
 
-        It is stuck if it has passed its limit, and every other member waits or has done so, too.
+        It is stuck if it is past its limit, and every other member waits or is past its own limit.
         """
         laggard = self._laggards.get(member)
         if laggard is None or not laggard.is_asked or not self._are_laggards_few():
@@ -212,7 +213,7 @@ class ProgressJudge:
         return max(laggard.since, self._waited_since)
 
     def _are_laggards_few(self) -> bool:
-        """Return whether the laggards are a few. What most members do for long, they mean to do."""
+        """Return whether the laggards are few. If most members take long, that is on purpose."""
         return 0 < len(self._laggards) <= min(LAGGARDS_MAX, len(self._waiting))
 
     def _is_past_limit(self, laggard: _Laggard) -> bool:

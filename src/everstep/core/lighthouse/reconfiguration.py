@@ -1,5 +1,12 @@
 """Replaces one quorum by another, through a failure round or through a proposal.
 
+A failure round handles a failure in mid-step. The lighthouse sends Notice, which freezes the
+members, collects a Ready from each, and sends Grant with the survivors' quorum. A member that seems
+to have failed is a *suspect* until the Grant leaves it out.
+
+A proposal handles a planned change: it adds joiners or removes leavers, and the members adopt it at
+a step boundary.
+
 These are rules G1 to G5 and G7 of docs/protocol.md.
 """
 
@@ -63,11 +70,11 @@ class Reconfigurer:
         # costs a good part of a second.
         self._propose_at = 0.0
         self._is_put_off = False
-        # The last holder of the state stays until this time though it is to leave, because a
-        # successor may come.
+        # If the last holder of the state is asked to leave, it stays until this time, because
+        # another group may come to take the state over.
         self.stays_until: float | None = None
-        # The last members wait once for joiners that cannot be proposed yet. That wait has begun,
-        # and lasts until this time. None says that it is over.
+        # Before the last members leave, they wait once for joiners that cannot be proposed yet.
+        # These are whether that wait has begun, and its deadline, which is None once it is over.
         self._has_awaited_joiners = False
         self._awaits_joiners_until: float | None = None
         # The operator has asked this history to stop.
@@ -108,7 +115,7 @@ class Reconfigurer:
     def _note_suspect(self, member: MemberId, cause: Cause, detail: str) -> list[Effect]:
         self._state.suspects[member] = cause
         if cause is Cause.LEFT:
-            # To leave is no failure, and it was published when the member said Goodbye.
+            # Leaving is not a failure, and MEMBER_LEFT was published when the Goodbye came.
             return []
         return [
             of_member(
@@ -326,7 +333,7 @@ class Reconfigurer:
         return [*sends, Log("round waits", {"round": str(self._state.round.id), "why": why})]
 
     def _abandon_founding(self) -> list[Effect]:
-        """Start the history again, since all with the initial state died before any commit."""
+        """Start the history again: all holders of the initial state died before any commit."""
         state = self._state
         assert state.round is not None
         assert state.current is not None
@@ -596,14 +603,17 @@ class Reconfigurer:
         waiting = filter(None, map(self._roster.of, self._joiners))
         if all(peer.kept_out_for or peer.heartbeat.stays_out_for for peer in waiting):
             return self.stays_until is not None
-        # That group has started already, and may hang. So it gets one short wait.
+        # A joiner is connected but not ready, and may hang. So it gets a single short wait.
         if not self._has_awaited_joiners:
             self._has_awaited_joiners = True
             self._awaits_joiners_until = now + leaving.patience_s(self._state)
         return self._awaits_joiners_until is not None
 
     def await_no_joiner(self) -> None:
-        """Note that the leavers have used their wait up, for a member that is a joiner next."""
+        """Keep the leavers from waiting for joiners, since they have waited for a slow member.
+
+        That member is evicted and becomes a joiner, and must not get a second wait.
+        """
         self._has_awaited_joiners = True
         self._awaits_joiners_until = None
 

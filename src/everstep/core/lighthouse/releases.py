@@ -71,5 +71,5 @@ def _is_training(state: JobState) -> bool:
 
 
 def _named(releases: tuple[str, ...]) -> str:
-    """Write the releases for people. Release 0.2.0 is the one that does not name itself."""
+    """Format the releases for a message. An empty name means 0.2.0, which sends none."""
     return " and ".join(release or "0.2.0" for release in releases or ("",))

@@ -1,6 +1,9 @@
-"""Decides what becomes of the state that a process brings along in its Hello.
+"""Decides whether a process that connects with training state in memory keeps that state.
 
-These are rules G10 to G12 of docs/protocol.md. A record never beats a living group that knows more.
+The *record* is what the lighthouse's journal has of the job. A *branch* is the sequence of quorums
+that led to a state (core/branches.py). The *served* state is the one of the current quorum.
+
+These are rules G10 to G12 of docs/protocol.md. A living group that knows more overrules the record.
 A process gives up its state only if a living member carries its history on, the job has finished
 with that state, or the operator has given it up. Any other process with state that is not in the
 quorum is a stranger: it keeps its state, trains on if it can, and asks again. No history is founded
@@ -35,13 +38,13 @@ class Strangers:
         self._state = state
         self._roster = state.roster
         self._changes = changes
-        # The operator gave up state of which the lighthouse knew only that somebody may hold it.
+        # The operator started a new history while groups that were not heard of might hold state.
         self._is_unheard_state_given_up = False
-        self._has_operator_spoken = False
+        self._has_operator_given_up = False
         # `tidy` last ran in this quorum.
         self._tidied_in: QuorumId | None = None
-        # These are the rivals' groups, and the text about them. The text is kept while the groups
-        # stay the same, though their steps go on.
+        # The groups of each rival state, and the text that asks the operator to choose. The text is
+        # cached while the groups stay the same, even though the steps in it get out of date.
         self._choice: tuple[object, str] = (None, "")
         self._is_choice_told = False
 
@@ -94,7 +97,7 @@ class Strangers:
         return served.continues(branch) and state.is_current(member)
 
     def _is_carried_on(self, branch: Branch) -> bool:
-        """Return whether a member is here that holds what became of this state."""
+        """Return whether a connected member holds this state, or a later step of it."""
         served = self._state.served
         return served is not None and served.continues(branch) and self._state.has_holder()
 
@@ -104,7 +107,7 @@ class Strangers:
         if any(closed.continues(branch) for closed in state.closed):
             return True
         is_known = state.has_issued(hello.lighthouse, branch.newest)
-        if state.gives_up and (is_known or self._has_operator_spoken):
+        if state.gives_up and (is_known or self._has_operator_given_up):
             return True
         if not is_known:
             return self._is_unheard_state_given_up
@@ -119,11 +122,11 @@ class Strangers:
         else:
             joiners = filter(None, map(self._roster.of, state.joiners))
             start_step = max((peer.hello.start_step for peer in joiners), default=-1)
-        # A settled process may have made another step since it sent this report.
+        # Unless it is frozen or between quorums, the process may have made a step since its report.
         return report.step < start_step or (report.step == start_step and report.is_unsettled)
 
     def _give_way(self, hello: Hello) -> Verdict:
-        """Refuse a process whose state counts no more. It ends, or joins again without state."""
+        """Refuse a process whose state is obsolete. It ends, or joins again without state."""
         state = self._state
         member = hello.report.member
         if state.gives_up:
@@ -140,7 +143,8 @@ class Strangers:
     def _doubt_the_record(self, hello: Hello, branch: Branch | None, now: float) -> list[Effect]:
         """Forget the record's quorums if this process proves that the job has moved past them.
 
-        If the lighthouse has decided anything on that record, it is too late: then they are rivals.
+        If the lighthouse has already decided anything based on that record, the record stays, and
+        its state and the process's state are rivals.
         """
         state = self._state
         newest = hello.report.newest
@@ -238,7 +242,7 @@ class Strangers:
         return [state.persist(), *out] if any(are_new) else out
 
     def tidy(self) -> None:
-        """Stop waiting for state that the job has moved past. It looks once for each quorum."""
+        """Stop waiting for state that the job has moved past. This runs once for each quorum."""
         state = self._state
         quorum_id = state.current.id if state.current is not None else None
         if quorum_id == self._tidied_in:
@@ -372,7 +376,7 @@ class Strangers:
         return self._choice[1]
 
     def _tell_the_choice(self, now: float) -> list[Effect]:
-        """Warn the members of the rivals, once. They train on, and would not notice otherwise."""
+        """Warn the members, once, that a rival exists. They train on, and would not notice it."""
         choice = self.choice(now)
         if not choice or self._is_choice_told:
             return []
@@ -412,9 +416,9 @@ class Strangers:
         return out + self._take_over(kept, now)
 
     def give_all_up(self) -> None:
-        """Let no state that exists now count any more, since the operator starts a new history."""
+        """Mark all existing state as obsolete, since the operator starts a new history."""
         state = self._state
-        self._has_operator_spoken = True
+        self._has_operator_given_up = True
         if state.is_clueless or state.missed:
             self._is_unheard_state_given_up = True
         branches = [state.issued, *(missed.branch for missed in state.missed.values())]
@@ -427,7 +431,7 @@ class Strangers:
 
 
 def _branch_of(hello: Hello) -> Branch | None:
-    """Return where the state of this process stands; None if it has none."""
+    """Return the branch of this process's state, or None if it has no state."""
     lineage = hello.report.lineage
     quorum_id = hello.report.quorum_id
     if lineage is None or quorum_id is None:

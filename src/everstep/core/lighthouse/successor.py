@@ -1,4 +1,6 @@
-"""The lighthouse of an agent that may have succeeded another (rule V8 of docs/protocol.md).
+"""The lighthouse's machine under failover, where an agent may take over from a dead lighthouse.
+
+It gives up on absent members sooner than the plain machine (rule V8 of docs/protocol.md).
 
 A lighthouse that starts again waits long for the members of its record, since it cannot know when
 they will try to connect. With failover, every living agent connects at once. And the lighthouse has
@@ -34,7 +36,10 @@ class Successor(LighthouseMachine):
         return super().receive(event, now)
 
     def _note_running(self, worker: str) -> None:
-        """Give the worker's member the usual time, if all its workers run. One may hold the GIL."""
+        """Give the worker's member the full `return_timeout_s`, once all its workers are reported.
+
+        A living worker may be slow to connect, because a C call holds the GIL.
+        """
         state = self._state
         member = self._member_of.pop(worker, None)
         if member is None or any(each in self._member_of for each in state.workers_of(member)):

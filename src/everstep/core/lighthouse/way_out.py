@@ -22,7 +22,7 @@ class Rival(msgspec.Struct, frozen=True):
 
 
 def missed_groups(state: JobState, now: float) -> dict[str, float]:
-    """Return the groups that the job waits for as they may hold its state, and since when."""
+    """Return the groups that the job waits for because they may hold its state, and since when."""
     if state.current is None:
         missed = {name: missed.since for name, missed in state.missed.items()}
         for name, stranger in state.strangers.items():

@@ -56,8 +56,8 @@ from everstep.core.types import LocalProtocolError, Quorum, QuorumId
 
 # A follower sends its leader a beat at least this often.
 BEAT_S = 0.125
-# A follower in doubt sets `_doubt_at` to this. Only "not None" counts there, and the time is never
-# read, because it is the leader that reports a failure again.
+# A follower sets `_doubt_at` to this while a failed collective awaits the lighthouse's decision.
+# Any value but None would do: the time is never read, since only the leader reports failures again.
 IN_DOUBT = 0.0
 
 
@@ -127,7 +127,7 @@ class Follower(ReplicaState):
     def beat_after_s(self) -> float:
         """The seconds between two beats.
 
-        They are half a heartbeat interval at most, so the leader takes no late beat for silence.
+        They are at most half a heartbeat interval, so a late beat does not look like silence.
         """
         return min(BEAT_S, self.beat_interval_s / 2) if self.beat_interval_s > 0 else BEAT_S
 
@@ -191,7 +191,8 @@ class Follower(ReplicaState):
             self.stopwatch.steps += 1
         gets_state = self.lineage is None and view.lineage is not None
         has_fetched = StateRecovered in self._told and self._told[StateRecovered] == view.quorum_id
-        # If it gets a state that it has not fetched in this quorum, its group founds the history.
+        # A lineage without a fetch in this quorum means that the group founds the history. Then
+        # there is nothing to apply.
         if gets_state and has_fetched:
             self._has_to_apply = True
         if view.evictions != self.evictions and self.lineage is not None:

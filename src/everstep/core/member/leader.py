@@ -203,7 +203,7 @@ class Leader(Replica):
     def _rank_did(
         self, rank: int, event: RankEvent, key: StepKey | None, now: float
     ) -> list[Effect]:
-        """Note one rank's event, which happened in the attempt `key`. Act if all ranks have it."""
+        """Record one rank's event of the attempt `key`. Act once all ranks have reported it."""
         if isinstance(event, AskToLeave) and self._is_alone:
             # There is no lighthouse to ask.
             self.has_left = True

@@ -1,8 +1,9 @@
 """How far a partial member has come, and what it does after a setback (rules P1 to P6).
 
-A group that returns *runs along*: it takes part in every reduction and vote, and brings nothing to
-them. Meanwhile it takes over the state piece by piece. Until that is proven, it is a *partial*
-member. The members with the state are the *whole* ones.
+A group that returns *runs along*: it takes part in every reduction and vote, but contributes
+nothing. Meanwhile it copies the state of a *donor* piece by piece. Until its copy is verified, it
+is a *partial* member. The members with the state are the *whole* ones. The rules are in
+docs/protocol.md.
 
     ENTERED --> FETCHING --> CHECKING --> WHOLE
 
@@ -18,16 +19,16 @@ import enum
 SETBACKS_MAX = 3
 # The first steps of a process are cold: they import, allocate and compile.
 COLD_STEPS = 2
-# In those steps a partial member may compute longer than the whole ones, by this share.
+# In those steps a partial member may compute longer than the whole ones, by this fraction.
 LATE_SHARE = 0.1
 # It may always compute for this long. Joining again would cost the others about as much.
 LATE_FLOOR_S = 0.25
-# It looks this often whether it is late.
+# The interval at which it checks whether it is late.
 LOOK_S = 0.01
 
 
 class Standing(enum.IntEnum):
-    """What a partial member says in a vote. A group says the lowest value of its ranks."""
+    """A partial member's progress, sent with its vote. A group sends the lowest of its ranks'."""
 
     # It has not voted in this quorum yet.
     ENTERED = 0
@@ -74,7 +75,10 @@ class Setbacks:
 
     @property
     def needs_all_at_once(self) -> bool:
-        """Whether the others must keep still for the whole state, since pieces have not settled."""
+        """Whether the others must pause while this group fetches the whole state at once.
+
+        That is so once fetching it piece by piece has failed to make it equal to the donor's.
+        """
         return self._counts[Setback.UNSETTLED] > 0
 
     def patience_s(self, pace_s: float) -> float:

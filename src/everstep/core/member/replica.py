@@ -1,7 +1,17 @@
-"""A member's side of the protocol: the rules T and L of docs/protocol.md.
+"""The state machine by which a replica group follows the protocol: it joins, votes and recovers.
 
-Each replica group has one such machine, in its leader. Two threads share it under one lock, and
-every call is one critical section:
+Labels such as T1, L7 and P3 name rules in docs/protocol.md. T rules run on the training thread, L
+rules on the link thread, and P rules concern partial members (partial.py). Three words recur:
+
+- *Frozen*: after a failure the lighthouse sends a Notice. The member then aborts its collectives,
+  and accepts no result until the lighthouse's decision arrives, which is called a Grant.
+- *Barrier*: the first collective of a new quorum, in which the members compare their states.
+- *Settled*: the member has passed that barrier and has the state, so it can reduce and vote.
+
+A member whose `lineage` is None has no state: it has yet to join, or it was evicted.
+
+Each replica group has one such machine, in its leader (rank 0). Two threads share it under one
+lock, and every call is one critical section:
 
 - The link thread feeds it the lighthouse's messages, and the changes of the link.
 - The training thread asks `next_move()` what to do: build a process group, recover, reduce or vote.
@@ -106,7 +116,7 @@ HELD_BACK_MAX = 200
 class Replica(ReplicaState):
     """The state machine of one member. Only events change it. Read it under the lock."""
 
-    # When a partial member looks next whether its cold steps keep the others waiting.
+    # When a partial member next checks whether its slow first steps keep the others waiting.
     _look_at = 0.0
 
     def receive(self, event: ToMember | ReplicaEvent, now: float) -> list[Effect]:
@@ -130,7 +140,7 @@ class Replica(ReplicaState):
                 return self._state_recovered(quorum_id)
             case UnitReduced(quorum_id, unit):
                 if self._is_live(quorum_id) and self.phase is Phase.RUNNING and unit == self.units:
-                    # The lock keeps a freeze out, so the unit's results are final from now on (T2).
+                    # No Notice can intervene under the lock. The results are final from now (T2).
                     self.units += 1
                 return []
             case VoteEnded():
@@ -160,11 +170,15 @@ class Replica(ReplicaState):
         raise LocalProtocolError(f"unknown event {event!r}")
 
     def tick(self, now: float) -> list[Effect]:
-        """Do what is due: send a heartbeat, report a failure again, or leave without a boundary."""
+        """Do what is due: send a heartbeat, report a failure again, step aside, or leave.
+
+        A group that was asked to leave does so here if no step boundary has come within its grace.
+        """
         out: list[Effect] = []
         if self._beat_at is not None and now >= self._beat_at:
             out += self._send(self.heartbeat(now))
             self._beat_at = now + self._beat_interval_s
+        # `_doubt_at` is set while a failed collective awaits the lighthouse's decision.
         if self._doubt_at is not None and now >= self._doubt_at:
             self._doubt_at = now + FAILED_AGAIN_S
             if self.quorum is not None:
@@ -249,9 +263,10 @@ class Replica(ReplicaState):
             # This answers a Hello from before an eviction. The newer Hello is answered next.
             return []
         if message.lighthouse != self.lighthouse:
-            # The quorums of another lighthouse mean nothing to this one.
+            # Drop the cached member lists: the new lighthouse does not know those quorums.
             self._lists.clear()
         self.lighthouse = message.lighthouse
+        # The ranges of ids that the lighthouse's journal does not cover. Hello reports them back.
         self._gaps = message.gaps
         self._stranger_because = ""
         self.member = message.member
@@ -289,7 +304,7 @@ class Replica(ReplicaState):
         return out
 
     def _grant(self, grant: Grant) -> list[Effect]:
-        """End the freeze: do to the step what the Grant says, and enter its quorum (L2)."""
+        """End the freeze: apply the Grant's action to the step, and enter the new quorum (L2)."""
         is_awaited = self.is_frozen and grant.round == self.round
         if not is_awaited or self.quorum is None or grant.quorum_id <= self.quorum.id:
             return []
@@ -345,8 +360,8 @@ class Replica(ReplicaState):
         if self.quorum is not None and new.id <= self.quorum.id:
             return []
         if self._left_quorum is not None and new.id <= self._left_quorum:
-            # It has severed its collectives in that quorum, and the others may be past the barrier.
-            # Only a failure round can give them all a new quorum.
+            # This member has aborted its collectives in that quorum, and the others may be past the
+            # barrier. Only a failure round can give them all a new quorum.
             return self._send(
                 Failed(new.id, None, "it had left this group while its link was down")
             )
@@ -356,7 +371,7 @@ class Replica(ReplicaState):
             return self._send(Failed(new.id, None, why, steps_aside=True))
         out: list[Effect] = self._leave_quorum()
         if switch.founding is not None:
-            # What has kept it from joining concerned the history before.
+            # A new history begins, so this member's failures to join the old one no longer count.
             self.is_away = False
             self._setbacks.clear()
         if switch.founding is not None and switch.founder in (None, self.member):
@@ -455,7 +470,8 @@ class Replica(ReplicaState):
     def _step_aside(self, setback: Setback, detail: str, now: float) -> list[Effect]:
         """Ask for a failure round, in which this member leaves the quorum (P5).
 
-        It severs nothing yet. The others would take that for a failure, and say so first.
+        It aborts no collective yet. The others would take that for a failure, and their report
+        would reach the lighthouse before this request.
         """
         if self.holds_state or self.is_away or self.has_left or self.quorum is None:
             return []
@@ -505,7 +521,10 @@ class Replica(ReplicaState):
         return seconds if activity is Activity.COMPUTING else 0.0
 
     def _note_standings(self, ended: VoteEnded) -> None:
-        """Note what the partial members have said. A commit makes those whole that may be (P3)."""
+        """Record the standings that the partial members have sent with their votes (P3).
+
+        A member that has sent WHOLE stops being partial, but only if the step has committed.
+        """
         said = {rank: ended.standings[rank] for rank in self.partial}
         self.partial = {
             rank: min(standing, Standing.CHECKING)
@@ -522,7 +541,7 @@ class Replica(ReplicaState):
         self.needs_all_at_once = False
 
     def _keeps_a_holder(self, proposal: Quorum) -> bool:
-        """Return whether a whole member stays in this proposal, or else the job ends with it."""
+        """Return whether the proposal keeps a whole member, or is empty and so ends the job."""
         return not proposal.members or any(map(proposal.is_member, self.whole_members))
 
     def _partial_in(self, proposal: Quorum) -> dict[int, Standing]:
@@ -546,7 +565,8 @@ class Replica(ReplicaState):
         self.units = self.plan.units
         self.partial = dict.fromkeys(self.plan.partial, Standing.ENTERED)
         if self.is_partial and self._is_short(self.quorum):
-            # No step can commit, so the others may as well keep still while it takes the state.
+            # No step can commit without this member, so the others lose nothing if they pause while
+            # it takes over the whole state.
             why = "the other groups are fewer than min_replicas, and need it at once"
             return self._step_aside(Setback.LATE, why, now)
         self.is_settled = self.lineage is not None
@@ -580,8 +600,10 @@ class Replica(ReplicaState):
         return [Log("recovered", {"quorum": str(quorum_id), "step": self.step})]
 
     def cast_vote(self, ballot: Ballot) -> VoteCast | None:
-        """Cast the group's vote, which is a promise (T3).
+        """Cast the group's vote, which cannot change afterwards within this attempt (T3).
 
+        A *ballot* is one rank's part of that vote. The training thread calls `cast_ballot`, which
+        calls this once the ballots of all ranks are in. `ballot` then stands for all of them.
         Return None if a freeze came first. The caller then asks `next_move` again.
 
         No freeze may come between this call and the start of the vote's collective. So the caller
@@ -605,7 +627,7 @@ class Replica(ReplicaState):
         return VoteCast(self.quorum.id, self.vote, self.voted_for, weights, self._standing(ballot))
 
     def _standing(self, ballot: Ballot) -> Standing | None:
-        """Return what this member says of itself in the vote, or None if all members are whole."""
+        """Return the standing to send with this member's vote, or None if all members are whole."""
         if not self.partial:
             return None
         if self.is_partial and ballot.objection:
@@ -637,7 +659,10 @@ class Replica(ReplicaState):
         return quorum.id
 
     def cast_ballot(self, ballot: Ballot) -> tuple[VoteCast | None, list[Effect]]:
-        """Record this rank's ballot. Return the group's vote if it is complete, and effects."""
+        """Record this rank's ballot. Return the group's vote if it is complete, and effects.
+
+        In a group of one rank the ballot is the whole vote. leader.py overrides this for several.
+        """
         if self._ends_with_job:
             return None, self._end_with_job()
         return self.cast_vote(ballot), []
@@ -646,7 +671,8 @@ class Replica(ReplicaState):
     def _ends_with_job(self) -> bool:
         """Whether the script has come to a step that the older members have not made (T6).
 
-        A script that counts by the job's step never does, and ends as it would have anyway.
+        Those members have finished the job. A script whose loop ends by the job's step never gets
+        this far, and ends normally.
         """
         return self.is_relieved and self.vote is None
 
@@ -660,9 +686,11 @@ class Replica(ReplicaState):
         return [NothingLeftToDo("nothing left to do", {"detail": detail}, detail=detail)]
 
     def _compared(self, event: Compared, now: float) -> list[Effect]:
-        """Count the vote that has ended, if the comparison has cleared this group's weights.
+        """Handle the result of comparing the weights, after a vote has shown that some differ.
 
-        A group whose weights differ from those of most others drops its state instead (T4a).
+        The outcome of that vote was held back in `vote_to_count`. If this group's weights are
+        right, the step now commits or aborts by that outcome. A group whose weights differ from
+        those of most others drops its state instead (T4a).
         """
         ended = self.vote_to_count
         if ended is None or not self._is_live(event.quorum_id):
@@ -708,6 +736,8 @@ class Replica(ReplicaState):
 
     def _adopt_if_agreed(self, event: VoteEnded) -> list[Effect]:
         assert self.quorum is not None
+        # `lowest` and `highest` are the oldest and the newest quorum id that any member voted for.
+        # They are equal if all members want the same next quorum.
         if event.lowest != event.highest or event.lowest <= self.quorum.id:
             return []
         proposal = self._proposals.get(event.lowest)
@@ -740,7 +770,7 @@ class Replica(ReplicaState):
         return [*out, Log("adopted", {"quorum": name, "members": size})]
 
     def _collective_failed(self, event: CollectiveFailed, now: float) -> list[Effect]:
-        """Report the failure, and stay in doubt until the lighthouse decides (T5)."""
+        """Report the failure, and make no further move until the lighthouse decides (T5)."""
         if self.quorum is None or event.quorum_id != self.quorum.id:
             return []
         if self.has_left or self.is_frozen:

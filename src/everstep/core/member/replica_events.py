@@ -184,7 +184,7 @@ class ReadyToJoin(msgspec.Struct, frozen=True, array_like=True, tag="ready"):
 
 
 class LookForDonor(msgspec.Struct, frozen=True, array_like=True, tag="looks"):
-    """The process wants to know whose state it can read before it joins."""
+    """Ask the lighthouse for a donor: a member whose state this process can read before joining."""
 
 
 class StepAside(msgspec.Struct, frozen=True, array_like=True, tag="steps-aside"):
@@ -235,8 +235,8 @@ class Applied(msgspec.Struct, frozen=True):
 class VoteEnded(msgspec.Struct, frozen=True):
     """The vote has ended. `is_ok` says whether all members voted ok.
 
-    `lowest` and `highest` are the extremes of the proposals that they voted for. `are_equal` says
-    whether all their digests were equal.
+    `lowest` and `highest` are the oldest and the newest quorum that any member voted for as the
+    next one. `are_equal` says whether all had equal digests of weights and optimizer settings.
     """
 
     quorum_id: QuorumId
@@ -244,7 +244,7 @@ class VoteEnded(msgspec.Struct, frozen=True):
     lowest: QuorumId
     highest: QuorumId
     are_equal: bool = True
-    # What each member has said, by rank, if the quorum has partial members.
+    # The standing that each member has sent, by rank, if the quorum has partial members.
     standings: tuple[Standing, ...] = ()
 
 
@@ -257,7 +257,7 @@ class CollectiveFailed(msgspec.Struct, frozen=True, array_like=True, tag="failed
     quorum_id: QuorumId
     peer: int | None = None
     detail: str = ""
-    # The peer's host did not answer at all. This is false if the peer closed the connection.
+    # The peer's host did not answer at all. This is False if the peer closed the connection.
     is_unreachable: bool = False
 
 

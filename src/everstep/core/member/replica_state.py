@@ -7,6 +7,9 @@ One table lists every transition between the phases of a step, as in h11. A tran
 in the table is our own bug: it raises LocalProtocolError and changes nothing. The freeze that a
 Notice causes is no transition. The phase stays, so that Ready can report it, and until the Grant
 only the transitions of L2 and L5 happen. docs/protocol.md shows the table and the rules.
+
+The top of replica.py explains *frozen*, *barrier* and *settled*. In the comments on the fields,
+"it" is this member.
 """
 
 import enum
@@ -110,7 +113,8 @@ class ReplicaState:
         # -- Its link to the lighthouse.
         # The incarnation is 0 until a Welcome assigns one.
         self.member = MemberId(config.replica_id, 0)
-        # The lighthouse's identity, and the gaps in its record, as the last Welcome told them.
+        # From the last Welcome: the lighthouse's identity, and the ranges of ids that its journal
+        # does not cover (core/branches.py).
         self.lighthouse = ""
         self._gaps: tuple[Gap, ...] = ()
         self._is_up = False
@@ -136,7 +140,8 @@ class ReplicaState:
         self._proposals: dict[QuorumId, Quorum] = {}
         # In this many steps of this quorum, joiners had to wait for the script's next iteration.
         self._held_back = 0
-        # The newest member lists that it has heard of, its own and proposed ones.
+        # The newest quorums that it has heard of, entered or only proposed. The lighthouse sends a
+        # new member list as a difference from one of these.
         self._lists: dict[QuorumId, Quorum] = Newest(LISTS_KEPT_MAX)
         # The newest quorum that it has left and severed. It can never enter that one again.
         self._left_quorum: QuorumId | None = None
@@ -154,7 +159,8 @@ class ReplicaState:
         self.voted_for: QuorumId | None = None
         # The entry that extends the lineage if the step commits. It is fixed with the vote.
         self.tag: LineageEntry | None = None
-        # This vote has ended, but showed that the weights differ. It counts after the comparison.
+        # A vote that has ended, but showed that the weights differ. Its outcome is applied only
+        # after the comparison.
         self.vote_to_count: VoteEnded | None = None
         # Why this group voted no last. A leader learns the objections of its followers this way.
         self.objection = ""
@@ -182,7 +188,7 @@ class ReplicaState:
         self._init_heartbeats()
 
     def _init_end(self) -> None:
-        """Set up what says whether and how its part in the job ends."""
+        """Set up the fields that say whether and how this member's part in the job ends."""
         self.wants_to_leave = False
         # At this time it leaves, even if no step boundary has come.
         self._leave_at: float | None = None
@@ -201,8 +207,8 @@ class ReplicaState:
         self._lends_at: tuple[str, ...] = (self.config.recovery,)
         # The quorum's partial members, by rank. The dict is replaced, and never changed.
         self.partial: dict[int, Standing] = {}
-        # This member is one of them. Its `lineage` then says which step it follows, and nobody else
-        # is told of it.
+        # This member is one of them. Its `lineage` then only says which step it follows, and is
+        # reported neither to the lighthouse nor to other members.
         self.is_partial = False
         # The last vote has let joiners into the quorum.
         self.lets_in = False
@@ -436,7 +442,7 @@ class ReplicaState:
     def given_in(self, batch: Batch) -> int:
         """Return how many units the script gets in `batch`, even if the state was dropped since.
 
-        A late rank must get them too. The other ranks' scripts have them, and may wait for this
+        A slow rank must get them too. The other ranks' scripts have them, and may wait for this
         rank in a collective of the group.
         """
         if batch == self.batch:
@@ -529,7 +535,7 @@ class ReplicaState:
         return out
 
     def _cut(self) -> list[Effect]:
-        """Abort the collectives of a member that has left. It may wait in one without a limit."""
+        """Abort the collectives of a member that has left. It may be in one that has no timeout."""
         return [Sever(self.quorum.id)] if self.quorum is not None else []
 
     def _enter(self, quorum: Quorum) -> None:

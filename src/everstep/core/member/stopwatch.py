@@ -45,7 +45,7 @@ class Stopwatch:
 
     # The open sections, with the innermost one last.
     _sections: tuple[str, ...] = ()
-    # A section was open since the script began to compute. Such a time is no usual step's.
+    # A section has been open since the script began to compute, so this time is not typical.
     _had_section: bool = False
     # The longest time that the script has computed in the step at hand, and in each recent step.
     _longest_in_step_s: float = 0.0
@@ -62,7 +62,7 @@ class Stopwatch:
     _shows_passes: bool = False
     _is_loading: bool = False
 
-    # ---- what the training thread tells
+    # ---- what the training thread reports
 
     def mark(self, activity: Activity, now: float) -> None:
         """Note that another activity begins. This is cheap enough to call for every collective."""

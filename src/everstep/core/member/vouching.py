@@ -32,7 +32,7 @@ class Vouching:
 
     def __init__(self, ranks: Iterable[int], now: float) -> None:
         """`ranks` are the followers."""
-        # A rank that is not heard for this long is silent. It is 0 until the Welcome.
+        # The heartbeat interval, or 0 until the Welcome. A rank not heard for this long is silent.
         self.interval_s = 0.0
         # These hold, for each rank, when it was last heard, its latest beat, and the newest
         # failure round for which it has aborted its collectives.

@@ -6,8 +6,8 @@
     min_nodes                                                     complete after the last call
     fewer                                                         failed after the join timeout
 
-The last call is longer while living nodes of the last round are on their way back. All instants
-are on the lighthouse's clock.
+The *last call* is the wait for more nodes once `min_nodes` are here (`last_call_s`). It is longer
+while living nodes of the last round are on their way back. All times are on the lighthouse's clock.
 """
 
 import enum
@@ -99,7 +99,7 @@ class Barrier:
 
 
 def too_few(count: int, spec: NodeSpec) -> str:
-    """Return what nodes are told that have waited in vain for the others."""
+    """Return the error text for nodes whose join timeout has passed."""
     return (
         f"{count} of at least {spec.min_nodes} nodes came within {spec.join_timeout_s:g} s: check "
         "that the other nodes run, with the same rendezvous id and endpoint"

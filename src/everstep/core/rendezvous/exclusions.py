@@ -11,7 +11,7 @@ from everstep.core.rendezvous.node_messages import ExcludedNode, NodeSpec
 from everstep.core.rendezvous.rendezvous_nodes import REASON_CHARS_MAX
 from everstep.core.types import REPLICA_ID_CHARS_MAX, Newest
 
-# A further machine is not excluded, and a line in the log says so.
+# The maximum number of excluded machines. A further one is not excluded, and the log says so.
 EXCLUDED_MAX = 256
 # The losses of at most this many machines are remembered.
 LOST_KEPT_MAX = 4096
@@ -30,13 +30,16 @@ class Exclusions:
 
     def __init__(self) -> None:
         self._reasons: dict[str, str] = {}
-        # Each machine has its losses here, by the nonce of the process that was lost.
+        # For each machine, the losses of its agents, by the nonce of the process that was lost.
         self._losses: dict[str, dict[str, _Loss]] = Newest(LOST_KEPT_MAX)
         # This grows with every change of the list.
         self.version = 0
 
     def add(self, name: str, reason: str) -> bool:
-        """Exclude a machine. Return False if it is already, there is no room, or it has no name."""
+        """Exclude a machine.
+
+        Return False if it is excluded already, the list is full, or the name is empty or too long.
+        """
         if name in self._reasons or len(self._reasons) >= EXCLUDED_MAX:
             return False
         if not 0 < len(name) <= REPLICA_ID_CHARS_MAX:

@@ -1,7 +1,7 @@
 """A node's side of a rendezvous: its state, what it has asked for, and the messages it sends.
 
 The machine needs no clock. link/node.py sends the messages that it returns on the current link.
-While there is no link they are dropped, and `link_up` says everything again on the next one.
+While there is no link they are dropped, and `link_up` resends the state on the next link.
 """
 
 import collections
@@ -77,7 +77,7 @@ class NodeMachine:
         # The group's workers were restarted this often after failures.
         self.restarts = 0
         self.health = NodeHealth.HEALTHY
-        # This many nodes wait for which the next round has room.
+        # The number of waiting nodes that the next round has room for.
         self.waiting = 0
         # This ended the last round. It is forgotten when the node joins again, or leaves.
         self.dissolved: RoundDissolved | None = None
@@ -135,7 +135,7 @@ class NodeMachine:
             case Seated(seat) if self.wish is not None:
                 self.wish = SeatWish(self.wish.preferred, seat)
             case RendezvousClosed(is_regrouped=True) if self.wish is not None:
-                # This node has asked for that itself, by its wish for a seat.
+                # This node asked for the regrouping itself, by sending a SeatWish.
                 pass
             case RendezvousClosed():
                 self.closed = message
@@ -143,7 +143,7 @@ class NodeMachine:
                     self.stage = NodeStage.IDLE
                     self.host = None
             case NodeRefused(code):
-                # A node that has only waited in vain is still known to the lighthouse.
+                # After a TIMEOUT the node is still registered with the lighthouse.
                 if code is not NodeRefusal.TIMEOUT:
                     self.is_registered = False
                 self._become_idle()

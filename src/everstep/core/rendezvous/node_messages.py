@@ -4,6 +4,9 @@ Releases stay compatible by the rules of core/messages.py.
 
 A "round" is a rendezvous round. When one is complete, each node is told its own rank, the number
 of nodes and the store's address. No message has a list of all nodes.
+
+The "world" is the one rendezvous of a job without replica groups. A "seat" is the number of a
+node's own replica group, under `--replica-groups auto` (seats.py).
 """
 
 import enum
@@ -24,7 +27,7 @@ class NodeRefusal(str, enum.Enum):
     NODE_ID_TAKEN = "node-id-taken"
     # The node's machine is left out until an operator admits it.
     EXCLUDED = "excluded"
-    # The node waits in vain here. `detail` is the name of a group that lacks a node.
+    # The node gets into no round of this group. `detail` is the name of a group that lacks a node.
     NEEDED_ELSEWHERE = "needed-elsewhere"
     # The node's settings contradict each other, or those of the nodes that are here.
     BAD_CONFIG = "bad-config"
@@ -35,7 +38,7 @@ class NodeHealth(str, enum.Enum):
 
     # All of its workers run.
     HEALTHY = "healthy"
-    # One of its workers has failed, and under `min_healthy` nobody starts again for that.
+    # One of its workers has failed, and `min_healthy` lets the others run on without a restart.
     UNHEALTHY = "unhealthy"
     # All of its workers have ended cleanly.
     FINISHED = "finished"
@@ -70,7 +73,7 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     domain: str = ""
     # This many nodes make a domain whole. With 0, it takes as many as the largest domain has.
     domain_size: int = 0
-    # A round stands while this many of its nodes are healthy. With 0, it stands while all live.
+    # A round lasts while this many of its nodes are healthy. With 0, it lasts while all are alive.
     min_healthy: int = 0
     # The agent may restart its workers this often after failures. This is only shown to people.
     max_restarts: int = 0
@@ -291,7 +294,7 @@ class RankReport(msgspec.Struct, frozen=True, kw_only=True, tag="rank_report"):
 class NodeWelcome(msgspec.Struct, frozen=True, tag="node_welcome"):
     """The lighthouse answers NodeHello."""
 
-    # This names the present life of the rendezvous. It changes when the lighthouse restarts.
+    # An id of this instance of the rendezvous. It changes when the lighthouse restarts.
     lighthouse: str
     heartbeat_interval_s: Interval
 
@@ -318,7 +321,7 @@ class RoundDissolved(msgspec.Struct, frozen=True, tag="round_dissolved"):
 
 
 class NodesWaiting(msgspec.Struct, frozen=True, tag="nodes_waiting"):
-    """This many nodes wait for which the next round has room.
+    """The number of waiting nodes that the next round has room for.
 
     It is sent when the first of them comes, and when none is left.
     """
@@ -330,7 +333,7 @@ class RendezvousClosed(msgspec.Struct, frozen=True, tag="rendezvous_closed"):
     """The rendezvous is closed for all nodes."""
 
     reason: str
-    # This node waited beside a full round.
+    # This node was a spare: it waited while the round already had `max_nodes`.
     was_spare: bool = False
     # The nodes go on, each as a replica group of its own.
     is_regrouped: bool = False

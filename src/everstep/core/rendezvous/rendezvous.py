@@ -7,9 +7,10 @@ Nothing is journalled. After a restart of the lighthouse, the nodes say in their
 rendezvous round they are in, and the round is restored from that. No new round begins until they
 are all back, or until `return_timeout_s` have passed.
 
-A world may be regrouped: its rendezvous is closed, and its nodes go on as replica groups. They stay
-connected here, where seats.py numbers them. So a node that comes later with the same command hears
-at once that there is no world to join.
+A *world* is a job without replica groups, whose nodes all meet in one rendezvous, as with torchrun.
+It may be *regrouped*: its rendezvous is closed, and each node goes on as a replica group. The nodes
+stay connected here, and seats.py gives each its *seat*, the number of its group. So a node that
+comes later with the same command hears at once that there is no world to join.
 """
 
 import itertools
@@ -66,7 +67,7 @@ _WORLD_RUNS = (
     "other nodes run this job as one world: start all nodes with the same --replica-groups, or "
     "give this job another --rdzv-id"
 )
-# At most this many processes are remembered that claim the node_id of another process.
+# The maximum number of remembered contenders: processes that claim another process's node_id.
 CONTENDERS_MAX = 1000
 # The status names at most this many machines.
 MACHINES_MAX = 8
@@ -113,7 +114,7 @@ class RendezvousMachine:
         self._wake_at = math.inf
 
         # Until this instant, a node from before a restart can make the machine wait for the rest.
-        self._settled_at = 0.0
+        self._return_window_ends_at = 0.0
         # While this is set, the machine waits for nodes from before a restart, and forms no round.
         self._return_until: float | None = None
 
@@ -124,9 +125,9 @@ class RendezvousMachine:
         self._gone_after_close: set[str] = set()
 
     def start(self, now: float) -> list[Effect]:
-        self._settled_at = now + self._config.return_timeout_s
+        self._return_window_ends_at = now + self._config.return_timeout_s
         if self._config.is_return:
-            self._return_until = self._settled_at
+            self._return_until = self._return_window_ends_at
         return []
 
     def receive(self, event: RendezvousEvent, now: float) -> list[Effect]:
@@ -328,8 +329,8 @@ class RendezvousMachine:
     def _contend(self, old: Node, link: int, hello: NodeHello, now: float) -> list[Effect]:
         """Answer a process that claims the node_id of a connected one.
 
-        The new process loses its link and connects again, until the old one is given up or is
-        heard. If the old one is heard, it lives, and the new one is refused.
+        The new process's link is closed, so it keeps reconnecting until the old process times out
+        or is heard. If the old process is heard, it is alive, and the new one is refused.
         """
         node_id = hello.node.node_id
         nonce = hello.node.nonce
@@ -355,9 +356,9 @@ class RendezvousMachine:
         out.append(SendToNodes(welcome, (link,)))
         if self._exclusions.nodes:
             out.append(SendToNodes(NodesExcluded(self._exclusions.nodes), (link,)))
-        if self._is_from_before_restart(hello) and now < self._settled_at:
+        if self._is_from_before_restart(hello) and now < self._return_window_ends_at:
             # This lighthouse has lost its memory, so other nodes will come back, too.
-            self._return_until = self._settled_at
+            self._return_until = self._return_window_ends_at
         if hello.wish is None:
             return out + self._go_on(node, hello, now)
         out += self._regroup()
@@ -392,7 +393,7 @@ class RendezvousMachine:
 
         if self._return_until is not None and self._rounds.are_all_back:
             self._return_until = None
-            self._settled_at = now
+            self._return_window_ends_at = now
         return out + self._judge_round("its nodes are back")
 
     def _begins_new_run(self, hello: NodeHello) -> bool:
@@ -444,7 +445,7 @@ class RendezvousMachine:
         return out
 
     def _send_where_needed(self, now: float) -> list[Effect]:
-        """Send a node that waits here in vain to a group that lacks one."""
+        """Send a node that gets into no round here to a group that lacks a node."""
         group = self._config.group
         node = self._rounds.idle_node()
         self._vacancies.tell(group, self._rounds.lacking(), now)

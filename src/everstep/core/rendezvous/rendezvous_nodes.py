@@ -29,9 +29,9 @@ class RendezvousConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The lighthouse's settings for the rendezvous of one group."""
 
     group: str
-    # This names the present life of the rendezvous. It changes when the lighthouse restarts.
+    # An id of this instance of the rendezvous. It changes when the lighthouse restarts.
     life: str
-    # The job was served before this life began, so nodes of an earlier round may come back.
+    # The job was served before this instance began, so nodes of an earlier round may come back.
     is_return: bool = False
     heartbeat_interval_s: float = 1.0
     heartbeat_timeout_s: float = 6.0
@@ -40,7 +40,7 @@ class RendezvousConfig(msgspec.Struct, frozen=True, kw_only=True):
     return_timeout_s: float = 5.0
     # Rank 0 has this long to open the round's store.
     host_timeout_s: float = 10.0
-    # Latecomers hear that a rendezvous is closed for this long after its last node has left.
+    # A closed rendezvous stays closed for this long after its last node has left, for latecomers.
     closed_kept_s: float = 60.0
 
 

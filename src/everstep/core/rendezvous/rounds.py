@@ -1,4 +1,6 @@
-"""Forms and dissolves the rounds of one rendezvous. A round goes through these stages:
+"""Forms and dissolves the rounds of one rendezvous.
+
+A round is one agreement of nodes on their ranks and on their store. It goes through these stages:
 
     FORMING    Nodes arrive, and barrier.py decides when there are enough.
     HOSTING    The nodes and their ranks are fixed, and rank 0 opens the store. If one of the nodes
@@ -108,7 +110,7 @@ class Rounds:
         if node_id not in self.ranks:
             self._barrier.come(node_id)
             return []
-        # The node is chosen already. What it was told then has been lost with its link.
+        # The node is in the round already. Repeat the message that was lost with its old link.
         if self.stage is Stage.COMPLETE:
             return self._send(node, self._complete_for(node_id))
         if self.ranks[node_id] == 0:
@@ -229,7 +231,7 @@ class Rounds:
         return max(0, self.wanted - len(self._barrier.here) - len(self._barrier.absent))
 
     def idle_node(self) -> Node | None:
-        """Return the node that came last, if it waits in vain and may go to another group."""
+        """Return the newest waiting node, if it gets no round here and may go to another group."""
         if not self._barrier.here:
             return None
         is_spare = self.stage is Stage.COMPLETE and not self._waiting()
@@ -278,7 +280,7 @@ class Rounds:
         reason = f"node {node_id} is gone: {why}"
         if self.stage is not Stage.COMPLETE:
             self._end()
-            # The nodes that are left had come in time, so they get no second last call.
+            # The nodes that are left had come in time, so `last_call_s` is not waited again.
             self._barrier.last_call_at = now
             return [Log("round not completed", {"group": self._config.group, "why": reason})]
         if self.is_closed:
@@ -341,7 +343,7 @@ class Rounds:
         self._highest_number = max(self._highest_number, round_.n)
 
     def take_up(self, node: Node, last: RoundInfo, is_returning: bool) -> list[Effect]:
-        """Put a node back into the round that it claims to be in, or tell it that this is over.
+        """Put a node back into the round that it claims to be in, or tell it that the round ended.
 
         `is_returning` says that the lighthouse still waits for the nodes from before its restart.
         """
@@ -367,7 +369,10 @@ class Rounds:
         return out
 
     def _restore(self, last: RoundInfo) -> list[Effect]:
-        """Make this the complete round, as yet without nodes, unless one as new stands already."""
+        """Make `last` the complete round, without nodes so far.
+
+        Nothing changes if a round is HOSTING, or if the complete round is at least as new.
+        """
         out: list[Effect] = []
         if self.stage is Stage.COMPLETE and self.round is not None and self.round.n < last.round.n:
             out += self.dissolve("a later round stands")
@@ -386,7 +391,7 @@ class Rounds:
         return out
 
     def _has_place_for(self, last: RoundInfo) -> bool:
-        """Return whether the node's round stands, and nobody has come back for its rank yet."""
+        """Return whether the node's round is the current one, and its rank is still free."""
         stands = self.stage is Stage.COMPLETE and self.round == last.round
         is_free = 0 <= last.rank < self.size and last.rank not in self._restored_ranks
         return stands and self.size == last.size and is_free

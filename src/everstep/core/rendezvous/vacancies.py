@@ -1,4 +1,4 @@
-"""The groups of a job that lack nodes. A node that waits in vain in one is sent to another."""
+"""Tracks which groups of a job lack nodes, so that an idle node can be sent to one of them."""
 
 from typing import NamedTuple
 
@@ -25,7 +25,7 @@ class Vacancies:
             self._in_use.discard(group)
 
     def open_unused(self, groups: int, nodes: int, now: float) -> None:
-        """Let each unused group with a number below `groups` lack `nodes` nodes."""
+        """Record a vacancy of `nodes` nodes for each unused group numbered below `groups`."""
         for name in map(str, range(min(groups, NODES_MAX))):
             if name not in self._in_use and name not in self._of_group:
                 self._of_group[name] = _Vacancy(nodes, now)
@@ -39,7 +39,7 @@ class Vacancies:
             self._of_group[group] = _Vacancy(lacking, now)
 
     def take(self, group: str, after_s: float, now: float) -> str | None:
-        """Return the group that a node should go to which waits in `group`, or None if it stays.
+        """Return the group to which a node waiting in `group` should move, or None if it stays.
 
         The node belongs in the group that lacks the fewest nodes, which may be its own. Names
         break a tie. A place counts only when it has been vacant for `after_s`, because the node

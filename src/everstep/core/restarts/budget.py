@@ -63,11 +63,11 @@ class RestartBudget:
         self._policy = policy
         # Each group has had this many restarts.
         self._restarts: dict[str, int] = {}
-        # This many of them came before the last progress, and do not count any more.
+        # How many of each group's restarts came before the last progress, and no longer count.
         self._forgiven: dict[str, int] = {}
-        # Each group has reached this step in one of its starts.
+        # The highest step that each group has reached in any of its starts.
         self._furthest: dict[str, int] = {}
-        # This many starts in a row of each group got no further.
+        # For each group, the number of starts in a row that did not pass that step.
         self._starts_in_vain: dict[str, int] = {}
         # This exception ended the last start of each group that has not made a step yet.
         self._raised: dict[str, str] = {}
@@ -122,7 +122,7 @@ class RestartBudget:
         """Note that other groups have trained on after a failure. A fixed budget ignores this."""
 
     def describe(self, group: str) -> str:
-        """Return what people read of the restart that was granted last."""
+        """Describe the last granted restart for the log, such as "restart 2 of 10"."""
         del group
         return f"restart {self.used} of {self._policy.max_restarts}"
 
@@ -160,7 +160,7 @@ class _Failures:
     reached: int = 0
     # This many starts in a row made too few steps to count as progress. The pause grows with them.
     short: int = 0
-    # After this many starts in a row, the job was no further.
+    # The number of starts in a row after which the job had made no progress.
     in_vain: int = 0
     # The latest start has committed a step.
     has_made_steps: bool = False

@@ -1,9 +1,9 @@
 """Begins and ends the calls of a restartable function on all ranks together.
 
-Every rank says `Ready`. When all have, each is told to `Begin`. If the function raises, its rank
-says `Failed`. If a rank's connection closes, the rank is lost. Either ends the call: the other
-ranks are told to `End` it, and then say `Ready` again. When the function has returned on every
-rank, all are told that the calls are `Over`.
+Every rank sends `Ready`. When all have, each gets `Begin`. If the function raises, its rank sends
+`Failed`. If a rank's connection closes, the rank is lost. Either ends the call: the other ranks get
+`End`, leave the function, and send `Ready` again. When the function has returned on every rank, all
+get `Over`.
 
     AWAY --Ready--> READY --(all are)--> RUNNING --Finished--> FINISHED --(all are)--> Over
                       ^                     |                      |
@@ -66,7 +66,7 @@ class Over(msgspec.Struct, frozen=True, tag="over"):
 
 FromRank = Ready | Failed | Finished | StoreAt
 ToRank = Begin | End | Over | StoreAt
-# A message, and before it the rank that is to get it.
+# The receiving rank, and the message.
 Send = tuple[int, ToRank]
 
 
@@ -78,7 +78,8 @@ class _Stage(enum.Enum):
     RUNNING = enum.auto()
     FINISHED = enum.auto()
     ENDING = enum.auto()
-    # This is like ENDING, but the rank has said Failed or is late. Its loss is no news then.
+    # Like ENDING, but the rank has sent Failed or is late. If it is lost now, that does not replace
+    # the recorded cause.
     FAILED = enum.auto()
 
 

@@ -94,7 +94,7 @@ class Closed(msgspec.Struct, frozen=True):
 
     group: str
     reason: str
-    # This node waited beside a full rendezvous round.
+    # This node was a spare: it waited while the rendezvous round already had `max_nodes`.
     was_spare: bool = False
     # All nodes are to stop their workers and end with this code. With None the workers run on.
     exit_code: int | None = None
@@ -151,7 +151,7 @@ class JobGoesOn(msgspec.Struct, frozen=True):
 
 
 class JobFinished(msgspec.Struct, frozen=True):
-    """A group has completed the training. Nobody needs to sit out a long pause any more."""
+    """A group has completed the training. A group that pauses before a restart may end now."""
 
 
 _OfRendezvous = Joined | RoundOver | NodesWait | Closed | JoinFailed | LinkChanged
@@ -179,7 +179,7 @@ class JoinNext(msgspec.Struct, frozen=True):
 
 
 class ReviveGroup(msgspec.Struct, frozen=True):
-    """Connect to the rendezvous of a group again that had ended on this node."""
+    """Reconnect to the rendezvous of a group that had ended on this node."""
 
     group: str
 
@@ -201,7 +201,7 @@ class StopWorkers(msgspec.Struct, frozen=True):
 
 
 class TellHealth(msgspec.Struct, frozen=True):
-    """Tell the lighthouse how this node stands in its rendezvous round."""
+    """Report this node's health in its rendezvous round to the lighthouse."""
 
     group: str
     health: NodeHealth
@@ -270,7 +270,7 @@ RestartAction = (
 
 
 def closing_reason(code: int, why: str) -> str:
-    """Return what people read when a rendezvous is closed with an exit code.
+    """Return the reason text for a rendezvous that is closed with an exit code.
 
     Keep this form: agents of release 0.2.0 read the code out of it.
     """

@@ -113,7 +113,7 @@ class RestartConfig(msgspec.Struct, frozen=True, kw_only=True):
     drain_timeout_s: float | None = None
     # Workers that still live this long after Stop.KILL are given up, and their group with them.
     abandon_s: float = 30.0
-    # A group whose workers are gone waits this long for a lighthouse that cannot be reached.
+    # Once a group's workers are gone, it ends if the lighthouse has been unreachable for this long.
     alone_s: float = 60.0
 
 
@@ -219,7 +219,7 @@ class RestartMachine:
         return out + self.tick(now)
 
     def move(self, old: str, new: str) -> list[RestartAction]:
-        """Let this node take a place in group `new`, since it waits in vain in group `old`."""
+        """Move this node from group `old`, where it gets into no round, to group `new`."""
         if self._has_exited or self._groups[old].stage is not GroupStage.JOINING:
             return []
         groups = [_Group(new) if group.name == old else group for group in self._groups.values()]
@@ -383,7 +383,8 @@ class RestartMachine:
             case GroupStage.FINISHED:
                 return self._end(group, _closed_by_others(closed))
             case GroupStage.JOINING | GroupStage.PAUSING:
-                # A spare was just not needed. Any other node came too late, or was to start again.
+                # A spare node was simply not needed, so it exits with 0. Any other node came too
+                # late or was about to restart, so it fails.
                 default_code = CODE_OK if closed.was_spare else CODE_FAILED
                 return self._end(group, _closed_by_others(closed, default_code))
         return []
@@ -441,7 +442,7 @@ class RestartMachine:
         return out
 
     def _limit_stop(self, group: _Group, within_s: float | None, now: float) -> None:
-        """Give workers that were asked to end this time at most, or with None that of a drain."""
+        """Kill stopping workers after at most `within_s`, or with None after `drain_timeout_s`."""
         if group.kill_at is None:
             return
         if within_s is not None:
@@ -600,7 +601,7 @@ class RestartMachine:
         return self._alone_until(group)
 
     def _alone_until(self, group: _Group) -> float | None:
-        """Return how long a group whose workers are gone waits for a lighthouse that is away.
+        """Return until when a group whose workers are gone waits for an unreachable lighthouse.
 
         Such a group waits for news of its other nodes, and only the lighthouse can bring that.
         """
@@ -610,6 +611,6 @@ class RestartMachine:
 
 
 def _closed_by_others(closed: Closed, default_code: int = CODE_FAILED) -> _Outcome:
-    """Return how a group ends whose rendezvous another node or group has closed."""
+    """Return a group's outcome after another node or group has closed its rendezvous."""
     code = closed.exit_code if closed.exit_code is not None else default_code
     return _Outcome(code, f"closed by {closed.reason}", is_closed_by_others=True)

@@ -1,1 +1,1 @@
-"""What people are told of a job."""
+"""A job's status, events and alarms, as operators see them."""

@@ -1,7 +1,7 @@
-"""Advice for people, with commands in it that lack the options which lead to the lighthouse.
+"""Advice for the operator, with gaps in its commands for options such as `--lighthouse`.
 
-Only the page or the terminal that shows the advice knows those options. So advice travels in
-pieces, and the options belong between each piece and the next.
+Only the web page or the terminal that shows the advice knows how its reader reaches the lighthouse.
+So advice is a tuple of pieces, and whoever shows it joins the pieces with those options.
 """
 
 from collections.abc import Sequence
@@ -30,7 +30,7 @@ def as_entries(pieces: Advice) -> dict[str, object]:
 
 
 def restart_command(job_id: str, group: str) -> Advice:
-    """Return the command that restarts this group, which is "" for a plain world."""
+    """Return the command that restarts this group, which is "" in a job without replica groups."""
     if group.startswith("-"):
         return f"{everstep_command('restart', job=job_id)} ", f" {shell_command('--', group)}"
     return f"{everstep_command('restart', *filter(None, [group]), job=job_id)} ", ""

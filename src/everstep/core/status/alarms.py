@@ -1,8 +1,9 @@
 """Decides when a person is to be notified of a job: only if they can do something, and not often.
 
-The lighthouse keeps the account, so that a receiver gets each alarm once, however many agents name
-it. The agents ask for the alarms that are due, and send them (launcher/notifier.py). An agent that
-gets no answer raises the alarm LIGHTHOUSE_GONE by itself.
+A *receiver* is the URL or command that gets notifications. An *asker* is an agent that polls for
+the alarms that are due, and sends them (launcher/notifier.py). The lighthouse records what it has
+handed out, so a receiver gets each alarm once, however many agents ask for it. An agent that gets
+no answer raises the alarm LIGHTHOUSE_GONE by itself.
 
 Everything is judged from the job's summary, and times are the Unix times in it.
 """
@@ -19,15 +20,15 @@ from everstep.core.status.explanation import exact_span
 from everstep.core.types import Newest
 
 HOUR_S = 3600.0
-# A job that stands still, or a failed group that nobody restarts, is told of after this time.
+# A job that stands still, or a failed group that nobody restarts, is reported after this time.
 STANDS_S = 60.0
 # A job that starts, validates, compiles or uploads may do without steps for this long.
 BUSY_S = 1800.0
-# The last hour of a younger job is judged once this much of it has passed.
+# Goodput and speed are judged over the last hour, once the samples cover at least this long.
 JUDGED_S = 600.0
 SAMPLE_S = 30.0
 GOODPUT_MIN = 0.8
-# The last hour is also told of if it has made no more than this share of the usual steps.
+# LOW_GOODPUT is also raised if the last hour had at most this share of the usual steps.
 SPEED_SHARE_MIN = 0.55
 RECEIVERS_MAX = 100
 ASKERS_MAX = 10_000
@@ -59,7 +60,7 @@ class Alarm(msgspec.Struct, frozen=True):
 class Ask(msgspec.Struct, frozen=True, kw_only=True):
     """A request for the alarms that are due."""
 
-    # This names the URL or the command, without telling it.
+    # This identifies the URL or the command without revealing it.
     receiver: str
     asker: str = ""
     goodput_min: float = GOODPUT_MIN
@@ -75,15 +76,15 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     alarms: tuple[Alarm, ...] = ()
     summary: dict[str, Any]
     again_s: float = ASK_S
-    # If the lighthouse goes, the asker with turn 0 tells at once, and each next one an hour later.
+    # If the lighthouse dies, the asker sends LIGHTHOUSE_GONE after this many hours.
     turn: int = 0
 
 
 class _Sample(NamedTuple):
     at: float
-    # The job has trained for so long, or None if nobody keeps account of that.
+    # The job's total training time, or None if it is not measured.
     training_s: float | None
-    # It has made so many steps, also those that a restart has lost.
+    # The total number of steps, including those that a restart has lost.
     steps: int
     # This is the share of its groups that train now.
     share: float
@@ -94,7 +95,7 @@ class _Receiver:
 
     def __init__(self) -> None:
         self.told_at: dict[AlarmCause, float] = {}
-        # These single happenings have been told. Each is known by its cause and its time.
+        # The one-time events that were reported: the cause, the group's name or "", and the time.
         self.told: dict[tuple[AlarmCause, str, float], None] = Newest(ASKERS_MAX)
         self.asked_at: dict[str, float] = Newest(ASKERS_MAX)
 
@@ -124,7 +125,7 @@ class Alarms:
             untold = [it for it in untold if it not in receiver.told]
             if happenings and not untold:
                 continue
-            # A job's end is its last chance to be told of.
+            # Each cause is reported at most once an hour. ENDED is exempt: it gets no later chance.
             is_too_soon = at < receiver.told_at.get(alarm.cause, -HOUR_S) + HOUR_S
             if is_too_soon and alarm.cause is not AlarmCause.ENDED:
                 continue
@@ -164,7 +165,7 @@ class Alarms:
             samples.popleft()
 
     def _raised(self, ask: Ask, summary: Summary) -> list[tuple[Alarm, list[tuple[str, float]]]]:
-        """Return each alarm whose cause holds, with the single happenings that it is about.
+        """Return each alarm whose cause holds, with the one-time events that it is about.
 
         An alarm without any is about a condition, and comes again each hour while that lasts.
         """
@@ -214,7 +215,7 @@ class Alarms:
 
 def _given_up(summary: Summary) -> list[tuple[str, float]]:
     """Return the failures of the groups that will not come back by themselves."""
-    # If no group is left, the job stands still or ends, and that is told.
+    # If no group is left, the job stands still or ends, which raises another alarm.
     if summary["state"] not in ("training", "running"):
         return []
     return [

@@ -1,7 +1,7 @@
 """Where each group's time went, over all of its processes that this lighthouse has heard of.
 
-A process reports its own time in its heartbeats (ledger.py). What these leave of the group's wall
-time has passed without a process: the group was absent.
+A process reports its own time in its heartbeats (ledger.py). The rest of the group's wall time
+passed without a process, and counts as absent.
 """
 
 import dataclasses

@@ -17,7 +17,7 @@ from everstep.core.types import NAMES_MAX, Newest
 
 GROUPS_MAX = 10_000
 INCIDENTS_MAX = 200
-# A group's timeline keeps so many changes of its state.
+# A group's timeline keeps this many changes of its state.
 TIMELINE_MAX = 60
 
 

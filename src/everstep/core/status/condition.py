@@ -1,7 +1,7 @@
 """Says how bad things are with a job, when it will be done, or how it has ended.
 
-summary.py adds these figures to the summary. Its `state` stays what programs know: a job that limps
-is still "training" there, and only its `headline` calls it degraded.
+summary.py adds these figures to the summary. `state` keeps the values that programs rely on: a job
+that is slow or lacks groups is still "training", and only `headline` calls it degraded.
 """
 
 from collections.abc import Collection, Mapping
@@ -14,7 +14,7 @@ from everstep.core.status.chronicle import GroupState
 DEGRADED_SHARE = 0.67
 # In a job that is degraded anyway, the headline names a speed below this share.
 NAMED_SHARE = 0.9
-# Scripts that end by epochs or by time name a last step like this, which they never reach.
+# A last step this high is a placeholder of a script that ends by epochs or by time, and is ignored.
 LAST_STEP_MAX = 10**9
 STEPPING = ("training", "running")
 

@@ -123,7 +123,7 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     round: str = ""
     cause: Cause | None = None
     evidence: str = ""
-    # The quorum has so many members.
+    # The number of members of the quorum.
     member_count: int = 0
     # The quorum's members in rank order, as `replica_id#incarnation`. This list, `joined` and
     # `left` are cut after NAMES_MAX names.
@@ -159,7 +159,7 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     outcome: str = ""
     # The agent of the failed group starts it again soon.
     is_restarted: bool = False
-    # So many restarts by the group's agent count against `restarts_max`.
+    # The number of restarts by the group's agent that count against `restarts_max`.
     restarts: int = 0
     restarts_max: int = 0
     # The group's failed worker wrote to this file on `node`.
@@ -239,7 +239,7 @@ def _names(members: Iterable[MemberId]) -> tuple[str, ...]:
 class EventLog:
     """Keeps the newest `kept_max` events of a job.
 
-    `stream` names this life of the job at its lighthouse, so that no cursor of an earlier one fits.
+    `stream` is new each time a lighthouse begins to serve the job, so older cursors do not match.
     """
 
     def __init__(self, job_id: str, stream: str, kept_max: int) -> None:

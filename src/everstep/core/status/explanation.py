@@ -77,7 +77,7 @@ def _goodput(summary: Summary) -> str:
 def of_group(summary: Summary, group: Summary, from_here: str) -> str:
     """Return up to three lines: the group's state, the reason for it, and what comes next.
 
-    `from_here` are the options by which the reader reaches the lighthouse.
+    `from_here` has the command-line options that the reader needs to reach the lighthouse.
     """
     who = f"group {group['name']}" if group["name"] else "the workers"
     where = f" on {group['host']}" if group["host"] else ""

@@ -104,7 +104,7 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     # The accounts cover the time up to this Unix time.
     until: Seconds = 0.0
     training_s: Seconds = 0.0
-    # This is the share of the groups that were not there while others were.
+    # The time in which some groups were missing, weighted by the fraction that was missing.
     missing_s: Seconds = 0.0
     # In this time the groups handled a failure, or waited for something.
     disturbed_s: Seconds = 0.0
@@ -126,10 +126,11 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
         )
 
     def taken_over(self, spent: Spent, at: float) -> "JobTime":
-        """Return the job's time for a member that loads it at `at`, and has `spent` so much.
+        """Return the job's time for a member that loads it at `at`. `spent` is its own ledger.
 
         If the member was alive at `until` already, then it has the state from a peer. That peer has
-        waited for it since, so the gap counts as disturbed. Otherwise the gap is a restart.
+        waited for it since, so the gap from `until` to `at` counts as disturbed. Otherwise the gap
+        is a restart.
         """
         gap_s = at - self.until
         if not self.began_at or not 0 < gap_s < spent.total_ms / 1e3:

@@ -1,4 +1,4 @@
-"""What the agents of one job have told the lighthouse for people (node_news.py).
+"""Keeps what the agents of one job have reported for its status (node_news.py).
 
 That is the script and its command, the steps and stalls of scripts without a Manager, and how each
 group has ended. The book also knows which links lead to a group's agents, for an operator's orders.
@@ -18,7 +18,7 @@ from everstep.core.types import Newest
 
 GROUPS_MAX = 10_000
 NODES_KEPT_MAX = 1000
-# An agent tells its steps every second. Older news are of workers that have ended.
+# An agent reports steps every second. A report older than this is about workers that have ended.
 FRESH_S = 10.0
 # Longer texts are cut, whatever a node has sent.
 COMMAND_CHARS_MAX = 10_000
@@ -52,10 +52,10 @@ class NodeBook:
     def __init__(self) -> None:
         self._nodes: dict[int, _Node] = {}
         self._groups: dict[str, _Group] = Newest(GROUPS_MAX)
-        # This agent has begun the current run of the job.
+        # What the first agent of the job's current run has launched.
         self._first: Launched | None = None
         self._newest_start = 0.0
-        # The agent that went last has ended this group. It is None if that agent was lost.
+        # The group whose end the last agent to leave reported. It is None if that agent was lost.
         self._ended_last: str | None = None
         # The operator has stopped the current run.
         self.is_stopped = False
@@ -68,7 +68,7 @@ class NodeBook:
         self._earlier_steps = 0
 
     def came(self, link: int, group: str, spec: NodeSpec) -> None:
-        """Note a node's Hello. Agents of release 0.2.0 and torchrun's tell nothing, and are left out."""
+        """Note a node's Hello. Agents without `launched` (0.2.0, torchrun) are ignored."""
         if spec.launched is None:
             return
         launched = msgspec.structs.replace(
@@ -204,7 +204,7 @@ class NodeBook:
         }
 
     def _combined(self, stalls: dict[int, Stall], *, has_several: bool) -> dict[str, object]:
-        """Return the stall of a group, as the node tells it that is most to blame."""
+        """Return the stall of a group, as reported by the node that is most to blame."""
         link = _most_to_blame(stalls)
         stall = stalls[link]
         on_node = f"on {self._nodes[link].spec.excluded_as}, " if has_several else ""

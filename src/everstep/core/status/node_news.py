@@ -1,6 +1,7 @@
-"""What an agent tells the lighthouse for people, and what an operator has the agent do.
+"""What an agent reports to the lighthouse for the status, and an operator's orders to an agent.
 
-The first three travel as fields of a node's messages. No rule of the protocol depends on them.
+Launched, Stall and NodeNews travel as fields of a node's messages. No rule of the protocol depends
+on them.
 """
 
 import enum
@@ -12,7 +13,7 @@ from everstep.core.types import Seconds
 
 
 class Launched(msgspec.Struct, frozen=True, kw_only=True):
-    """How a group was started on a node. An agent that says this also takes an `Order`."""
+    """How a group was started on a node. An agent that sends this also accepts an `Order`."""
 
     # This is the script with its arguments, as a shell reads them.
     script: str
@@ -28,7 +29,8 @@ class Stall(msgspec.Struct, frozen=True, kw_only=True):
     for_s: Seconds
     # This says where the ranks are: "rank 1 hangs at train.py:17; rank 0 waits at train.py:19".
     where: str
-    # So many ranks are at the line that is named first. It is "" if they only wait for others.
+    # The first line that `where` names, and the number of ranks at it. `line` is "" if those ranks
+    # only wait for others.
     line: str = ""
     ranks: int = 0
     # A rank still moves through its code, or reads or writes, as in a validation or an upload.
@@ -41,7 +43,7 @@ class Stall(msgspec.Struct, frozen=True, kw_only=True):
 class NodeNews(msgspec.Struct, frozen=True, kw_only=True):
     """The steps that an agent sees a script without a Manager make, or how a group has ended."""
 
-    # The workers of this rendezvous round have made so many optimizer steps.
+    # The workers of this rendezvous round have made this many optimizer steps.
     round: str = ""
     steps: int = 0
     stall: Stall | None = None

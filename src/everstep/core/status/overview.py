@@ -13,7 +13,7 @@ from everstep.core.recovery import DETAIL_CHARS_MAX, DONORS_MAX, RecoveryOutcome
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import MemberId, Newest, Phase
 
-# The latest recovery is remembered for so many members. The one that began first is dropped first.
+# The latest recovery is kept for this many members. The one that began first is dropped first.
 MEMBERS_MAX = 10_000
 # When one of these counters of a RecoveryReport doubles, the event beside it is published.
 COUNTS = (

@@ -11,7 +11,7 @@ from everstep.core.lighthouse.progress import STEPS_ENOUGH
 from everstep.core.status.advice import Advice, advice, as_entries
 from everstep.core.status.chronicle import GroupRecord, GroupState
 
-# A group that has not moved on for so long in its first steps is said to hang.
+# A group that makes no progress for this long in its first steps is shown as hanging.
 FIRST_STEPS_S = 5.0
 # Ranks that are busy without a step make the job a stalled one only after this time.
 BUSY_S = 300.0
@@ -23,9 +23,9 @@ Job = Mapping[str, Any]
 def of_group(
     record: GroupRecord, member: Job | None, told: Job, restart: Advice | None, at: float
 ) -> dict[str, object]:
-    """Return what the row of a group that stands still says instead, or nothing for any other.
+    """Return the entries to override in a group's row if it stands still, and otherwise {}.
 
-    `told` is what its agents have told, and `restart` the command that restarts it, if one can.
+    `told` is what its agents have reported. `restart` is the command that restarts it, if any.
     """
     remedy = advice("`", restart, "` starts it again") if restart else ("start its process again",)
     stall = told.get("stall")
@@ -82,7 +82,7 @@ def of_plain_job(job: Job) -> tuple[str, str]:
 
 
 def is_busy(state: str, job: Job) -> bool:
-    """Return whether a job that makes no steps may well mean to: it starts, validates or saves."""
+    """Return whether the job may be without steps on purpose: it starts, validates or saves."""
     if state == "starting":
         return True
     if state == "waiting":

@@ -125,7 +125,7 @@ def _told_by_agents(job: Job, name: str) -> Job:
 
 
 def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
-    """Return the records, without that of a world whose workers have become replica groups."""
+    """Return the records, but not the nameless one if its nodes have become replica groups."""
     records = list(chronicle.groups.values())
     if len(records) == 1:
         return records
@@ -133,7 +133,7 @@ def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
 
 
 def _known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, GroupState]:
-    """Return the states of those groups of which the lighthouse knows more than the events."""
+    """Return the group states that the raw status knows better than the events do."""
     missed = dict.fromkeys(row["group"] for row in job["missed"])
     states: dict[str, GroupState | None] = {}
     for name in missed:

@@ -8,7 +8,7 @@
 | tree.py | a state as a tree and its tensors, and back |
 | ownership.py | which history may write and delete in a folder |
 | saving.py | how the ranks of a group write one checkpoint |
-| background.py, time_limit.py | the threads on which they do, and for how long |
+| background.py, time_limit.py | the threads that run a save, and its timeout |
 | reading.py, resuming.py | how one checkpoint is read and checked; which one a job begins with |
 | pruning.py | what is deleted |
 """

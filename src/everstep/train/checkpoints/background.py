@@ -16,7 +16,7 @@ log = logging.getLogger("everstep")
 
 
 class BackgroundSave:
-    """A save in the background, with its limit in time and its lines in the log."""
+    """A save in the background, with its timeout and its log messages."""
 
     def __init__(
         self,
@@ -103,7 +103,10 @@ class BackgroundSave:
         self._saving.tidy_up()
 
     def _wait_for_previous(self) -> None:
-        """The last save may begin while the one before is written. That one has its own limit."""
+        """Wait for the previous save, which may still run when the job's last save begins.
+
+        The wait counts as progress, since the previous save has its own timeout.
+        """
         previous, self._previous = self._previous, None
         while previous is not None and not previous.wait(min(_LOOK_S, self._limit_s / 10)):
             self._progress.note()

@@ -1,10 +1,10 @@
 """The format of torch.distributed.checkpoint, written and read without its collectives.
 
-A data file is a row of parts, each made by `torch.save`. `.metadata` is a pickle that says which
-part holds which value, or which box of which tensor.
+A data file is a sequence of *parts*, each made by `torch.save`. `.metadata` is a pickle that says
+which part holds which value, or which *box* (a rectangular slice) of which tensor.
 
-torch's own `save` and `load` need a process group, overwrite what they find, and take a look-up
-that fails for a file that is missing. Their planner is used, which cuts shards anew.
+torch's own `save` and `load` are not used: they need a process group, overwrite existing files, and
+treat a failed look-up as a missing file. Only torch's load planner is used, for resharding.
 """
 
 import io
@@ -82,7 +82,7 @@ def serialized(value: object) -> bytes:
 class PartWriter:
     """Appends parts to a data file, in large blocks. Call `finish` after the last one.
 
-    `on_progress` is told how many bytes the file has just taken, which may be none.
+    `on_progress` is called with the number of bytes that were just written, which may be 0.
     """
 
     def __init__(self, file: BinaryIO, on_progress: Callable[[int], None]) -> None:
@@ -119,13 +119,13 @@ class PartWriter:
             if self._error is None:
                 self._append(view)
         except Exception as error:
-            # On its way through torch's C++ the error would lose its class, and a full disk its
-            # number. So `add` raises it.
+            # Raised through torch's C++ code, the error would lose its class and its errno, which
+            # shows a full disk. So it is stored, and `add` raises it.
             self._error = error
         return len(view)
 
     def flush(self) -> None:
-        """Do nothing, though torch asks after each part."""
+        """Do nothing. torch calls this after each part."""
 
     def _append(self, view: memoryview) -> None:
         self._digest.update(view)
@@ -141,7 +141,7 @@ class PartWriter:
     def _write_blocks(self, view: memoryview) -> None:
         for start in range(0, len(view), _BLOCK_BYTES):
             block = view[start : start + _BLOCK_BYTES]
-            # Not every file object says how much it has taken.
+            # Not every file object returns the number of bytes written.
             written = self._file.write(block) or len(block)
             if written < len(block):
                 raise OSError(f"only {written} of {len(block)} bytes were taken")
@@ -209,17 +209,20 @@ def parse_metadata(data: bytes) -> Metadata:
 
 
 def is_of_earlier_release(metadata: bytes) -> bool:
-    """Tell this without unpickling bytes that may be damaged: torch's own writer has no mark."""
+    """Return whether `.metadata` lacks our save id: earlier releases used torch's own writer.
+
+    The bytes are searched and not unpickled, since they may be damaged.
+    """
     return _SAVE_ID_PREFIX.encode() not in metadata
 
 
 def parse_part(data: bytes) -> Any:
-    """Return the tensor or the tree that a part holds. Neither needs more than weights do."""
+    """Return the tensor or the tree that a part holds. Both load with `weights_only=True`."""
     return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
 
 
 class Filling:
-    """Says which parts these tensors need, and copies each into its place."""
+    """Lists in `needs` the parts that these tensors need, and copies each part into its tensor."""
 
     def __init__(self, tensors: dict[str, Any], metadata: Metadata) -> None:
         self._planner = DefaultLoadPlanner(flatten_state_dict=False, flatten_sharded_tensors=False)

@@ -5,11 +5,11 @@
         .metadata                   torch's index of the data; written last, it makes the whole valid
         everstep-WRITER.json        the Proof: digests of all of these, and whose they are
         everstep-WRITER.begun.json  the Intent; there only while the checkpoint is being written
-        everstep-WRITER.rank1.json  a Receipt; the same
-        damaged.txt                 left by a job that could not go on from it
+        everstep-WRITER.rank1.json  a Receipt; also there only during the writing
+        damaged.txt                 left by a job that found this checkpoint damaged
 
 A writer is one start of one replica group, in one history. No writer overwrites another's data:
-where the folder has any, its own files are called `__0_0.WRITER.distcp`.
+if the folder already has data, the new writer's files are called `__0_0.WRITER.distcp`.
 """
 
 import re
@@ -21,12 +21,12 @@ import xxhash
 
 from everstep.errors import ConfigError
 
-# The version of the files below. Each has it under "version", and so must those of any later one.
+# The format version of the files below. Each stores it under "version", as later formats must too.
 VERSION = 1
 
 METADATA = ".metadata"
 DAMAGE_NOTE = "damaged.txt"
-# The job of the checkpoints that have no proof, and of those that descend from one of them.
+# The job name of checkpoints that have no Proof, and of those saved after a resume from one.
 EARLIER_RELEASE = "earlier-release"
 
 _STEP = re.compile(r"step-(0|[1-9][0-9]*)")
@@ -72,8 +72,8 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
 class Intent(msgspec.Struct, frozen=True):
     """Rank 0 announces a checkpoint, to other writers and to the other ranks of its group.
 
-    `tensors` has a digest of each of its tensors that is not sharded. A rank that holds the same
-    one does not write it again.
+    `tensors` has a digest of each of rank 0's tensors that is not sharded. Another rank that holds
+    an equal tensor does not write it again.
     """
 
     version: int
@@ -93,7 +93,7 @@ class Receipt(msgspec.Struct, frozen=True):
 class Proof(msgspec.Struct, frozen=True):
     """The digests of a checkpoint.
 
-    `job` is handed down to whoever goes on from it. `metadata` is the digest of `.metadata`, and
+    A job that resumes from it inherits the name `job`. `metadata` is the digest of `.metadata`, and
     `files` has the parts of each data file. `saved_at` is for people, in seconds since 1970.
     """
 

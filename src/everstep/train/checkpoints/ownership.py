@@ -1,8 +1,10 @@
-"""Which history may write and delete in a folder.
+"""Decides who may write and delete in a folder of checkpoints, when several jobs use the same one.
 
-A file cannot show whether its writer lives, and a job that is started again must go on at once. So
-the later start takes the folder over. The earlier one, if it lives, sees that before its next write
-or deletion, and saves into a subfolder `job-HISTORY` from then on.
+The owner is a *history*: one unbroken run of a job's steps, from step 0 or from a checkpoint.
+
+A file cannot show whether its writer is alive, and a job that is started again must go on at once.
+So the later history takes the folder over. If the earlier one still runs, it notices the takeover
+before its next write or deletion, and saves into a subfolder `job-HISTORY` from then on.
 
 A history claims the folder by an empty file, `.owner-NUMBER-HISTORY-TIME`. The highest number owns
 it, and the higher id among equal numbers. No claim overwrites another, so two jobs that start in
@@ -38,7 +40,7 @@ class _Claim:
 
 
 def _claims_among(names: Iterable[str]) -> list[_Claim]:
-    """Return the claims, the owner's last."""
+    """Return the claims in ascending order. The last one is the owner's."""
     matches = filter(None, map(_CLAIM.fullmatch, names))
     return sorted(_Claim(int(match[1]), match[2], int(match[3])) for match in matches)
 
@@ -49,7 +51,7 @@ def subfolders_among(names: Iterable[str]) -> list[str]:
 
 
 class Ownership:
-    """One history's standing in a folder. Only rank 0 of a group claims it, and says what it sees."""
+    """Tracks whether one history owns a folder. Only rank 0 of a group claims it, and logs."""
 
     def __init__(self, storage: Storage, history: str, *, is_first_rank: bool) -> None:
         self.history = history
@@ -62,7 +64,7 @@ class Ownership:
         self._known_subfolders: set[str] = set()
 
     def take_over(self, *, is_resumed: bool = False) -> None:
-        """Claim the folder. A job that `is_resumed` from it expects that it was used before."""
+        """Claim the folder. Warn of earlier claims, unless the job `is_resumed` from the folder."""
         names = self._storage.list()
         claims = _claims_among(names)
         self._known_subfolders.update(subfolders_among(names))
@@ -82,7 +84,7 @@ class Ownership:
             self._storage.delete(old.name)
 
     def home(self) -> str:
-        """Look where this history may write and delete now: in the folder (""), or its subfolder."""
+        """Return where this history may write and delete: "" for the folder, or its subfolder."""
         if self._is_displaced:
             return self.subfolder
         names = self._storage.list()
@@ -96,7 +98,7 @@ class Ownership:
             return self.subfolder
         if self._is_first_rank and (owner is None or not has_claimed):
             # The claim failed at the start, somebody has emptied the folder, or the group that
-            # began the history sees another one.
+            # began the history uses a different folder.
             self.take_over()
         self._has_owned |= has_claimed
         self._say_subfolders(subfolders_among(names))

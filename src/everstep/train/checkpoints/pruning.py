@@ -22,7 +22,7 @@ log = logging.getLogger("everstep")
 class _Kind(enum.Enum):
     OWN = enum.auto()
     OWN_UNFINISHED = enum.auto()
-    # Another job has begun it, or it does not say who has.
+    # Another job has begun the checkpoint, or no file in it names a job.
     UNFINISHED = enum.auto()
     UNTOUCHABLE = enum.auto()
 
@@ -34,9 +34,9 @@ class Pruner:
         self._storage = storage
         self._ownership = ownership
         self._keep = keep
-        # Folders that were seen complete and this job's. A large `keep` costs no more look-ups so.
+        # The folders known to be complete and this job's. This saves look-ups with a large `keep`.
         self._own: set[str] = set()
-        # Steps beyond this job's that have been looked at.
+        # The steps beyond this job's newest that `say_strangers` has already checked.
         self._later: set[int] = set()
 
     def prune(self, home: str, newest: int, job: str, on_progress: Callable[[], None]) -> None:
@@ -59,7 +59,7 @@ class Pruner:
                 return
 
     def say_strangers(self, home: str, newest: int) -> None:
-        """Name a later checkpoint that another job has written without claiming the folder."""
+        """Warn of a later checkpoint that another job has written without claiming the folder."""
         for step in files.steps_among(self._storage.list(home)):
             if step <= newest or step in self._later:
                 continue
@@ -78,7 +78,7 @@ class Pruner:
             )
 
     def make_room(self, home: str, step: int, job: str, on_progress: Callable[[], None]) -> bool:
-        """Delete one of this job's that is older than `step`. Return whether there was any."""
+        """Delete one of this job's checkpoints before `step`. Return whether one was deleted."""
         checkpoints = [
             Checkpoint.at(self._storage, home, older) for older in self._steps(home, up_to=step - 1)
         ]
@@ -91,7 +91,7 @@ class Pruner:
         own = [checkpoint for checkpoint, kind in kinds if kind is _Kind.OWN]
         if unfinished:
             return self._delete(home, unfinished[-1], on_progress)
-        # The newest that is whole must stay, and only reading it shows which one that is.
+        # The oldest may go only if a newer checkpoint is undamaged, and only reading it shows that.
         if not any(_is_whole(checkpoint, on_progress) for checkpoint in own[:-1]):
             return False
         log.warning("the storage is full: %s is deleted to make room", own[-1].url)
@@ -101,13 +101,14 @@ class Pruner:
         return [step for step in files.steps_among(self._storage.list(home)) if step <= up_to]
 
     def _delete(self, home: str, checkpoint: Checkpoint, on_progress: Callable[[], None]) -> bool:
-        """Return False, and delete nothing, if another job has taken the folder over."""
+        """Delete a checkpoint. If another job has taken the folder over, only return False."""
         if self._ownership.home() != home:
             return False
         self._own.discard(checkpoint.folder)
         names = [name for name in checkpoint.sizes if files.is_of_a_checkpoint(name)]
         intents = files.intents_among(names)
-        # What is left after a kill must not pass for a checkpoint, and must still say whose it is.
+        # Delete `.metadata` first and the JSON files last. What a kill leaves behind must not pass
+        # for a checkpoint, and must still name its job.
         names.sort(key=lambda name: (name != METADATA, name.endswith(".json"), name in intents))
         for name in names:
             on_progress()
@@ -136,7 +137,7 @@ def _kind_of(checkpoint: Checkpoint, job: str) -> _Kind:
 
 
 def _proof_of(checkpoint: Checkpoint) -> Proof | None:
-    """Return None if it has no proof that this version can vouch for."""
+    """Return the checkpoint's Proof, or None if it has none that this version can verify."""
     try:
         return checkpoint.proof
     except StorageFailed:

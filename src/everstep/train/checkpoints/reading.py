@@ -1,7 +1,10 @@
 """One checkpoint in the storage: whether it is complete, whose it is, and its checked contents.
 
-Three things can go wrong, and they are never taken for each other. StorageFailed: the storage did
-not answer. ConfigError: this version or this script cannot use it. Damaged: it is not what was written.
+Three kinds of errors are kept strictly apart:
+
+- StorageFailed: the storage did not answer.
+- ConfigError: this version of Everstep, or this script, cannot use the checkpoint.
+- Damaged: the files are not what was written.
 """
 
 import contextlib
@@ -19,8 +22,8 @@ from everstep.train.checkpoints.storage import GivenUp, Storage, StorageFailed
 
 # Parts that lie side by side are read in one request, up to this size.
 _REQUEST_BYTES = 32 << 20
-# Bytes may also change on their way. So damage counts when it was seen this many times in a row.
-_LOOKS = 3
+# Bytes may also be corrupted in transit. So damage counts only after this many bad reads in a row.
+_READ_TRIES = 3
 
 _Result = TypeVar("_Result")
 
@@ -45,7 +48,7 @@ class Checkpoint:
 
     @property
     def was_completed(self) -> bool:
-        """Tell a checkpoint that has lost its `.metadata` from one that never had any."""
+        """Whether the checkpoint was ever completed, even if it has lost its `.metadata` since."""
         has_proof = bool(files.proofs_among(self.sizes))
         return self.is_complete or (has_proof and not files.intents_among(self.sizes))
 
@@ -54,35 +57,38 @@ class Checkpoint:
         return files.DAMAGE_NOTE in self.sizes
 
     def note_damage(self, damage: str) -> None:
-        """Leave word for people, and for later jobs, which then do not delete it."""
+        """Write DAMAGE_NOTE for people, and for later jobs, which then keep the checkpoint."""
         text = f"Everstep found this checkpoint damaged: {damage}\nIt will not delete it.\n"
         with contextlib.suppress(StorageFailed):
             self._storage.put(f"{self.folder}/{files.DAMAGE_NOTE}", text.encode())
 
     def forget_damage(self) -> None:
-        """Take the word back if somebody has repaired the files."""
+        """Delete DAMAGE_NOTE after a successful read, since somebody has repaired the files."""
         if self.is_noted_as_damaged and len(files.proofs_among(self.sizes)) <= 1:
             with contextlib.suppress(StorageFailed):
                 self._storage.delete(f"{self.folder}/{files.DAMAGE_NOTE}")
 
     def jobs(self) -> set[str]:
-        """Return the jobs that have written here. A file of each one says so, or no file does."""
+        """Return the jobs that have written here, as their Proofs and Intents name them.
+
+        A complete checkpoint without such files counts as EARLIER_RELEASE's.
+        """
         jobs = {proof.job for proof in self._proofs()}
         for name in files.intents_among(self.sizes):
             jobs.add(files.decode(self._read(name), Intent, f"{self.url}/{name}").job)
         if self.is_complete and not jobs:
-            _patiently(lambda: self._manifest(0))
+            _retrying(lambda: self._manifest(0))
             jobs.add(files.EARLIER_RELEASE)
         return jobs
 
     @property
     def proof(self) -> Proof | None:
-        """Return the proof that belongs to `.metadata`. Earlier releases wrote none."""
+        """The Proof that belongs to `.metadata`, or None if an earlier release has saved it."""
         return self._index[1]
 
     def load(self, rank: int, own: Mapping[str, object]) -> dict[str, object]:
         """Return the state of this rank. Raises ConfigError if it does not fit `own`."""
-        manifest = _patiently(lambda: self._manifest(rank))
+        manifest = _retrying(lambda: self._manifest(rank))
         tree.check_same_script(manifest, own, self.url)
         state, tensors = tree.empty_state(manifest, own)
         metadata = self._index[0]
@@ -90,7 +96,7 @@ class Checkpoint:
             filling = dcp_format.Filling(tensors, metadata)
         wanted = set(filling.needs)
         if rank == 0 and self.proof is not None:
-            # Only other tools read these, and they cannot check them.
+            # Check the plain values too. Only other tools read them, and those check no digests.
             values = metadata.state_dict_metadata.items()
             wanted |= {MetadataIndex(n) for n, it in values if isinstance(it, BytesStorageMetadata)}
         for index, data in self._parts(wanted):
@@ -100,7 +106,7 @@ class Checkpoint:
         return state
 
     def check(self, on_progress: Callable[[], None]) -> None:
-        """Read all of it, to see that it is whole."""
+        """Read the whole checkpoint to verify it. Raises Damaged."""
         for _ in self._parts(self._index[0].storage_data):
             on_progress()
 
@@ -108,7 +114,7 @@ class Checkpoint:
 
     @functools.cached_property
     def _index(self) -> tuple[Metadata, Proof | None]:
-        return _patiently(self._read_index)
+        return _retrying(self._read_index)
 
     def _read_index(self) -> tuple[Metadata, Proof | None]:
         proofs = self._proofs()
@@ -152,11 +158,11 @@ class Checkpoint:
         request: list[MetadataIndex] = []
         for index in in_order:
             if request and not _may_join(places[request[0]], places[request[-1]], places[index]):
-                yield from _patiently(functools.partial(self._fetch, request))
+                yield from _retrying(functools.partial(self._fetch, request))
                 request = []
             request.append(index)
         if request:
-            yield from _patiently(functools.partial(self._fetch, request))
+            yield from _retrying(functools.partial(self._fetch, request))
 
     def _fetch(self, request: list[MetadataIndex]) -> list[tuple[MetadataIndex, bytes]]:
         places = [self._index[0].storage_data[index] for index in request]
@@ -192,9 +198,9 @@ class Checkpoint:
 
     @contextlib.contextmanager
     def _parsing(self, what: str, is_proven: bool | None = None) -> Iterator[None]:
-        """Say what it means that these bytes cannot be parsed.
+        """Turn an error from parsing into Damaged, or into ConfigError if the digest was verified.
 
-        If their digest is right, the fault is on this side: too little memory, or an older torch.
+        With a correct digest the fault lies in this process: too little memory, or an older torch.
         """
         if is_proven is None:
             is_proven = self.proof is not None
@@ -219,8 +225,8 @@ def _may_join(first: Any, last: Any, place: Any) -> bool:
     return is_next and place.offset + place.length - first.offset <= _REQUEST_BYTES
 
 
-def _patiently(read: Callable[[], _Result]) -> _Result:
-    for _ in range(_LOOKS - 1):
+def _retrying(read: Callable[[], _Result]) -> _Result:
+    for _ in range(_READ_TRIES - 1):
         with contextlib.suppress(Damaged):
             return read()
     return read()

@@ -1,4 +1,4 @@
-"""Finds the checkpoint that a history begins with: the newest that is whole on every rank."""
+"""Finds the checkpoint that a job resumes from: the newest that is undamaged on every rank."""
 
 import dataclasses
 import logging
@@ -11,7 +11,7 @@ from everstep.train.checkpoints.ownership import subfolders_among
 from everstep.train.checkpoints.reading import Checkpoint
 from everstep.train.checkpoints.storage import Storage
 
-# Every rank of a group gives a value under a name, and gets those of all ranks.
+# An all-gather within a group: each rank passes a name and a value, and gets all ranks' values.
 Exchange = Callable[[str, bytes], list[bytes]]
 
 log = logging.getLogger("everstep")
@@ -35,8 +35,8 @@ def resume(
 ) -> Resumed | None:
     """Read this rank's state, together with the other ranks. None: there is no checkpoint.
 
-    `expected` is the step at which the job is to begin, if it takes a checkpoint to be there.
-    Raises RecoveryFailed if that one is missing, and ConfigError if all are damaged.
+    `expected` is the step of a checkpoint that the job counts on, or None. Raises RecoveryFailed if
+    there is no checkpoint of that step or a later one, and ConfigError if all are damaged.
     """
     candidates = _candidates(storage, expected) if rank == 0 else iter(())
     damaged: list[str] = []
@@ -88,7 +88,7 @@ def _load(
 
 
 def say_what_is_further(storage: Storage, step: int) -> None:
-    """Name the checkpoints that a job saved after the folder had been taken from it."""
+    """Warn of checkpoints beyond `step` in the subfolders of jobs that have lost this folder."""
     for subfolder in subfolders_among(storage.list()):
         further = newest_step(storage, subfolder)
         if further is not None and further > step:

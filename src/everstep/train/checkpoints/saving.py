@@ -1,8 +1,9 @@
-"""How the ranks of a replica group write one checkpoint. They speak through the folder alone.
+"""How the ranks of a replica group write one checkpoint. They communicate only through files.
 
-1. Rank 0 looks who owns the folder, and writes its Intent.
-2. Each rank writes its data file. The others wait for the Intent first, and end with a Receipt.
-3. Rank 0 waits for the Receipts, and writes the Proof and then `.metadata`.
+1. Rank 0 checks who owns the folder, and writes an Intent, which announces the checkpoint.
+2. Each rank writes its data file. A rank other than 0 waits for the Intent first, and afterwards
+   writes a Receipt, which lists what it has written.
+3. Rank 0 waits for the Receipts, and writes the Proof (the checksums) and then `.metadata`.
 
 So no process group is needed, and a rank may be killed at any moment: without `.metadata` the
 folder is no checkpoint.
@@ -25,7 +26,7 @@ from everstep.train.checkpoints.storage import Storage, StorageFailed
 from everstep.train.checkpoints.time_limit import Progress
 from everstep.train.checkpoints.tree import StateCopy
 
-# A disk is made to catch up after this many bytes. One long wait at the end would look like a hang.
+# A file is fsynced after this many bytes. A single long fsync at the end would look like a hang.
 _SYNC_BYTES = 256 << 20
 _POLL_FIRST_S = 0.005
 _POLL_LAST_S = 0.5
@@ -61,6 +62,7 @@ class Saving:
         self._step = step
         self._copy = copy
         self._progress = progress
+        # The subfolder that this job saves into, or "" for the folder itself (ownership.py).
         self._home = ""
         # The files that are deleted again if the checkpoint fails.
         self._written: list[str] = []
@@ -135,7 +137,7 @@ class Saving:
             self._storage.delete_if_empty(old_folder)
 
     def _prepare_completion(self, receipts: list[Receipt], metadata: bytes) -> None:
-        """See that all data is there, keep what `.metadata` will replace, and write the proof."""
+        """Check the data files' sizes, back up an existing `.metadata`, and write the Proof."""
         name = self._writer.name
         sizes = self._storage.list(self._folder)
         parts = {it.file: tuple(entry.part for entry in it.entries) for it in receipts}
@@ -157,7 +159,7 @@ class Saving:
         self._put(files.proof_name(name), proof)
 
     def _withdraw(self) -> None:
-        """Delete what was written in vain. Whatever stays is deleted with a later checkpoint."""
+        """Delete the files of a failed save. Any that stay are deleted after a later checkpoint."""
         with contextlib.suppress(StorageFailed):
             for name in reversed(self._written):
                 # A rank that is late must still find the Intent, or it would wait for it.
@@ -212,14 +214,15 @@ class Saving:
         name = self._free_data_name()
         self._written.append(name)
         entries = self._storage.write(f"{self._folder}/{name}", self._fill, self._make_room)
-        # A copy that was released meanwhile has yielded too little.
+        # Raise GivenUp if the save was given up: the released StateCopy has left the file short.
         self._progress.note()
         return Receipt(files.VERSION, name, entries)
 
     def _free_data_name(self) -> str:
-        """Take torch's usual name only if no other writer has been here.
+        """Return the data file's name: torch's usual one only if no other writer has been here.
 
-        Each writer looks after its Intent is written, so of two at least one sees the other.
+        Each writer lists the folder only after its Intent is written. So of two writers, at least
+        one sees the other.
         """
         writer = self._writer
         usual = files.data_name(writer.rank)

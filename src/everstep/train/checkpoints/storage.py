@@ -21,17 +21,17 @@ from fsspec.implementations.local import LocalFileSystem  # type: ignore[import-
 
 from everstep.errors import ConfigError
 
-# A call is made this often before it has failed. Each pause is twice as long as the one before.
+# The maximum number of tries of one call. Each pause is twice as long as the one before.
 TRIES = 8
 RETRY_S = 4.0
 # S3 lists 1,000 entries a request, and the folder is listed for each checkpoint.
 S3_ENTRIES_MAX = 10_000
-# A file has this behind its name until it is complete.
+# The suffix of a file's name until the file is complete.
 UNFINISHED = ".tmp"
 
 # These have no folders, and an object appears in one piece when its upload ends.
 _OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "abfs", "az"})
-# It keeps a folder from being empty where an empty one is not found.
+# This file keeps the folder from being empty, on a storage that reports an empty folder as missing.
 _PLACEHOLDER = ".everstep"
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 
@@ -56,7 +56,7 @@ def _no_room() -> bool:
 
 
 class Storage:
-    """Call `open` first. After that any thread may use it."""
+    """One folder of checkpoints. Call `open` first. After that any thread may use it."""
 
     def __init__(self, url: str | Path, retry_s: float) -> None:
         """`retry_s` is the sum of the pauses between the tries of one call."""
@@ -86,7 +86,7 @@ class Storage:
 
     def list(self, folder: str = "") -> dict[str, int]:
         """Return the names in a folder, with their sizes. A folder that is not there has none."""
-        return self._again("listed", folder, lambda: self._list(folder))
+        return self._retry("listed", folder, lambda: self._list(folder))
 
     def read(self, name: str, start: int | None = None, end: int | None = None) -> bytes | None:
         """Return a file's bytes, or a range of them. None means that the file is not there."""
@@ -99,7 +99,7 @@ class Storage:
                     raise
                 return None
 
-        return self._again("read", name, read)
+        return self._retry("read", name, read)
 
     def _list(self, folder: str) -> dict[str, int]:
         if "s3" in self._protocols:
@@ -113,11 +113,14 @@ class Storage:
         except FileNotFoundError:
             if not folder:
                 return self._list_missing_root()
-            # The folder above has the last word. Listing it also makes NFS forget what it cached.
+            # The parent's listing decides whether the folder exists. It also refreshes NFS's cache.
             return self._ls(folder) if self._is_listed(folder) else {}
 
     def _list_missing_root(self) -> dict[str, int]:
-        """Tell an empty folder on a storage that has no such thing from a look-up that failed."""
+        """Write a placeholder into the root folder, which was not found, and list it again.
+
+        Some storages have no empty folders, so "not found" may mean empty, or a failed look-up.
+        """
         self._write(_PLACEHOLDER, lambda _: None)
         return self._ls("")
 
@@ -163,11 +166,11 @@ class Storage:
         fill: Callable[[BinaryIO], _Result],
         make_room: Callable[[], bool] = _no_room,
     ) -> _Result:
-        """Write a file by `fill`, which is called anew for each try, and return what it does.
+        """Write a file by calling `fill(file)`, anew for each try, and return `fill`'s result.
 
-        `make_room` is called when the disk is full, and says whether it has deleted anything.
+        `make_room` is called when the disk is full, and returns whether it has deleted anything.
         """
-        return self._again("written", name, lambda: self._write(name, fill), make_room)
+        return self._retry("written", name, lambda: self._write(name, fill), make_room)
 
     def put(self, name: str, data: bytes, make_room: Callable[[], bool] = _no_room) -> None:
         """Write a file so that a reader sees all of it or nothing."""
@@ -179,7 +182,7 @@ class Storage:
                 self._write(name + UNFINISHED, lambda file: file.write(data))
                 self._rename(name + UNFINISHED, name)
 
-        self._again("written", name, put, make_room)
+        self._retry("written", name, put, make_room)
 
     def move(self, name: str, new_name: str) -> None:
         def move() -> None:
@@ -187,11 +190,11 @@ class Storage:
                 self._make_folder_of(new_name)
                 self._rename(name, new_name)
             except FileNotFoundError:
-                # An earlier try may have succeeded, and failed to say so.
+                # An earlier try may have moved the file, although it reported an error.
                 if not self._is_listed(new_name):
                     raise
 
-        self._again("moved", name, move)
+        self._retry("moved", name, move)
 
     def sync(self, file: BinaryIO) -> None:
         """Make what was written to this file so far survive a loss of power."""
@@ -222,7 +225,7 @@ class Storage:
         if type(self._files) is not LocalFileSystem:
             self._files.mv(old, new)
             return
-        # fsspec would answer an error by copying the file, which a kill may cut short.
+        # After an error fsspec's `mv` would copy the file instead, and a kill may cut a copy short.
         os.replace(old, new)
         folder = os.open(posixpath.dirname(new), os.O_RDONLY)
         try:
@@ -240,7 +243,7 @@ class Storage:
                 if self._is_listed(name):
                     raise
 
-        self._again("deleted", name, delete)
+        self._retry("deleted", name, delete)
 
     def delete_if_empty(self, folder: str) -> None:
         def delete() -> None:
@@ -248,11 +251,11 @@ class Storage:
                 self._files.rmdir(self._path(folder))
 
         if not self._is_object_store:
-            self._again("deleted", folder, delete)
+            self._retry("deleted", folder, delete)
 
     # ---- every call
 
-    def _again(
+    def _retry(
         self,
         verb: str,
         name: str,
@@ -269,7 +272,7 @@ class Storage:
             except Exception as error:
                 # Each file system has classes of errors of its own.
                 failure = error
-            # One answer is no proof that the disk is full.
+            # One error is no proof that the disk is full, so room is made only after two in a row.
             if was_full and is_full(failure) and make_room():
                 continue
             was_full = is_full(failure)

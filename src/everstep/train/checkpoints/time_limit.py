@@ -1,8 +1,8 @@
-"""Runs a save in the background, and gives it up when it stands still for too long.
+"""Runs a save in the background, and gives it up when it makes no progress for too long.
 
 A call to a storage may never return, and nothing can interrupt it. So the work runs on a daemon
-thread, which is left behind in that case, and a second thread keeps the time. That one is no
-daemon: a script that ends by an error still finishes the checkpoint that it has begun.
+thread, which is abandoned in that case, and a second thread enforces the timeout. The second thread
+is no daemon, so a script that ends by an error still finishes the checkpoint that it has begun.
 """
 
 import threading
@@ -13,9 +13,9 @@ from everstep.train.checkpoints.storage import GivenUp
 
 
 class Progress:
-    """When a save last got somewhere. Its own thread notes that, and learns so when to stop."""
+    """When a save last made progress. Its thread calls `note`, which raises once it must stop."""
 
-    # What it is waiting for, in the words of the log.
+    # What the save is waiting for, in the words of the log.
     waits_for = "the storage"
 
     def __init__(self) -> None:
@@ -27,12 +27,12 @@ class Progress:
         return time.monotonic() - self._noted_at
 
     def note(self) -> None:
-        """Raise GivenUp if the save is over."""
+        """Record progress. Raise GivenUp if the save was given up."""
         self._noted_at = time.monotonic()
         self.pause(0.0)
 
     def pause(self, seconds: float) -> None:
-        """Wait without progress. Raise GivenUp if the save is over."""
+        """Sleep, which does not count as progress. Raise GivenUp if the save was given up."""
         if self._is_given_up.wait(seconds):
             raise GivenUp
 
@@ -41,9 +41,12 @@ class Progress:
 
 
 class TimedWork:
-    """Calls `work`, then `on_late` at most once, and `on_stuck` if the limit passes."""
+    """Runs `work` on a thread, and calls `on_stuck` if it makes no progress for `limit_s`.
 
-    # The share of the limit after which work that stands still is late.
+    `on_late` is an early warning, and is called at most once.
+    """
+
+    # `on_late` is called after this fraction of the limit without progress.
     _LATE_SHARE = 0.2
 
     def __init__(
@@ -76,7 +79,7 @@ class TimedWork:
             clock.start()
 
     def cancel(self) -> None:
-        """Give it up without a word."""
+        """Give the work up, without calling `on_late` or `on_stuck`."""
         self._progress.give_up()
         self._has_ended.set()
 
@@ -98,7 +101,7 @@ class TimedWork:
             self.is_over.set()
 
     def _stands_still(self, seconds: float) -> bool:
-        """Wait until it has made no progress for so long (True), or has ended (False)."""
+        """Wait until the work has made no progress for `seconds` (True), or has ended (False)."""
         while not self._has_ended.wait(max(0.0, seconds - self._progress.still_s)):
             if self._progress.still_s >= seconds:
                 return True

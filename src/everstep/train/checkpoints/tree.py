@@ -5,8 +5,8 @@ To every tool that reads torch's format, `model.weight` is a tensor of that name
 a manifest (recovery/manifest.py).
 
 Each rank of a group has a tree of its own, `everstep.tree.1` and so on. A tensor that is not
-sharded stands under its name as rank 0 has it. Where another rank's differs, that one stands under
-`rank1.NAME`. A rank that has no tree, because the group has grown, takes rank 0's.
+sharded is stored under its name, with rank 0's values. If rank 1 has other values, they are stored
+under `rank1.NAME`, and so on. A rank that has no tree, because the group has grown, takes rank 0's.
 """
 
 import dataclasses
@@ -28,8 +28,8 @@ from everstep.recovery.snapshot import memory_of
 from everstep.train.checkpoints import dcp_format
 from everstep.train.checkpoints.files import Shard, newer_version
 
-# The version of the trees on disk. It moves only with a reader of the old ones, whatever becomes
-# of the manifests that groups send each other.
+# The version of the trees on disk. Raise it only together with code that reads the older versions.
+# It is independent of the version of the manifests that groups send each other.
 VERSION = 2
 
 
@@ -112,7 +112,7 @@ class StateCopy:
                 yield self._names[path], held.shard, self._contiguous(held.values)
 
     def release(self) -> None:
-        """Give the memory back. Any thread; what is still written after this must not count."""
+        """Free the tensors. Any thread may call this. A write that goes on must be discarded."""
         for held in self._held.values():
             held.values = None
 
@@ -135,7 +135,10 @@ def _on_host(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _is_written_here(tensor: Any) -> bool:
-    """Of the ranks that hold the same shard the first one writes it. An empty shard needs none."""
+    """Return whether this rank writes its shard of the tensor.
+
+    Of the ranks that hold the same shard, the first one does. An empty shard is not written.
+    """
     if not is_sharded(tensor):
         return True
     position = tensor.device_mesh.get_coordinate()
@@ -149,7 +152,7 @@ def _is_written_here(tensor: Any) -> bool:
 
 
 def decode(data: bytes, url: str) -> Manifest:
-    """Read a tree. Raises ConfigError for another version, and anything for damaged bytes."""
+    """Read a tree. Raises ConfigError for another version. Damaged bytes may raise any error."""
     fields = msgspec.msgpack.decode(data)
     version = fields["version"]
     if version > VERSION:
@@ -190,7 +193,7 @@ def _whole(value: object) -> Any:
 def empty_state(
     manifest: Manifest, own: Mapping[str, object]
 ) -> tuple[dict[str, object], dict[str, Any]]:
-    """Return the saved state with tensors that are yet to be filled, and these by name."""
+    """Return the saved state with unfilled tensors, and a dict of those tensors by name."""
     tensors: dict[str, Any] = {}
     meshes = Meshes(own)
     alike = dict(_counterparts(build(manifest), own))
@@ -216,9 +219,10 @@ def empty_state(
 def _counterparts(
     saved: object, own: object
 ) -> Iterator[tuple[tuple[str, tuple[int, ...]], torch.Tensor]]:
-    """Yield this process's tensor for each that was sharded, by its old spread and its shape.
+    """For each saved tensor that was sharded, yield its (spread, shape) and this process's tensor.
 
-    An optimizer's state has no counterpart yet. It is cut like the parameters of the same shape.
+    The spread is how the tensor was sharded when it was saved. An optimizer's state has no
+    counterpart yet, so it is sharded like the parameters of the same spread and shape.
     """
     if isinstance(saved, Sharded) and isinstance(own, torch.Tensor):
         yield (saved.node.spread, saved.node.shape), own
