@@ -110,10 +110,14 @@ class Job:
         self._kill(GROUPS - 1)
         self._until_calm(GROUPS - 1, STEPS_CALM)
         others = self._steps[:-1]
+        calm = [step.seconds for steps in others for step in steps[-STEPS_CALM:]]
         for steps in others:
             steps.clear()
         self._start(GROUPS - 1)
         self._until_calm(GROUPS, STEPS_CALM)
+        # The machine's load may have changed since the start, so these steps are the yardstick.
+        calm += [step.seconds for steps in others for step in steps[-STEPS_CALM:]]
+        usual_s = statistics.median(calm)
         every = [step for steps in others for step in steps]
         made = sum(step.committed for step in every)
         spent = sum(step.seconds for step in every) / usual_s
