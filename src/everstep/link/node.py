@@ -54,6 +54,9 @@ from everstep.link.dial import LinkTarget
 LEAVE_S = 2.0
 # A node that waits for a round logs a warning after this time without news.
 SAY_AFTER_S = 2.0
+# A new lighthouse gives no place away until the nodes that had one could connect again. A node
+# cannot tell that wait from a spare's, so its warnings begin with these words.
+MAY_BE_BRIEF = "waiting: for some seconds if the lighthouse has just started or moved"
 
 log = logging.getLogger("everstep.rendezvous")
 
@@ -61,7 +64,10 @@ log = logging.getLogger("everstep.rendezvous")
 # Each replica group of a node has its own client. The cache makes them warn only once in all.
 @functools.cache
 def _say_spare() -> None:
-    log.warning("waiting: this node is a spare, and takes the place of the first that fails")
+    log.warning(
+        "%s. If this lasts, this node is a spare, and takes the place of the first that fails",
+        MAY_BE_BRIEF,
+    )
 
 
 class NodeClient:
@@ -176,8 +182,9 @@ class NodeClient:
             _say_spare()
         elif spec.any_group:
             log.warning(
-                "waiting: a replica group needs %d nodes; "
+                "%s. If this lasts: a replica group needs %d nodes; "
                 "if all groups have them, this one is a spare",
+                MAY_BE_BRIEF,
                 spec.min_nodes,
             )
         elif spec.min_nodes > 1:
@@ -188,9 +195,9 @@ class NodeClient:
             )
         elif spec.max_nodes == 1:
             log.warning(
-                "waiting: for some seconds if the lighthouse has just started. If this lasts, "
-                "another node runs this already, and this one is its spare; "
-                "a replica group of its own needs another --replica-group-id"
+                "%s. If this lasts, another node runs this already, and this one is its spare; "
+                "a replica group of its own needs another --replica-group-id",
+                MAY_BE_BRIEF,
             )
         return True
 

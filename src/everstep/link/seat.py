@@ -8,7 +8,7 @@ import logging
 
 from everstep.core.rendezvous.node_messages import NodeSpec, Seat, SeatWish
 from everstep.link.dial import LinkTarget
-from everstep.link.node import SAY_AFTER_S, NodeClient
+from everstep.link.node import MAY_BE_BRIEF, SAY_AFTER_S, NodeClient
 
 log = logging.getLogger("everstep.launcher")
 
@@ -42,8 +42,9 @@ class SeatClient(NodeClient):
                 if not has_news and not has_warned and self.is_open:
                     has_warned = True
                     log.warning(
-                        "waiting for other nodes: this job needs %d; start it on each, with the "
-                        "same --rdzv-id and address. If all are here, this node is a spare",
+                        "%s. If this lasts, nodes are missing (this job needs %d; start it on "
+                        "each, with the same --rdzv-id and address), or this node is a spare",
+                        MAY_BE_BRIEF,
                         self._machine.spec.min_nodes,
                     )
         return seat
