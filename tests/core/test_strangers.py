@@ -203,6 +203,47 @@ def test_a_group_that_was_left_out_is_gone_on_from_when_all_that_went_on_are_dea
     assert_takes_over(job, "a'", "b", trained)
 
 
+def left_out_and_the_record_is_lost() -> Job:
+    """Group b was left out before c joined, so it cannot name c, which has the newest state."""
+    job = Job("a", "b")
+    job.do("disconnect b", "fail b", "wait 1")
+    job.train("a", steps=5)
+    job.join("c", "a")
+    job.blackout(DAMAGED, dead="a")
+    job.do("start a'")
+    job.ask("b")
+    return job
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_without_a_record_a_group_that_nobody_names_has_time_to_connect(restarts: bool) -> None:
+    job = left_out_and_the_record_is_lost()
+    trained = job.held("c")
+    if restarts:
+        job.blackout()
+        job.ask("a'", "b")
+    job.do("wait 9")
+    job.ask("b")
+    assert job.record.current is None
+    job.ask("c")
+    job.do("wait 1")
+    job.ask("c", "b")
+    assert (job.held("c"), job.held("b"), job.status["rivals"]) == (trained, None, [])
+
+
+def test_without_a_record_the_wait_for_groups_that_nobody_names_ends() -> None:
+    job = left_out_and_the_record_is_lost()
+    job.do("wait 10")
+    assert_takes_over(job, "a'", "b", job.held("b"))
+
+
+def test_without_a_record_a_quorum_whose_members_all_live_is_taken_over_at_once() -> None:
+    job = Job("a", "b")
+    job.blackout(DAMAGED)
+    job.ask("a", "b")
+    assert job.status["history"] == job.held("a").history
+
+
 def test_a_checkpoint_with_more_steps_wins_over_a_group_that_was_left_out() -> None:
     job = left_out_and_the_other_dies()
     job.do("hold b")

@@ -2,6 +2,7 @@
 
 from everstep.core.failover.council import Council
 from everstep.core.failover.raft import Raft
+from everstep.core.lighthouse.successor import Successor
 from tests.simulator.councils import Cluster
 from tests.simulator.failovers import Life
 
@@ -79,3 +80,12 @@ class BeginsWithItsOwnLastRecord(Life):
     def _write(self, record):
         self.node.own_record = record
         super()._write(record)
+
+
+class TakesOverAtOnce(Successor):
+    """Without a record, it goes on from the first quorum whose members are all here or gone."""
+
+    def start(self, now):
+        out = super().start(now)
+        self._state.has_lost_quorums = False
+        return out

@@ -141,6 +141,10 @@ STORIES = {
 }
 
 
+def has_had_two_states(world):
+    return any(log.event == "two states" for log in world.lighthouse.logs)
+
+
 def check(world):
     outcome = world.run()
     assert outcome.verdict == "ok", outcome
@@ -159,6 +163,38 @@ def test_the_job_goes_on_with_one_model(name, groups):
 def test_the_job_goes_on_with_one_model_whatever_the_seed(name):
     for seed in range(2, 42):
         check(FailoverWorld(seed, groups=3 + seed % 2 * 2, story=STORIES[name]))
+
+
+def the_only_voter_returns_and_hears_evicted_groups_first(world):
+    """The group with the newest state has joined after the evicted ones' last quorum."""
+    newest = world.cluster.leader().council.voters[1].address[:2]
+    world.kill_worker(newest, back_after_s=3.0)
+    world.run_for(1.0)
+    world.cut_off("g0", newest)
+    world.run_for(10.0)
+    assert len(world.cluster.leader().council.voters) == 1
+    world.lose_power("g0")
+    world.mend()
+    world.power_on("g0")
+    world.processes[newest].hold(8.0)
+    world.run_for(15.0)
+
+
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 40), marks=pytest.mark.soak)])
+def test_a_lead_that_is_forced_without_a_record_goes_on_from_the_newest_state(seeds):
+    story = the_only_voter_returns_and_hears_evicted_groups_first
+    for seed in seeds:
+        world = FailoverWorld(seed, groups=4, story=story)
+        outcome = world.run()
+        assert outcome.is_ok, outcome
+        assert not has_had_two_states(world), outcome
+
+
+def test_a_lighthouse_that_takes_over_at_once_without_a_record_is_caught():
+    story = the_only_voter_returns_and_hears_evicted_groups_first
+    world = FailoverWorld(0, groups=4, story=story, lighthouse_type=sabotaged.TakesOverAtOnce)
+    world.run()
+    assert has_had_two_states(world)
 
 
 def test_of_two_equal_halves_one_goes_on():
@@ -181,8 +217,10 @@ def test_clocks_of_different_speeds_cost_only_time():
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 1500), marks=pytest.mark.soak)])
 def test_drawn_failures_of_nodes_and_networks_lose_nothing(seeds):
     for seed in seeds:
-        outcome = FailoverWorld(seed, groups=3 + seed % 3, skew=2.0 if seed % 4 else 1.0).run()
+        world = FailoverWorld(seed, groups=3 + seed % 3, skew=2.0 if seed % 4 else 1.0)
+        outcome = world.run()
         assert outcome.is_ok, outcome
+        assert not has_had_two_states(world) or "force-lead" in world.operator.did, outcome
 
 
 @pytest.mark.parametrize(

@@ -261,6 +261,9 @@ class JobState:
     It only keeps records, and decides nothing.
     """
 
+    # The job has had quorums, but this lighthouse has begun without a record of the last one.
+    has_lost_quorums = False
+
     def __init__(
         self, config: JobConfig, record: JournalRecord | None, *, is_doubtful: bool = False
     ) -> None:
@@ -354,6 +357,7 @@ class JobState:
             self.expect_back(member, now + self.config.return_timeout_s)
         for name in self._record.forgotten or ():
             self.miss(name, now, None)
+        self.has_lost_quorums = self.current is None and (self.is_clueless or bool(self.missed))
 
     def expect_back(self, member: MemberId, until: float) -> None:
         """Wait for a member that has not said Hello to this lighthouse.

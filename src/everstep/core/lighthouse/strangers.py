@@ -11,8 +11,11 @@ meanwhile.
 
 If the lighthouse serves nobody with state, it takes over the newest quorum of the strangers, once
 every member of that quorum is here or gone for certain. A majority is not enough, because a missing
-member may have gone on alone. If the lighthouse does serve somebody with state, the two states are
-rivals, and the operator chooses between them.
+member may have gone on alone. A member that is gone may have passed its state on to a later joiner,
+so a lighthouse that has lost its record first gives such groups the time to connect.
+
+If the lighthouse does serve somebody with state, the two states are rivals, and the operator
+chooses between them.
 """
 
 import msgspec
@@ -292,7 +295,21 @@ class Strangers:
         was_left_out = state.has_issued(branch.lighthouse, branch.newest)
         if was_left_out and not state.joiners and now < came_at + state.config.join_timeout_s:
             return None, "a group that starts again may bring a checkpoint with more steps"
+        if not was_left_out and self._may_be_outrun(quorum, now):
+            return None, "the lighthouse has lost its record, and a newer state may still connect"
         return branch, ""
+
+    def _may_be_outrun(self, quorum: Quorum, now: float) -> bool:
+        """Return whether a group that nobody has named may still connect with a newer state.
+
+        A member that is gone may have trained on with groups that joined after this quorum. Only
+        the lost record knew them, so they get as long as the members of a record get.
+        """
+        state = self._state
+        if not state.has_lost_quorums or now >= state.began_at + state.config.return_timeout_s:
+            return False
+        heard = {stranger.hello.report.member for stranger in state.strangers.values()}
+        return not heard.issuperset(quorum.member_ids)
 
     def _is_nobody_back(self, now: float) -> bool:
         """Return whether no member of the record has said Hello, and their time for it is over."""
