@@ -375,6 +375,12 @@ def test_a_former_voter_finds_another_that_has_forced_the_lead():
     assert outcome.is_ok, outcome
 
 
+def test_a_node_that_forces_the_lead_invites_former_voters_that_do_not_know_it():
+    """In this schedule the only voter dies, and the operator picks a node that has never voted."""
+    outcome = FailoverWorld(273, groups=4, skew=2.0).run()
+    assert outcome.is_ok, outcome
+
+
 def test_with_several_endpoints_a_job_begins_without_the_first():
     world = CouncilWorld(0, nodes=4, endpoints=3, skew=1.0)
     world.cluster.cut_off("n0")

@@ -345,7 +345,8 @@ class Council:
         has_record = is_operators_wish and self.me in self.voters
         if not has_record:
             entry = Entry(is_record_lost=self.phase is JobPhase.TRAINS)
-        lost = tuple(voter.address for voter in self.voters if voter != self.me)
+        # Former voters are invited too, since they may never have heard of this agent.
+        lost = tuple(address for address in self._former if address != self.me.address)
         entry = msgspec.structs.replace(entry, absent=self._with_absent(entry.absent, lost))
         # Two agents that force the lead at once must not get the same term.
         digest = hashlib.blake2b(self.me.id.encode(), digest_size=3).digest()
