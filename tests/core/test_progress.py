@@ -189,6 +189,18 @@ def test_the_others_wait_for_a_newcomer_as_long_as_its_recovery_took_and_twice_a
         progress.forget(A)
 
 
+def test_the_recovery_of_one_that_left_the_quorum_is_forgotten() -> None:
+    progress = judge()
+    report = RecoveryReport(quorum_id=ALL.id, step=9, seconds=400.0)
+    progress.beat(A, Heartbeat(activity=Activity.RECOVERING, recovery=report), 0.0)
+    progress.keep_only(None)
+    progress.keep_only(ALL)
+    progress.beat(B, waiting(), 0.0)
+    progress.beat(C, waiting(), 0.0)
+    progress.beat(A, newcomer(2.0), 2.0)
+    assert progress.judge_newcomer(A, 4.0, lambda: True) is not None
+
+
 def test_nobody_goes_on_without_others_while_all_begin_or_one_of_the_old_computes() -> None:
     progress = judge()
     progress.beat(B, waiting(steps=3), 0.0)

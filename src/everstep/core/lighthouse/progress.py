@@ -128,7 +128,7 @@ class ProgressJudge:
             return quorum is not None and quorum.is_member(member)
 
         self._learned.keep_only(is_member)
-        for known in (self._laggards, self._waiting, self._waiting_in_earnest):
+        for known in (self._laggards, self._waiting, self._waiting_in_earnest, self._recovery_s):
             for member in list(known):
                 if not is_member(member):
                     del known[member]
