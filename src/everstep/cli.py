@@ -487,19 +487,26 @@ def jobs(said: Said) -> None:
 
     from everstep.commands import status as shown
     from everstep.link import local_jobs
+    from everstep.link.local_lighthouses import LocalLighthouse
     from everstep.link.operate import lighthouse_status
 
+    unread: list[LocalLighthouse] = []
     if _names_lighthouse(said):
         said.job = None
         summaries = [job["summary"] for job in lighthouse_status(_target(said))["jobs"].values()]
     else:
-        summaries = local_jobs.all_jobs()
+        summaries, unread = local_jobs.all_jobs(said.token_file)
     if said.json:
         _print_line(json.dumps(summaries))
     elif summaries:
         _print_line(shown.jobs_table(summaries, shutil.get_terminal_size((200, 24)).columns))
-    else:
+    elif not unread:
         _print_line("no job runs or has ended here")
+    for here in unread:
+        sys.stderr.write(
+            f"job {here.job_id} runs at {here.url}, but gave no status. If it has a token of its "
+            "own, set EVERSTEP_TOKEN or give --token-file\n"
+        )
 
 
 @command(*OF_A_JOB)
@@ -519,9 +526,11 @@ def why(said: Said) -> None:
     from everstep.commands import status as shown
     from everstep.link import local_jobs, local_lighthouses
     from everstep.link.operate import job_status
+    from everstep.link.subscribe import named_job
 
-    if said.group is None and not (_names_lighthouse(said) or local_lighthouses.running(said.job)):
-        _print_line(shown.why_of_ended_job(local_jobs.last_ended(said.job)))
+    job = named_job(said.job)
+    if said.group is None and not (_names_lighthouse(said) or local_lighthouses.running(job)):
+        _print_line(shown.why_of_ended_job(local_jobs.last_ended(job)))
         return
     target = _target(said)
     summary = job_status(target)["summary"]
@@ -536,11 +545,13 @@ def report(said: Said) -> None:
     """Save a job's web page as one HTML file."""
     from everstep.link import local_lighthouses
     from everstep.link.operate import job_report
+    from everstep.link.subscribe import named_job
 
-    if _names_lighthouse(said) or local_lighthouses.running(said.job):
+    job = named_job(said.job)
+    if _names_lighthouse(said) or local_lighthouses.running(job):
         text = job_report(_target(said))
     else:
-        text = local_lighthouses.kept_report(said.job)
+        text = local_lighthouses.kept_report(job)
     try:
         said.file.write_text(text, encoding="utf-8")
     except OSError as error:

@@ -104,7 +104,11 @@ def announced(settings: JobSettings, url: str, *, is_logged: bool = True) -> Ite
     with contextlib.ExitStack() as stack:
         if settings.token is not None and (is_private or meeting.failover is not Failover.OFF):
             local = LocalLighthouse(
-                url=url, job_id=settings.job_id, is_private=is_private, endpoints=meeting.endpoints
+                url=url,
+                job_id=settings.job_id,
+                is_private=is_private,
+                endpoints=meeting.endpoints,
+                token_file=str(settings.token_file.absolute()) if settings.token_file else "",
             )
             local_lighthouses.announce(local)
             stack.callback(local_lighthouses.forget, local)

@@ -3,9 +3,11 @@
 local_lighthouses.py knows where the running ones are, and keeps the web pages of the others.
 """
 
+import contextlib
 import datetime
 import re
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -28,11 +30,16 @@ _DATA = re.compile(r'<script type="application/json" id="report">([^<]*)</script
 Summary = dict[str, Any]
 
 
-def all_jobs() -> list[Summary]:
-    """Return the summaries of the jobs that run, and of the latest ones that have ended."""
-    running = map(_summary_of, local_lighthouses.running())
+def all_jobs(token_file: str | Path | None = None) -> tuple[list[Summary], list[LocalLighthouse]]:
+    """Return the summaries of the jobs that run, and of the latest ones that have ended.
+
+    The second list has the jobs that run but gave no summary. Raises ConfigError.
+    """
+    given = job_token(token_file=token_file)
+    running = {here: _summary_of(here, given) for here in local_lighthouses.running()}
     ended = map(_summary_in, local_lighthouses.kept_reports())
-    return [summary for summary in (*running, *ended) if summary is not None]
+    summaries = [summary for summary in (*running.values(), *ended) if summary is not None]
+    return summaries, [here for here, summary in running.items() if summary is None]
 
 
 def last_ended(job_id: str | None) -> Summary:
@@ -50,23 +57,34 @@ def how_to_name(here: LocalLighthouse, among: Sequence[LocalLighthouse]) -> str:
     needs_address = is_name_shared or here.job_id == "default"
     address = urlsplit(here.url).netloc if needs_address else None
     options = option_words(lighthouse=address, job=here.job_id)
-    summary = _summary_of(here) or {}
+    summary = _summary_of(here, job_token()) or {}
     if not summary.get("script"):
         return options
     started = datetime.datetime.fromtimestamp(summary["started_at"]).strftime("%b %d %H:%M:%S")
     return one_line(f"{options}  # {summary['script']}, started {started}")
 
 
-def _summary_of(here: LocalLighthouse) -> Summary | None:
+def _summary_of(here: LocalLighthouse, given: bytes | None) -> Summary | None:
     """Return the job's summary, or None if its lighthouse has just ended or has another token."""
-    token = local_lighthouses.own_token().encode() if here.is_private else job_token()
-    credentials = Credentials(job_id=here.job_id, token=token)
-    target = LinkTarget(url=here.url, credentials=credentials, connect_timeout_s=ANSWER_S)
-    try:
-        summary: Summary = job_status(target)["summary"]
-    except EverstepError:
-        return None
-    return summary
+    for token in _tokens_for(here, given):
+        credentials = Credentials(job_id=here.job_id, token=token)
+        target = LinkTarget(url=here.url, credentials=credentials, connect_timeout_s=ANSWER_S)
+        with contextlib.suppress(EverstepError):
+            summary: Summary = job_status(target)["summary"]
+            return summary
+    return None
+
+
+def _tokens_for(here: LocalLighthouse, given: bytes | None) -> list[bytes]:
+    """Return the tokens that the job may have, the likeliest first."""
+    tokens = []
+    if here.token_file:
+        # The file may be gone by now, and the user may have given a copy of it.
+        with contextlib.suppress(ConfigError):
+            tokens.append(job_token(token_file=here.token_file))
+    elif here.is_private:
+        tokens.append(local_lighthouses.own_token().encode())
+    return [token for token in dict.fromkeys([*tokens, given]) if token is not None]
 
 
 def _summary_in(report: str) -> Summary | None:

@@ -37,6 +37,8 @@ class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
     is_private: bool = True
     # The agents of one job with failover each have an entry, with the same endpoints.
     endpoints: tuple[str, ...] = ()
+    # The absolute path of the job's token file, if the user gave one.
+    token_file: str = ""
 
 
 def own_token() -> str:

@@ -9,6 +9,7 @@ informs. It never aborts a step: only a failure round's Notice, on a member's ow
 """
 
 import datetime
+import os
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,7 @@ from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.local_lighthouses import LocalLighthouse
 from everstep.link.operate import Subscription
-from everstep.settings.config import manager_settings
+from everstep.settings.config import job_token, manager_settings, name_in
 
 # `line` leaves these fields out of an event's details. `everstep events --json` shows them.
 NOT_SHOWN = ("kind", "job_id", "cursor", "at", "snapshot", "stacks")
@@ -91,16 +92,20 @@ def target(
     url = settings.lighthouse
     job = settings.job_id
     token = settings.token
-    here = _local(url, job_id) if token is None or url is None else None
+    named = named_job(job_id)
+    here = _local(url, named) if token is None or url is None else None
     if here is not None:
+        if token is None and url is None and here.token_file:
+            token = job_token(token_file=here.token_file)
         url = url or here.url
         if token is None and here.is_private:
             token = local_lighthouses.own_token().encode()
         job = here.job_id if job == "default" else job
     if url is None:
         last = "`everstep why` shows how the last one ended"
+        which = f"named {named}" if named else "of yours"
         raise ConfigError(
-            f"which lighthouse? No job of yours runs here ({last}): "
+            f"which lighthouse? No job {which} runs here ({last}): "
             "set EVERSTEP_LIGHTHOUSE, or give host:port"
         )
     known = known_nodes.last_seen_at(url, job) if settings.lighthouse else None
@@ -117,6 +122,11 @@ def target(
         tls_ca=settings.tls_ca,
         token_file=settings.token_file,
     )
+
+
+def named_job(job_id: str | None) -> str | None:
+    """Return the job that the argument or else EVERSTEP_JOB_ID names, or None if neither does."""
+    return job_id or name_in(os.environ, "EVERSTEP_JOB_ID") or None
 
 
 def _local(url: str | None, job_id: str | None) -> LocalLighthouse | None:
