@@ -1,5 +1,6 @@
 """What people read when a job limps, hangs or has ended, and what they are told to do."""
 
+import asyncio
 import time
 
 import pytest
@@ -12,7 +13,8 @@ from everstep.core.status.ledger import Account
 from everstep.core.status.node_book import NodeBook
 from everstep.core.status.node_news import Launched, NodeNews, Stall
 from everstep.engine.job_time import JobTimes
-from tests.core import test_summary
+from everstep.lighthouse.orders import Orders
+from tests.core import test_strangers, test_summary
 from tests.core.test_summary import died, member, seen
 
 LAUNCHED = Launched(
@@ -121,6 +123,63 @@ def test_a_job_has_ended_when_its_last_agent_has_said_how_and_not_when_that_one_
     assert ending(1) == {"outcome": "failed", "why": "the reason"}
     assert ending(92) == {"outcome": "stopped", "why": "the reason"}
     assert ending(None) is None
+
+
+@pytest.mark.parametrize("journal", ["whole", "gone", "damaged"])
+def test_a_lighthouse_that_has_just_begun_advises_to_give_nothing_up(journal):
+    def text():
+        status = played.status | {"rendezvous": {}, "excluded_nodes": {}}
+        return explanation.of_job(seen(status), HERE)
+
+    played = test_strangers.Job("a", "b", "c")
+    played.do("wait 65")
+    played.blackout(journal, dead="b c")
+    played.do("fail a 2", "connect a", "wait 1")
+    assert "the lighthouse has just started or moved" in text()
+    assert "group b: expected" in text()
+    assert "`everstep" not in text()
+    assert "silent" not in text()
+    played.do("wait 10")
+    assert "just started" not in text()
+
+
+def test_a_group_that_has_come_back_tells_of_its_last_failure():
+    shown = seen(job(member("0"), member("1")), died("1"))
+    never, back = (explanation.of_group(shown, row, HERE) for row in shown["groups"])
+    assert "last:" not in never
+    assert back.endswith("last: 3 s ago, group 1 failed: link-closed; back after 3.0 s")
+
+
+@pytest.mark.parametrize("by_operator", [True, False])
+def test_a_job_that_hung_when_it_was_stopped_still_says_where(by_operator):
+    def why(last_step):
+        book = book_of("")
+        stall = Stall(for_s=70.0, where="rank 1 hangs at train.py:10")
+        book.heard(0, NodeNews(steps=50, stall=stall), 1.0)
+        book.is_stopped = by_operator
+        book.heard(0, NodeNews(steps=last_step), 2.0)
+        book.heard(0, NodeNews(exit_code=92, why="SIGTERM"), 3.0)
+        return seen(job(agents=book.status(3.0), expected_groups=0), WORLD_RUNS)["ending"]["why"]
+
+    assert why(50).endswith("; before that, no step for 70 s: rank 1 hangs at train.py:10")
+    assert "hangs" not in why(51)
+
+
+def test_a_stop_keeps_the_line_at_which_a_member_hung():
+    orders = Orders(lambda order, links: None)
+    orders.book = book_of("0", "1")
+    members = member("0") | {"activity": "waiting"}, member("1") | {"place": "train.py:23"}
+    status = job(*members, pace=PACE | {"step_s_ago": 40.0}, agents=orders.book.status(0.0))
+
+    async def stop():
+        orders.stop(["0", "1"], status, 1.0)
+        orders.close()
+
+    asyncio.run(stop())
+    orders.book.gone(0)
+    orders.book.gone(1)
+    why = seen(job(agents=orders.book.status(0.0)))["ending"]["why"]
+    assert why.endswith("no step for 40 s: the others wait for group 1 at train.py:23")
 
 
 def test_no_error_text_passes_for_a_line_of_ours():

@@ -96,7 +96,7 @@ def _colour_of(group: Mapping[str, Any]) -> str:
 
 
 def why(summary: Summary, name: str, target: LinkTarget) -> str:
-    """Return up to three lines: the group's state, the reason for it, and what comes next.
+    """Return the group's state, the reason for it, what comes next, and how it last failed.
 
     Raises ConfigError if the job has no group of this name.
     """

@@ -13,6 +13,7 @@ from everstep.core.lighthouse.leaving import PATIENT_SHARE
 from everstep.core.status.advice import as_entries
 from everstep.core.status.node_book import NodeBook
 from everstep.core.status.node_news import NodeNews, Order, OrderKind
+from everstep.core.status.summary import stall_of_members
 
 # This is one of the `jobs` in /api/v1/status.
 Status = Mapping[str, Any]
@@ -100,6 +101,8 @@ class Orders:
 
     def stop(self, members: Iterable[str], status: Status, grace_s: float) -> None:
         """Let the groups with state end by themselves, and end all others. None starts again."""
+        if not self.book.is_stopped:
+            self.book.last_stall = stall_of_members(status)
         self.book.is_stopped = bool(self.book.groups())
         holders = {*members, *_strangers(status)}
         # Once the members have left, they may still be writing the last checkpoint.

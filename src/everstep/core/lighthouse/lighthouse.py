@@ -580,6 +580,7 @@ class LighthouseMachine:
         state = self._state
         config = self._config
         rivals = self._strangers.rivals(now)
+        is_new = way_out.has_just_begun(state, now)
         return {
             **overview(state, self._roster, self._joiners, self._recoveries, now),
             "pace": self._pace.status(now),
@@ -588,12 +589,15 @@ class LighthouseMachine:
             # Always empty, and kept for programs that read it. Release 0.1.0 listed here the groups
             # that it kept out after repeated failures.
             "held": {},
-            "waits": self._waits(now),
+            "has_just_begun": is_new,
+            "waits": way_out.JUST_BEGUN if is_new else self._waits(now),
             "missed": [
                 {
                     "group": group,
                     "for_s": round(max(0.0, now - since), 3),
-                    "next": way_out.how_to_give_up(config, group),
+                    "next": way_out.NOTHING_YET
+                    if is_new
+                    else way_out.how_to_give_up(config, group),
                 }
                 for group, since in way_out.missed_groups(state, now).items()
             ],

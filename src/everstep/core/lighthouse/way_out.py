@@ -12,6 +12,8 @@ from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobConfig, Job
 
 NAMED_MAX = 8
 DAY_S = 86_400
+JUST_BEGUN = "the lighthouse has just started or moved, and waits to hear from the groups"
+NOTHING_YET = "nothing yet; a group that lives connects again within seconds"
 
 
 class Rival(msgspec.Struct, frozen=True):
@@ -49,6 +51,21 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
             # A stuck member still sends heartbeats, so it is missed since the round opened.
             missed[member.replica_id] = min(heard_at, state.round.opened_at)
     return missed
+
+
+def has_just_begun(state: JobState, now: float) -> bool:
+    """Return whether the job waits for groups that still have time to find this lighthouse.
+
+    Their silence proves nothing yet, so nobody is to be advised to give them up.
+    """
+    if state.ended or now >= state.began_at + state.config.return_timeout_s:
+        return False
+    if state.current is None:
+        # In epoch 1 no record was loaded, and only strangers tell of an earlier lighthouse.
+        is_successor = state.epoch > 1 or bool(state.strangers)
+        return state.is_clueless or (is_successor and bool(missed_groups(state, now)))
+    is_anybody_unheard = any(member in state.may_return_until for member in state.known_members)
+    return is_anybody_unheard and (bool(missed_groups(state, now)) or not state.roster.groups)
 
 
 def waiting(state: JobState, now: float) -> str:

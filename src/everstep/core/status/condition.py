@@ -68,15 +68,16 @@ def _ending(shown: Job, job: Job, states: Collection[GroupState]) -> dict[str, s
     agents = job.get("agents", {})
     if agents.get("connected") or shown["training"]:
         return None
+    stall = f"; before that, {agents['last_stall']}" if agents.get("last_stall") else ""
     if agents.get("is_stopped"):
-        return {"outcome": "stopped", "why": "an operator has stopped it"}
+        return {"outcome": "stopped", "why": f"an operator has stopped it{stall}"}
     name = agents.get("ended_last")
     if name is None:
         # No agent has told of the end, so the members' own word counts.
         return {"outcome": "finished", "why": ""} if shown["state"] == "finished" else None
     last = agents["groups"][name]
     if last["exit_code"] == CODE_DRAINED:
-        return {"outcome": "stopped", "why": last["why"]}
+        return {"outcome": "stopped", "why": last["why"] + stall}
     if last["exit_code"] == CODE_OK:
         were_all_drained = GroupState.LEFT in states and GroupState.FINISHED not in states
         if were_all_drained:

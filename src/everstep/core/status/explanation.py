@@ -75,7 +75,7 @@ def _goodput(summary: Summary) -> str:
 
 
 def of_group(summary: Summary, group: Summary, from_here: str) -> str:
-    """Return up to three lines: the group's state, the reason for it, and what comes next.
+    """Return the group's state, the reason for it, what comes next, and how it last failed.
 
     `from_here` has the command-line options that the reader needs to reach the lighthouse.
     """
@@ -88,7 +88,18 @@ def of_group(summary: Summary, group: Summary, from_here: str) -> str:
     if group["next"]:
         pieces = group.get("next_around_lighthouse") or [group["next"]]
         lines.append(f"next: {from_here.join(pieces)}")
+    if group["is_well"] and group["failure"]:
+        lines.append(f"last: {_last_failure(summary, group)}")
     return "\n".join(map(one_line, lines))
+
+
+def _last_failure(summary: Summary, group: Summary) -> str:
+    """Tell of the failure from which a group has come back."""
+    # The incident also says how the job went on, but the summary has only the newest ones.
+    told = (it["text"] for it in summary["incidents"] if it["group"] == group["name"])
+    text = next(told, f"it failed: {group['failure']}")
+    log = f" (log: {group['host']}:{group['log']})" if group["log"] else ""
+    return f"{span(summary['at'] - group['failed_at'])} ago, {text}{log}"
 
 
 def troubles(summary: Summary, from_here: str) -> list[str]:

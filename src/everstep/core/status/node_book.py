@@ -34,6 +34,8 @@ class _Node:
     spec: NodeSpec
     news: NodeNews = dataclasses.field(default_factory=NodeNews)
     heard_at: float = 0.0
+    # The last news with a stall, until a step follows. Workers that have ended report no stall.
+    stalled: NodeNews | None = None
 
 
 @dataclasses.dataclass
@@ -59,6 +61,8 @@ class NodeBook:
         self._ended_last: str | None = None
         # The operator has stopped the current run.
         self.is_stopped = False
+        # This says where the run stood still when it was stopped, or when a group of it ended.
+        self.last_stall = ""
 
         # The pace is that of one group. It goes on over restarts, where each start counts from 0.
         self._pace = Pace()
@@ -79,6 +83,9 @@ class NodeBook:
         # An agent that has only lost its link for a while began before the newest known one.
         if self._first is None or (not self._nodes and launched.started_at > self._newest_start):
             self._begin_run(launched)
+        if not self.is_stopped:
+            # A group starts again, so an earlier stall is not how the run ends.
+            self.last_stall = ""
         self._newest_start = max(self._newest_start, launched.started_at)
         self._nodes[link] = _Node(group, spec)
         known = self._groups.get(group)
@@ -90,6 +97,7 @@ class NodeBook:
         self._groups.clear()
         self._ended_last = None
         self.is_stopped = False
+        self.last_stall = ""
         self._pace = Pace()
         self._paced_group = None
         self._steps = 0
@@ -103,14 +111,33 @@ class NodeBook:
         if news.exit_code is None:
             node.news = news
             node.heard_at = now
+            self._note_stall(node, news)
             self._note_steps(node.group, news, now)
             return
+        if group.ended is None:
+            self.last_stall = self._stall_at_end(group) or self.last_stall
         # The first node that fails knows why. The others only repeat that it has.
         if group.ended is None or group.ended.exit_code == CODE_OK:
             group.ended = NodeNews(exit_code=news.exit_code, why=news.why[:TEXT_CHARS_MAX])
         group.ended_on[node.spec.node_id] = None
         self.gone(link)
         self._ended_last = node.group
+
+    def _note_stall(self, node: _Node, news: NodeNews) -> None:
+        before = node.stalled
+        if news.stall is not None:
+            node.stalled = news
+        elif before is not None and (news.round != before.round or news.steps > before.steps):
+            node.stalled = None
+
+    def _stall_at_end(self, group: _Group) -> str:
+        """Say where the group's ranks have stood since their last step, or return "" if nowhere."""
+        told = {link: self._nodes[link].stalled for link in group.links}
+        stalls = {link: news.stall for link, news in told.items() if news and news.stall}
+        if not stalls:
+            return ""
+        stall = self._combined(stalls, has_several=len(group.links) > 1)
+        return f"no step for {stall['for_s']:.0f} s: {stall['where']}"
 
     def _note_steps(self, group: str, news: NodeNews, now: float) -> None:
         if self._paced_group is None or not self.links_of(self._paced_group):
@@ -184,6 +211,7 @@ class NodeBook:
             "started_at": self._first.started_at if self._first is not None else None,
             "connected": len(self._nodes),
             "is_stopped": self.is_stopped,
+            "last_stall": self.last_stall,
             "ended_last": self._ended_last if self._is_over else None,
             "pace": pace,
             "groups": {name: self._row(group, alive, now) for name, group in self._groups.items()},

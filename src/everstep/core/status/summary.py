@@ -49,7 +49,7 @@ def summary(
     rows = [_row(record, present.get(record.name), job_id, job) for record in shown]
     for row, record in zip(rows, shown, strict=True):
         if record.name in missed:
-            row |= _of_a_missed_group(missed[record.name], record, at)
+            row |= _of_a_missed_group(missed[record.name], record, job, at)
         elif why_out := present.get(record.name, {}).get("kept_out_for"):
             row |= {"why": why_out, **as_entries(("it waits; the job goes on without it",))}
         else:
@@ -162,13 +162,15 @@ def _state_by_agents(told: Job, by_events: GroupState) -> GroupState | None:
     return GroupState.LEFT if told["exit_code"] in (CODE_OK, CODE_DRAINED) else GroupState.FAILED
 
 
-def _of_a_missed_group(missed: Job, record: GroupRecord, at: float) -> dict[str, object]:
+def _of_a_missed_group(missed: Job, record: GroupRecord, job: Job, at: float) -> dict[str, object]:
     """Return what a group's row says while the job waits for that group."""
     why = "it may hold the job's state, so the job waits for it"
     row: dict[str, object] = {
         "since": round(at - missed["for_s"], 3),
         "why": f"{why} ({record.failure})" if record.failure else why,
     }
+    if job.get("has_just_begun") and record.state is GroupState.SILENT:
+        row |= {"state": "expected", "why": "it has not reached the new lighthouse yet"}
     if record.state is not GroupState.RESTARTING:
         row |= as_entries((missed["next"],))
     return row
@@ -196,12 +198,8 @@ def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[str
     if job["choice"]:
         return "training", job["choice"]
     if training:
-        pace = job["pace"]
-        silence_s = pace["step_s_ago"]
-        usual = pace["usual_steps_per_s"]
-        usual_steps_s = STALLED_FACTOR / usual if usual else 0.0
-        if silence_s is not None and silence_s > max(STALLED_S, usual_steps_s):
-            return "stalled", f"no step for {silence_s:.0f} s{standstill.who_holds_up(job)}"
+        if stall := stall_of_members(job):
+            return "stalled", stall
         missing = job["expected_groups"] - len(records)
         if missing > 0:
             return "training", f"groups that have not come: {missing} of {job['expected_groups']}"
@@ -212,6 +210,16 @@ def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[str
     if any(record.state in on_their_way for record in records):
         return "starting", "no group has begun its first step yet"
     return "not training", "no group is left that trains" if records else "no group has come yet"
+
+
+def stall_of_members(job: Job) -> str:
+    """Say for how long and where the members stand still, or return "" if they step as usual."""
+    silence_s = job["pace"]["step_s_ago"]
+    usual = job["pace"]["usual_steps_per_s"]
+    usual_steps_s = STALLED_FACTOR / usual if usual else 0.0
+    if silence_s is None or silence_s <= max(STALLED_S, usual_steps_s):
+        return ""
+    return f"no step for {silence_s:.0f} s{standstill.who_holds_up(job)}"
 
 
 def _has_agent(record: GroupRecord, job: Job) -> bool:
