@@ -526,7 +526,7 @@ def why(said: Said) -> None:
     from everstep.commands import status as shown
     from everstep.link import local_jobs, local_lighthouses
     from everstep.link.operate import job_status
-    from everstep.link.subscribe import named_job
+    from everstep.settings.config import named_job
 
     job = named_job(said.job)
     if said.group is None and not (_names_lighthouse(said) or local_lighthouses.running(job)):
@@ -545,7 +545,7 @@ def report(said: Said) -> None:
     """Save a job's web page as one HTML file."""
     from everstep.link import local_lighthouses
     from everstep.link.operate import job_report
-    from everstep.link.subscribe import named_job
+    from everstep.settings.config import named_job
 
     job = named_job(said.job)
     if _names_lighthouse(said) or local_lighthouses.running(job):

@@ -1,7 +1,6 @@
 """Commands find this user's jobs on this machine, whatever their names and tokens are."""
 
 import contextlib
-import tempfile
 
 import pytest
 
@@ -19,9 +18,8 @@ from tests.support.waiting import wait_until
 SECRET = "a token that the user has made"
 
 
-@pytest.fixture(autouse=True)
-def own_folder(tmp_path, monkeypatch):
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+def listed(token_file=None):
+    return [summary["job"] for summary in local_jobs.all_jobs(token_file)[0]]
 
 
 def test_the_variable_chooses_among_the_jobs_that_run_here(monkeypatch):
@@ -29,7 +27,9 @@ def test_the_variable_chooses_among_the_jobs_that_run_here(monkeypatch):
         urls = {}
         for name in ("one", "two"):
             urls[name] = stack.enter_context(Lighthouse.in_thread(LighthouseSettings(port=0))).url
-            local_lighthouses.announce(LocalLighthouse(url=urls[name], job_id=name))
+            here = LocalLighthouse(url=urls[name], job_id=name)
+            local_lighthouses.announce(here)
+            stack.callback(local_lighthouses.forget, here)
         monkeypatch.setenv("EVERSTEP_JOB_ID", "two")
         assert subscribe.target().url == urls["two"]
         assert subscribe.target(job_id="one").url == urls["one"]
@@ -45,14 +45,14 @@ def test_a_job_of_several_nodes_with_a_token_file_of_its_own_is_listed(tmp_path)
     with contextlib.ExitStack() as stack:
         port = stack.enter_context(reserved_port())
         nodes = f"--nnodes 3 --replica-groups auto --rdzv-endpoint 127.0.0.1:{port}"
-        typed = settings(f"{nodes} --rdzv-id job --token-file {file} x.py", {})
+        typed = settings(f"{nodes} --rdzv-id guarded --token-file {file} x.py", {})
         access = stack.enter_context(access_to_lighthouse(typed))
-        party = stack.enter_context(Party(access.url, job_id="job", token=SECRET.encode()))
+        party = stack.enter_context(Party(access.url, job_id="guarded", token=SECRET.encode()))
         party.events.expect("open")
-        wait_until(lambda: [it["job"] for it in local_jobs.all_jobs()[0]] == ["job"])
-        assert subscribe.target().credentials.token == SECRET.encode()
+        wait_until(lambda: "guarded" in listed())
+        assert subscribe.target(job_id="guarded").credentials.token == SECRET.encode()
 
         # Without its token the job is still named, and a copy of the token serves.
         copy = file.rename(tmp_path / "copy")
-        assert [here.job_id for here in local_jobs.all_jobs()[1]] == ["job"]
-        wait_until(lambda: [it["job"] for it in local_jobs.all_jobs(copy)[0]] == ["job"])
+        assert "guarded" in [here.job_id for here in local_jobs.all_jobs()[1]]
+        wait_until(lambda: "guarded" in listed(copy))

@@ -9,7 +9,6 @@ informs. It never aborts a step: only a failure round's Notice, on a member's ow
 """
 
 import datetime
-import os
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any
@@ -23,7 +22,7 @@ from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.local_lighthouses import LocalLighthouse
 from everstep.link.operate import Subscription
-from everstep.settings.config import job_token, manager_settings, name_in
+from everstep.settings.config import job_token, manager_settings, named_job
 
 # `line` leaves these fields out of an event's details. `everstep events --json` shows them.
 NOT_SHOWN = ("kind", "job_id", "cursor", "at", "snapshot", "stacks")
@@ -122,11 +121,6 @@ def target(
         tls_ca=settings.tls_ca,
         token_file=settings.token_file,
     )
-
-
-def named_job(job_id: str | None) -> str | None:
-    """Return the job that the argument or else EVERSTEP_JOB_ID names, or None if neither does."""
-    return job_id or name_in(os.environ, "EVERSTEP_JOB_ID") or None
 
 
 def _local(url: str | None, job_id: str | None) -> LocalLighthouse | None:

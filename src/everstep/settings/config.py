@@ -507,6 +507,11 @@ def count_in(env: Mapping[str, str], variable: str) -> int:
     return spelling.COUNT.of(spelling.variable(env, variable) or "0", variable)
 
 
+def named_job(job_id: str | None) -> str | None:
+    """Return the job that the argument or else EVERSTEP_JOB_ID names, or None if neither does."""
+    return job_id or name_in(os.environ, "EVERSTEP_JOB_ID") or None
+
+
 def name_in(env: Mapping[str, str], variable: str) -> str:
     """Return the name that the variable has, or "" where it is not set."""
     return spelling.NAME.of(spelling.variable(env, variable), variable)
