@@ -41,8 +41,9 @@ class _Entry(msgspec.Struct, frozen=True):
 def leave_alone(sockets: Iterable[OpenSocket]) -> None:
     """Stop every epoll of this process from reporting these sockets.
 
-    Each is reported one last time when it is closed or reset. An epoll reports a readable socket at
-    every call, so Gloo's thread would never sleep beside a connection that it no longer reads.
+    Otherwise Gloo's thread would spin on a connection that it no longer reads, because an epoll
+    reports a readable socket at every call. Each socket is still reported one last time, when it is
+    closed or reset.
 
     The entry stays in the epoll without its events, because Gloo ends the process when it cannot
     remove an entry that it has made.

@@ -169,8 +169,8 @@ def new_nccl(rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Store]:
     # From torch 2.15 on the constructor would connect, before the members have exchanged the id.
     if hasattr(options, "lazy_init"):
         options.lazy_init = True
-    # Without blocking, connecting returns at once or has a timeout. A blocking communicator would
-    # wait within NCCL for every peer, alive or not.
+    # A blocking communicator would wait within NCCL for every peer, alive or not. With a
+    # non-blocking one, the call that connects returns at once or has a timeout.
     options.config.blocking = 0
     # Our own timeout (nccl.py) must expire first. torch's would report the operations as failed,
     # but would not abort them.
@@ -339,7 +339,11 @@ _torchs_default_group = torch.distributed.distributed_c10d._get_default_group
 
 
 def _default_or_members_group() -> torch.distributed.ProcessGroup:
-    """Return the default group. If there is none, a group of members stands in for `get_rank`."""
+    """Return the default group, in place of torch's `_get_default_group`.
+
+    If there is none and the caller is `get_rank(group)` with a group from `register_group`, return
+    that group.
+    """
     caller = sys._getframe(1)
     if not torch.distributed.is_initialized() and _is_get_rank(caller):
         group: torch.distributed.ProcessGroup = caller.f_locals["group"]
@@ -362,7 +366,8 @@ _COLLECTIVES = ("all_", "barrier", "broadcast", "gather", "monitored_barrier", "
 def watch_default_group(watcher: CollectiveWatcher) -> Callable[[], None]:
     """Call `watcher` before each collective on the default group. Return what stops that.
 
-    It gets the frame of torch's function, and whether that was passed the group by name.
+    `watcher` gets the frame of torch's collective. `is_named` says whether the collective's caller
+    passed the default group explicitly, instead of None.
     """
     c10d = torch.distributed.distributed_c10d
 
@@ -379,7 +384,7 @@ def watch_default_group(watcher: CollectiveWatcher) -> Callable[[], None]:
 
 def _watched_membership_test(group: torch.distributed.ProcessGroup | None) -> bool:
     world: object = torch.distributed.group.WORLD
-    # A script may have made the members its default group.
+    # The test of the type skips a default group that is our own process group of the job's members.
     if (group is None or group is world) and type(world) is torch.distributed.ProcessGroup:
         frame = sys._getframe(1)
         if frame.f_code.co_name.startswith(_COLLECTIVES):
@@ -432,8 +437,8 @@ def destroy_process_groups() -> list[object]:
 def number_process_groups(first: int) -> None:
     """Number the script's next process groups from `first` on.
 
-    Use the same numbers on all ranks, and never those of earlier groups. A store that something
-    still refers to holds the addresses that were published under the earlier numbers.
+    Use the same numbers on all ranks, and never those of earlier groups. An old store may still be
+    alive, with the addresses that were published under the earlier numbers.
     """
     torch.distributed.distributed_c10d._world.group_count = first
 

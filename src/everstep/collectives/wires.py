@@ -75,7 +75,8 @@ class Wires:
         self.ahead: list[socket.socket] = []
         self.behind: list[socket.socket | None] = [None] * self.rounds
         self.is_severed = False
-        # This counts the exchanges, and the reductions that began without one (see votes.py).
+        # The number of operations so far: calls of `exchange`, and reductions that were issued
+        # without an exchange before them (votes.py counts those).
         self.operations = 0
         self._own_port = VotePort()
         # This holds whatever is open between `open` and the end of `connect`.
@@ -224,8 +225,8 @@ class Wires:
         least = [stamp, -stamp, *numbers, *padding]
         bytes_per_member = len(content)
         for round_ in range(self.rounds):
-            # The receiver has the content of 2**round_ members already, and gets only what it
-            # lacks.
+            # The receiver has the content of 2**round_ members already. It lacks the content of
+            # `members_lacking` others, and is sent no more than that.
             members_lacking = self.membership.size - (1 << round_)
             self._send(round_, least, content[: bytes_per_member * members_lacking])
             theirs, more = self._receive(round_, is_patient=is_patient)
@@ -239,7 +240,10 @@ class Wires:
         return least[2 : 2 + len(numbers)], content
 
     def is_asked(self, operation: int) -> bool:
-        """Return whether another member waits in an exchange, and has not begun this operation."""
+        """Return whether another member waits in an exchange numbered `operation` or lower.
+
+        Such a member has not begun the reduction that has this number here.
+        """
         for sock in self.behind:
             assert sock is not None
             with contextlib.suppress(OSError):  # nothing has come

@@ -83,8 +83,11 @@ class Copies:
         return combined
 
     def compare(self, step: int) -> None:
-        """Compare this step's part of the weights. Raises ReplicasDiffer on all ranks.
+        """Compare this step's part of the weights between the ranks.
 
+        If they differ only by rounding, or the option `Comparison.levels` is set, all ranks take
+        the weights of rank 0 (they are *levelled*). Any other difference raises ReplicasDiffer on
+        all ranks.
         Call it after the step has committed and before the optimizer steps. By then the comparison
         between the groups has run. That goes first, since it can repair a group from the others.
         """

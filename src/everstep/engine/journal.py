@@ -31,7 +31,7 @@ class Reduction(Protocol):
         """
 
     def clear(self) -> torch.Tensor:
-        """Return a buffer to put a peer's result in.
+        """Return the result's buffer for overwriting, e.g. with a peer's result. It is not zeroed.
 
         The buffer is a new one if an abandoned operation may still write to the old one.
         """
@@ -102,7 +102,7 @@ class Unit:
     reductions: list[Reduction] = dataclasses.field(default_factory=list)
     # There is one work for each reduction that has been issued in the current quorum.
     works: list[Work] = dataclasses.field(default_factory=list)
-    # The quorum in which the unit was issued last. A complete unit has completed there.
+    # The last quorum in which the unit was issued. If it has results, they come from that quorum.
     issued_in: QuorumId | None = None
     # No reduction is added to a closed unit.
     is_closed: bool = False
@@ -150,7 +150,7 @@ class StepJournal:
         self.units[-1].reductions.append(reduction)
 
     def append_optional(self, reduction: Reduction) -> None:
-        """Add a unit of its own, for which the script waits, and which may be withdrawn."""
+        """Add the reduction as a separate unit. The script waits for it. It may be withdrawn."""
         self.units.append(Unit([reduction], is_closed=True, is_awaited=True, is_optional=True))
 
     @property

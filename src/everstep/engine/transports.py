@@ -5,13 +5,13 @@ own, and send these in order:
 
     both     a proof that they know the job token (an HMAC)
     donor    the size of its manifest, and then the manifest
-    joiner   the xxh3_64 of each chunk that it may have already, and zeros for each other chunk
+    joiner   for each chunk, the xxh3_64 of its own copy if it may have one, and otherwise zeros
     donor    a byte for each chunk that says whether it follows
     donor    each chunk that follows, with its xxh3_64
 
 Chunks go through buffers of their own at both ends. So nothing writes to the joiner's tensors after
-a fetch has ended, whether it succeeded or not. A GPU's tensors are copied beside the training's own
-work (recovery/snapshot.py).
+a fetch has ended, whether it succeeded or not. A GPU's tensors are copied to the host on a separate
+stream, while training goes on (recovery/snapshot.py).
 """
 
 import itertools
@@ -55,7 +55,7 @@ _log = logging.getLogger("everstep.recovery")
 
 
 class GroupTransport:
-    """A RecoveryTransport (recovery/transport.py) in which a joiner's first donor sends it all."""
+    """A RecoveryTransport (recovery/transport.py) that uses only the first of a joiner's donors."""
 
     name = "process_group"
 

@@ -15,7 +15,8 @@ from everstep.link.dial import LinkTarget
 from everstep.link.notify import Notification, Sender, explained
 from everstep.settings.config import LighthouseSettings
 
-# The summaries take at most this share of the server's time.
+# Finding a job's alarms builds a summary of the job. `announce` pauses after each job, for at most
+# ASK_S, so that building takes no more than this share of the server's time.
 BUILD_SHARE = 0.01
 
 log = logging.getLogger("everstep.notify")

@@ -77,8 +77,8 @@ def target(
 ) -> LinkTarget:
     """Return the lighthouse and the job to talk to.
 
-    An argument that is None is taken from the environment. If neither names a lighthouse, it is
-    that of this user's `everstep run` on this machine. Raises ConfigError if there is none.
+    An argument that is None is taken from the environment. The lighthouse defaults to that of this
+    user's `everstep run` on this machine. Raises ConfigError if no lighthouse is found.
     """
     settings = manager_settings(
         lighthouse=lighthouse,

@@ -125,8 +125,9 @@ def _take_stacks(hung_rank: int, ranks: Mapping[int, WatchedRank]) -> dict[int, 
 def _blame(hung: Hung, stacks: Mapping[int, str]) -> tuple[int | None, tuple[tuple[int, str], ...]]:
     """Return the culprit that the others wait for, and a (rank, where) pair for each that waits.
 
-    The sections in the ranks' shared memory (page.py) decide. If they show no wait, the stack dumps
-    decide. If neither does, the culprit is None.
+    `hung` says who waits, judging by the section of the script (`es.section`) that each rank has
+    noted in its shared memory (page.py). If it shows no wait, the stack dumps decide. If they do
+    not tell either, the culprit is None.
     """
     if hung.waiting or hung.blamed_by is not None:
         return hung.rank, hung.waiting
@@ -139,7 +140,8 @@ def _blame(hung: Hung, stacks: Mapping[int, str]) -> tuple[int | None, tuple[tup
         # Nobody waits. The rank is to blame itself if there are others, and all are seen to work.
         are_all_known = len(stacks) > 1 and None not in verdicts.values()
         return (hung.rank if are_all_known else None), ()
-    # If the rank shows no stacks and no other is seen to work, only it can be the one awaited.
+    # If the hung rank's stacks tell nothing and no other rank is seen to work, the others can only
+    # be waiting for the hung rank.
     is_only_candidate = verdicts[hung.rank] is None and not working
     if hung.rank in working or is_only_candidate:
         return hung.rank, waiting

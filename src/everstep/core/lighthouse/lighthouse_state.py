@@ -68,11 +68,12 @@ class Peer(msgspec.Struct):
     leaving: bool = False
     # Its last Hello or Ready showed state, or a heartbeat has counted a step since.
     holds_state: bool = False
-    # `is_away` of its last Hello, Ready or heartbeat. Such a group must not be proposed.
+    # Its last Hello, Ready or heartbeat said that the group has left the quorum after a failed try
+    # to join. Such a group must not be proposed.
     is_away: bool = False
     # The workers about which a VouchFor was sent, and which no agent has confirmed as alive yet.
     unvouched: dict[str, None] = {}
-    # If the joiner's Everstep release keeps it out, the reason that it was sent (releases.py).
+    # The explanation last sent to a joiner that is kept out for its Everstep release (releases.py).
     kept_out_for: str = ""
     # It was kept out while the job trained, so newer checkpoints than its own may exist.
     may_be_outdated: bool = False
@@ -213,7 +214,8 @@ class JobConfig:
     proposal_pause_s: float = 1e-4
     # A member that cannot reach another stays out for this long the first time.
     path_pause_s: float = 10.0
-    # After a restart, epochs begin above this number. It grows with each start, as a clock does.
+    # After a restart of the lighthouse, epochs begin above this number. It is taken from the wall
+    # clock, so a later start gets a higher one.
     ids_above: int = 0
     # After a restart of the lighthouse, members have this long to connect again.
     return_timeout_s: float = 10.0
@@ -237,7 +239,7 @@ class OpenRound(msgspec.Struct):
 
 
 class Stranger(msgspec.Struct, frozen=True):
-    """A process that holds state outside of the quorum, which is not known to be outdated."""
+    """A process outside of the quorum that holds state. The state is not known to be outdated."""
 
     hello: Hello
     branch: Branch
@@ -289,6 +291,7 @@ class JobState:
         self.began_at = 0.0
         # No history is founded while a group is missed, or while nobody knows who may hold state.
         self.missed: dict[str, Missed] = {}
+        # Nobody knows which groups may hold state. The record says so with an empty `forgotten`.
         self.is_clueless = is_doubtful or record.forgotten == ()
         self.strangers: dict[str, Stranger] = {}
         # These groups certainly hold no state: they started anew, died, or were given up.
@@ -307,7 +310,7 @@ class JobState:
         self.current: Quorum | None = record.current
         # These proposals were sent, and the members may still adopt any of them.
         self.proposals: dict[QuorumId, Quorum] = {q.id: q for q in record.proposals}
-        # The newest proposal, while every member of the current quorum has been sent it.
+        # The newest proposal. It is None unless every member of the current quorum was sent it.
         self.wanted = next(reversed(self.proposals.values())) if self.proposals else None
         self.is_founding = record.is_founding
         self.ended = record.ended
@@ -380,7 +383,7 @@ class JobState:
         return self.issued.up_to(self.current.id) if self.current is not None else None
 
     def has_issued(self, lighthouse: str, quorum_id: QuorumId) -> bool:
-        """Return whether the record knows this id, of whichever history it is."""
+        """Return whether this record has issued the quorum id, in any of the job's histories."""
         return lighthouse == self.lighthouse and self.issued.has_passed(quorum_id)
 
     def holders(self) -> Iterator[Peer]:
