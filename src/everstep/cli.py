@@ -472,7 +472,8 @@ def status(said: Said) -> None:
     for paragraph in explanation.troubles(summary, option_words(**target.options)):
         _print_line(f"\n{paragraph}")
     _print_line(f"\n{explanation.title(summary)}")
-    # A lighthouse without failover names none.
+    # "doors" lists the agents that can run the lighthouse, leader first. Without failover there
+    # are none.
     leader, *successors = found.get("doors") or [""]
     if leader:
         _print_line(

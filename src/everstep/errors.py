@@ -33,9 +33,9 @@ class ConfigError(EverstepError):
 
 
 class StateMismatch(ConfigError):
-    """A peer's live state has other names, shapes or dtypes than this member's.
+    """The state received from another replica group has other names, shapes or dtypes than ours.
 
-    Nothing was applied.
+    None of it was loaded.
     """
 
 
@@ -113,7 +113,7 @@ class StepInterrupted(EverstepError):
 class PeerLost(StepInterrupted):
     """A collective failed because of a peer.
 
-    `peer` is its rank in the quorum, if the error names it.
+    `peer` is that peer's rank in the quorum (the groups that train together), or None if unknown.
     """
 
     def __init__(self, message: str, peer: int | None = None) -> None:
@@ -122,15 +122,15 @@ class PeerLost(StepInterrupted):
 
 
 class OperationsDiffer(StepInterrupted):
-    """The members are about to reduce different things.
+    """The replica groups are about to reduce different things.
 
-    All members raise it together, before anything is sent. The message says what this member was
+    All groups raise it together, before anything is sent. The message says what this group was
     about to do.
     """
 
 
 class RecoveryFailed(EverstepError):
-    """Live state could not be fetched this time. Nothing was applied."""
+    """This try at fetching another replica group's state has failed. None of it was loaded."""
 
 
 class ReplicasDiffer(EverstepError, SystemExit):

@@ -3,8 +3,8 @@
 Each quorum has a Gloo group of its own. It is built on a helper thread, aborted by severing its
 sockets (shutting them down), and then freed completely. rebuilt.py describes these stages.
 
-The sockets must be severed because Gloo's own abort does nothing, and they must be found because
-torch names none of them. Each group listens on a port of its own, and the members tell each other
+The sockets must be severed because Gloo's own abort does nothing. torch does not expose them, so we
+have to find them. Each group listens on a port of its own, and the members tell each other
 these ports through the store. Every connection of the group was either accepted at our port or
 leads to a peer's. So the group's sockets are known exactly, whatever else the process opens.
 """
@@ -50,15 +50,15 @@ WAIT_SLICE = timedelta(milliseconds=20)
 # A severed operation either ends within milliseconds, or sleeps until its own timeout. After this
 # time it is given up: it keeps its tensor, and the member goes on without it.
 GIVE_UP_AFTER_S = 0.05
-# How long `take_down` waits for the group's operations. Nobody waits for the thread that does so.
+# How long `take_down` waits for the group's operations. Training does not wait for it meanwhile.
 SETTLE_TIMEOUT_S = 1.0
 # How long a severed connection stays open. Peers send into it until they learn of the abort too.
 LINGER_S = 0.1
 # A member that has its result may leave while what it sent is still on its way to the others. So a
 # closed connection counts as a loss only after this time.
 CLOSED_GRACE_S = 0.1
-# When a peer has ended a connection, Gloo closes it as soon as it has read what came before. If
-# Gloo has not done that within this time, it never will.
+# When a peer has ended a connection, Gloo reads the remaining data and then closes our end. If
+# Gloo has not closed it within this time, it never will.
 GONE_GRACE_S = 0.5
 HELPER_NAME = "everstep-gloo"
 _OPTIONS = {op: torch_private.allreduce_options(op) for op in ReduceOp}
@@ -72,7 +72,7 @@ class _Introduction(msgspec.Struct, frozen=True, array_like=True):
     # The value that Gloo has set in its store for the other ranks.
     gloo: bytes
     votes: VotePort
-    # The `said` argument of `configure`.
+    # The bytes that this member passed to `configure`, for all other members to receive.
     said: bytes
 
 
@@ -117,7 +117,7 @@ class GlooWork:
         return work is None or work.is_completed()
 
     def unended(self) -> torch_private.TorchWork | None:
-        """Return torch's Work if it still has the tensor, and otherwise None."""
+        """Return torch's Work if the operation is still running, and otherwise None."""
         return None if self.is_completed() else self._work
 
     def settle(self, deadline: float) -> bool:
@@ -131,13 +131,14 @@ class GlooWork:
     def _has_ended(self, work: torch_private.TorchWork, timeout: timedelta) -> bool:
         """Wait up to `timeout`, and return whether the operation has ended, even with an error.
 
-        After False, Gloo's thread still has the tensor, and the outcome is open.
+        After False, Gloo's thread may still write to the tensor, and the outcome is not yet known.
         """
         if _error_of(work, timeout) is not None:
             if not work.is_completed():
                 self._group.watch()
                 return False
-            # The error may be a mere timeout, just before the operation ended. So wait once more.
+            # Our wait may have timed out just before the operation ended. A second wait tells
+            # whether the operation itself has failed.
             error = _error_of(work, WAIT_SLICE)
             if error is not None:
                 # Tell the group now, since it is lost whether or not anybody waits again.
@@ -353,7 +354,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         return [fd for fd in fds if fd >= 0]
 
     def keep(self) -> None:
-        """Keep a forked child from freeing torch's group, which joins the parent's threads."""
+        """In a forked child, leak torch's group. Freeing it would wait for the parent's threads."""
         if self._gloo is not None:
             torch_private.keep_beyond_exit(self._gloo)
 
@@ -442,8 +443,8 @@ class GlooGroup(QuorumGroup[GlooWork]):
     def _meet(self, mine: bytes) -> list[bytes]:
         """Exchange introductions with all members, and return each one's Gloo value, by rank.
 
-        Gloo connects only after this has returned. So `cut` knows the peers' addresses before there
-        is a connection to recognise by them.
+        Gloo connects only after this has returned. So the peers' addresses, by which `cut`
+        recognises the group's connections, are known before any connection exists.
         """
         assert self._listener is not None
         assert self.wires is not None
@@ -460,7 +461,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         return [member.gloo for member in members]
 
     def _translated(self, error: str) -> PeerLost:
-        # Keep the first line, without Gloo's place in its source and without its general advice.
+        # Keep the first line, without Gloo's `[file.cc:line]` prefix and its general advice.
         text = error.partition("\n")[0]
         text = re.sub(r"^\[[^\]]*\.cc:\d+\] ", "", text)
         text = text.partition(". This is typically")[0]

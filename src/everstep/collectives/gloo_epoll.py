@@ -1,7 +1,7 @@
 """Finds Gloo's sockets through this process's epolls, and stops Gloo from polling them (Linux).
 
 Each Gloo device has a thread that waits for its sockets in an epoll. torch gives no access to that
-epoll, but /proc lists what it waits for.
+epoll, but /proc lists the sockets that are registered in it.
 """
 
 import contextlib
@@ -34,7 +34,7 @@ class _Entry(msgspec.Struct, frozen=True):
     epoll_fd: int
     opened: OpenSocket
     events: int
-    # The epoll's owner has attached this value, and it must stay as it is.
+    # The user data that the epoll's owner registered with the socket. It must be preserved.
     data: int
 
 

@@ -126,8 +126,8 @@ class NcclProcessGroup(RebuiltProcessGroup):
 class ProcessGroupByDevice(ReconfigurableProcessGroup):
     """Sends CUDA tensors over the group `cuda`, and all others over the group `cpu`.
 
-    Votes and the `said` of `configure` go over `cpu`. Operations of the one group are not ordered
-    with those of the other.
+    Votes, and the bytes that `configure` exchanges, go over `cpu`. There is no ordering between an
+    operation on `cpu` and one on `cuda`.
     """
 
     def __init__(self, cpu: ReconfigurableProcessGroup, cuda: ReconfigurableProcessGroup) -> None:
@@ -136,7 +136,8 @@ class ProcessGroupByDevice(ReconfigurableProcessGroup):
 
     def configure(self, membership: Membership, said: bytes = b"") -> list[bytes]:
         everybodys = self._cpu.configure(membership, said)
-        # NCCL comes second. Its connecting cannot be interrupted, so all members should be there.
+        # NCCL cannot be interrupted while it connects. So it comes second, when the CPU group has
+        # shown that all members are present.
         self._cuda.configure(membership)
         return everybodys
 
@@ -188,7 +189,8 @@ def check_nccl(device: torch.device, environ: Mapping[str, str]) -> None:
 def _warn_of_monitor(environ: Mapping[str, str]) -> None:
     """Warn if the script has made an NCCL group whose monitor is on.
 
-    Up to torch 2.14, an error in any NCCL group alarms the monitor of the process's first one.
+    Up to torch 2.14, an error in any NCCL group triggers the monitor thread of the first NCCL group
+    that the process created.
     """
     is_on = environ.get("TORCH_NCCL_ENABLE_MONITORING", "1").lower() in _YES
     has_group = (
@@ -338,7 +340,8 @@ class NcclGroup(QuorumGroup[NcclWork]):
 
     def __init__(self, membership: Membership, gpu: Gpu) -> None:
         super().__init__(membership)
-        # This is set when the communicator is aborted and each operation has been judged.
+        # This is set once the communicator is aborted. By then each result is known to be valid or
+        # not (see `NcclWork.judge`).
         self.is_aborted = threading.Event()
         # Once the group is severed, an operation that has not ended by this time never will.
         self.ends_by = math.inf
@@ -384,7 +387,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         self.cut()
 
     def _translated(self, error: str) -> PeerLost:
-        """Return PeerLost. NCCL names no peer, so it is known only in a group of two."""
+        """Return PeerLost. NCCL does not name the lost peer, so we can only in a group of two."""
         me = self.membership
         return PeerLost(
             f"quorum {me.quorum_id}: {' '.join(error.split())[:500]}",
@@ -464,9 +467,9 @@ class NcclGroup(QuorumGroup[NcclWork]):
     def _build(self) -> None:
         """Make the communicator, and check it with a first reduction.
 
-        Connecting may block, and cannot be interrupted, if a member that was there a moment ago
-        does not answer NCCL. This helper thread then stays behind for `timeout_s`, or before torch
-        2.15 for TORCH_NCCL_NONBLOCKING_TIMEOUT.
+        If a member stops answering while NCCL connects, the call may block and cannot be
+        interrupted. This helper thread then stays blocked for `timeout_s` (before torch 2.15, for
+        TORCH_NCCL_NONBLOCKING_TIMEOUT).
         """
         me = self.membership
         gpu = self._gpu

@@ -47,7 +47,7 @@ class Membership:
     # The timeout for building the group, and for each operation. It can be long, since other parts
     # of Everstep notice a member's death and call `abort`.
     timeout_s: float = 1800.0
-    # This keeps several groups of one quorum apart in one store.
+    # Part of every store key, so that several process groups of one quorum can share a store.
     prefix: str = ""
     # The members prove to each other that they know this job token.
     token: bytes = field(default=b"", repr=False)
@@ -115,17 +115,17 @@ class ReconfigurableProcessGroup(ABC):
         """
 
     def warm_up(self) -> None:  # noqa: B027
-        """Make the connections that the first large reduction would make.
+        """Open in advance the connections that the first large reduction would otherwise open.
 
-        Most groups have made them all already. Either all members call this after `configure`, or
-        none does. It raises as an operation does.
+        Only NCCL connects lazily, so by default this does nothing. Either all members call this
+        after `configure`, or none does. It raises the same errors as an operation.
         """
 
     @abstractmethod
     def abort(self, up_to: QuorumId) -> None:
         """Abort every group whose quorum id is at most `up_to`. This never blocks.
 
-        It reaches the current group, previous ones, and one that is being built. Whatever waits on
+        It affects the current group, previous ones, and one that is being built. Whatever waits on
         such a group raises StepInterrupted within milliseconds. So does any later operation on it,
         and any later `configure` with such an id.
         """

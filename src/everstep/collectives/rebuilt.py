@@ -2,7 +2,7 @@
 
 In this file a *group* is a communicator between the quorum's members, not a replica group.
 A `QuorumGroup` is one backend's group for one quorum. `RebuiltProcessGroup` builds such groups on
-helper threads, makes the latest one current, and frees those that are lost or released.
+helper threads, makes the latest one current, and frees the groups that have failed or are released.
 
 A group ends in up to four stages:
 
@@ -81,7 +81,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
         self.is_severed = False
         # Once the group is of no more use, this says why.
         self._failure: BaseException | None = None
-        # These operations were issued, and are not known to have ended.
+        # The operations that were issued, and are not yet known to have ended.
         self._pending: set[WorkT] = set()
         # This connection to the store is open while the group is being built.
         self._client: StoreClient | None = None
@@ -143,7 +143,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
 
     @abstractmethod
     def keep(self) -> None:
-        """In a forked child, leak torch's group. Freeing it would join the parent's threads."""
+        """In a forked child, leak torch's group. Freeing it would wait for the parent's threads."""
 
     def forget(self, work: WorkT) -> None:
         self._pending.discard(work)
@@ -180,7 +180,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
 
     @abstractmethod
     def _translated(self, error: str) -> PeerLost:
-        """Return the exception that the text of one of torch's errors stands for."""
+        """Convert the message of an error that torch has raised into a PeerLost."""
 
     def _meet_at_store(self) -> None:
         me = self.membership
@@ -209,12 +209,12 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
     """Keeps one `QuorumGroup` for each quorum, and sends operations to the current one."""
 
     def __init__(self, make: Callable[[Membership], QuorumGroup[Any]], helper_name: str) -> None:
-        """`make` creates a membership's group unbuilt. `helper_name` names the helper threads."""
+        """`make` creates a group without connecting it. `helper_name` names the helper threads."""
         self._make = make
         self._helper_name = helper_name
         # This guards the fields below. It is held only for an instant, as `abort` must never wait.
         self._lock = threading.Lock()
-        # These are the highest quorum ids that have been aborted, and that have been configured.
+        # The highest quorum id passed to `abort`, and the highest one accepted by `configure`.
         self._aborted: QuorumId | None = None
         self._newest: QuorumId | None = None
         self._is_closed = False
@@ -367,11 +367,11 @@ def build_aside(group: QuorumGroup[Any]) -> None:
 def await_build(group: QuorumGroup[Any]) -> None:
     """Wait until the group is built, has failed or is condemned.
 
-    A condemned build may still open sockets. So it is cut again and again, until it ends or seems
-    to be stuck.
+    The build of a condemned group may still open sockets. So the group is cut repeatedly, until the
+    build ends or UNWIND_TIMEOUT_S has passed.
     """
-    # The build's own deadline gives a better message. This one covers the calls that cannot be
-    # given a deadline.
+    # The build's own timeout should expire first, since it gives a better message. This longer
+    # timeout covers the calls in the build that cannot be given one.
     if not group.changed.wait(group.membership.timeout_s + BUILD_GRACE_S):
         group.condemn(PeerLost(f"quorum {group.membership.quorum_id} was not built in time"))
     deadline = time.monotonic() + UNWIND_TIMEOUT_S

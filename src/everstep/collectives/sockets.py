@@ -1,10 +1,10 @@
 """Finds this process's TCP sockets through /proc, and severs some of them. It needs Linux.
 
 To *sever* a socket is to call `shutdown()` on it, which wakes every thread that is blocked on it.
-torch hands out no descriptor of what it opens. So a socket is recognised by its two ends. It is
-remembered by number and inode, because the number alone may name another file by the time it is
-used. Nothing here keeps a duplicate of a socket: that would hold back the FIN by which a peer
-learns that this process has died.
+torch does not expose the descriptors of its sockets. So a socket is recognised by its two *ends*,
+the local and the remote address. It is remembered by descriptor and inode, because the descriptor
+alone may have been reused for another file. Nothing here keeps a duplicate of a socket: that would
+hold back the FIN by which a peer learns that this process has died.
 """
 
 import contextlib
@@ -132,7 +132,7 @@ def sever(sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> list[sock
 
 
 def knock(listener: Address, ranks: Iterable[int]) -> None:
-    """Connect to our own Gloo listener in the name of peers that will never come.
+    """Wake Gloo by connecting to our own Gloo listener, posing as peers that will never connect.
 
     While Gloo waits for a peer to connect, there is no socket to sever. A peer identifies itself
     by the number of its Gloo pair, which is its rank. So we send that number and disconnect, and
@@ -147,7 +147,7 @@ def knock(listener: Address, ranks: Iterable[int]) -> None:
 def has_peer_gone(opened: OpenSocket) -> bool:
     """Return whether the far end has closed or reset the connection.
 
-    This asks the kernel, since the socket's reader in this process may not have got that far.
+    This asks the kernel, since the socket's reader in this process may not have seen the EOF yet.
     """
     sock = _duplicate(opened)
     if sock is None:
@@ -163,7 +163,7 @@ def has_peer_gone(opened: OpenSocket) -> bool:
 def open_recognised(
     open_it: Callable[[], _Opened], matches: Callable[[Ends], bool]
 ) -> tuple[_Opened, OpenSocket]:
-    """Call `open_it`, which opens a socket without saying which. Return its result and that socket.
+    """Call `open_it`, which opens a socket internally. Return its result and that socket.
 
     The socket is the one that is new and `matches`. Another thread may open a matching socket at
     the same instant. Then nobody can tell which is ours, and `open_it` is called again. Raise
@@ -182,7 +182,7 @@ def open_recognised(
 
 
 def close_on_exec(sockets: Iterable[OpenSocket]) -> None:
-    """Keep the sockets from programs that this process starts. torch leaves them inheritable."""
+    """Set close-on-exec on the sockets. torch leaves them inheritable by child programs."""
     for opened in sockets:
         with contextlib.suppress(OSError):
             os.set_inheritable(opened.fd, False)
@@ -208,7 +208,7 @@ def _each_socket() -> Iterator[OpenSocket]:
 
 
 def _duplicate(opened: OpenSocket) -> socket.socket | None:
-    """Return a duplicate for the caller to close, or None unless it is still that TCP socket."""
+    """Return a `dup()` for the caller to close, or None if the socket is gone or is not TCP."""
     try:
         fd = os.dup(opened.fd)
     except OSError:
@@ -240,7 +240,7 @@ _opening = threading.Lock()
 
 
 def _renew_lock() -> None:
-    """Give a forked child a new lock, since the thread that may have held it is not there."""
+    """Give a forked child a new lock, since a thread of the parent may have held the old one."""
     global _opening
     _opening = threading.Lock()
 

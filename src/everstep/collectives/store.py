@@ -7,14 +7,14 @@ torch's TCPStore is not suitable here. For each connection to it, both ends ask 
 other's name (torch 2.13). That takes 5 s whenever an answer is lost, and the server answers nobody
 meanwhile. Also, aborting a wait on it prints pages of warnings.
 
-A member first proves that it knows the job token (net/peer_auth.py), for one prefix of keys. Then
-both sides send frames (net/frames.py):
+A member first proves that it knows the job token (net/peer_auth.py), and names the prefix of all
+keys that it will use. Then both sides send frames (net/frames.py):
 
     member   Bring(key, rank, size, value)    once for each key
-    store    Gathered(values)                 when all `size` members have brought theirs
-             Left(rank)                       if a member that had brought its value left before
+    store    Gathered(values)                 when all `size` members have sent their values
+             Left(rank)                       if a member sent its value, then disconnected early
     member   AskMissing(key)
-    store    Missing(ranks)                   the ranks that have not brought anything yet
+    store    Missing(ranks)                   the ranks that have not sent a value yet
 """
 
 import contextlib
@@ -78,7 +78,7 @@ _requests: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)
 
 
 class HostedStore:
-    """A store in this process. It has one address, and a thread that sleeps while nobody meets."""
+    """A store server in this process. It listens on one address, and serves from one thread."""
 
     def __init__(self, bind_host: str = "127.0.0.1", token: bytes = b"") -> None:
         """Listen on a free port. Raise OSError if `bind_host` is not an address of this host."""
@@ -108,7 +108,7 @@ class HostedStore:
 
 
 class _Gathering(msgspec.Struct):
-    """The gather under one key: the values and connections of those who have come, by rank."""
+    """The all-gather under one key: the values received so far, and their connections, by rank."""
 
     size: int
     values: dict[int, bytes] = {}
@@ -214,9 +214,9 @@ class StoreClient:
         self._is_closed = False
 
     def gather(self, key: str, rank: int, size: int, value: bytes, timeout_s: float) -> list[bytes]:
-        """Bring `value`, wait for the other members, and return all values by rank.
+        """Send `value`, wait for the other members, and return all values by rank.
 
-        Raise PeerLost with the rank that left or did not come.
+        Raise PeerLost, which names the rank, if a member disconnects or sends nothing in time.
         """
         deadline = time.monotonic() + timeout_s
         try:

@@ -1,4 +1,4 @@
-"""Wraps every name of torch that its documentation does not promise. No other file uses one.
+"""Wraps every private or undocumented API of torch that Everstep needs. No other file uses any.
 
 So this is the file to read when a new release of torch breaks Everstep. Each section begins with
 the private names that it uses, and says why the public ones do not serve. They were checked with
@@ -35,7 +35,7 @@ from everstep.errors import ConfigError
 
 P = ParamSpec("P")
 T = TypeVar("T")
-# The polling interval. The wait for a server backs off from it, up to the maximum.
+# The polling interval. `_await_server` doubles it after each try, up to _LOOK_MAX_S.
 _LOOK_S = 0.001
 _LOOK_MAX_S = 0.5
 
@@ -73,7 +73,7 @@ def gloo_device(host: str) -> object:
     """Return a Gloo device that listens on a free port of `host`.
 
     It is never lazy, whatever TORCH_GLOO_LAZY_INIT says. A lazy device would connect within the
-    first operation, where its sockets could not be noted beforehand.
+    first operation, so we could not record its sockets while the group is built.
     """
     create = torch.distributed.ProcessGroupGloo.create_device
     # torch 2.6 has no lazy devices yet.
@@ -388,8 +388,8 @@ def _watched_membership_test(group: torch.distributed.ProcessGroup | None) -> bo
     if (group is None or group is world) and type(world) is torch.distributed.ProcessGroup:
         frame = sys._getframe(1)
         if frame.f_code.co_name.startswith(_COLLECTIVES):
-            # Some collectives have put the default group in the place of None by now. The decorator
-            # around them still has the arguments as they came.
+            # Some collectives have already replaced `group=None` by the default group. The frame of
+            # their logging decorator still has the original arguments.
             given = [group]
             around = frame.f_back
             if around is not None and around.f_globals is vars(torch.distributed.c10d_logger):
@@ -407,12 +407,12 @@ def _watched_membership_test(group: torch.distributed.ProcessGroup | None) -> bo
 # `_world.pg_map`: it lists every process group that the script has made. We abort them, and free
 # them on a thread that nobody waits for.
 #
-# `_world.group_count`: it names the next group, and must be the same on all ranks. But it also
-# counts a group whose making was interrupted.
+# `_world.group_count`: torch names the next group after this counter, so it must be the same on all
+# ranks. But torch also counts a group whose creation was interrupted.
 #
 # `_rendezvous_handlers`: a plain `init_process_group()` dials a store through the handler of
-# "env://", and goes on for half an hour if that store has gone. `register_rendezvous_handler` lets
-# nobody replace the handler.
+# "env://", and retries for half an hour if that store has gone. `register_rendezvous_handler`
+# refuses to replace an existing handler.
 #
 # `TCPStore.__init__` is replaced for a while: it retries until its timeout, and no signal ends it.
 
@@ -677,7 +677,7 @@ def checkpoint_place(file: str, offset: int, length: int) -> object:
 
 
 def untraced(function: Callable[P, T]) -> Callable[P, T]:
-    """Keep torch.compile from looking into `function`: it would take a minute to find nothing.
+    """Keep torch.compile from tracing `function`, which would take a minute and gain nothing.
 
     The public `torch.compiler.disable` imports the compiler as soon as it decorates, which takes a
     second. `_disable_dynamo` does so only at the first call.
@@ -700,13 +700,13 @@ def writes_to(tensor: Tensor) -> int:
 
 
 def is_within_transform() -> bool:
-    """Return whether `torch.func` is at work, so that a module may hold its stand-ins."""
+    """Return whether a `torch.func` transform is active. Parameters may then be its wrappers."""
     return torch._C._are_functorch_transforms_active()
 
 
 @contextlib.contextmanager
 def outside_of_transforms() -> Iterator[None]:
-    """Within this block tensors are plain ones, though `torch.func` is at work around it."""
+    """Suspend all active `torch.func` transforms, so that tensors made in this block are plain."""
     functorch = torch._C._functorch
     transforms = []
     try:

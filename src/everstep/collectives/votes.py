@@ -45,9 +45,10 @@ class Ended:
 
 
 class Expected:
-    """An operation that skipped the comparison, because it followed the same operation last time.
+    """An operation that was issued without a comparison, because all members could predict it.
 
-    While it waits, it polls whether another member is about to issue a different operation.
+    The prediction is that operations come in the same order as last time. `wait` polls whether
+    another member has deviated from that order, and is about to issue a different operation.
     """
 
     def __init__(self, work: Work, wires: Wires, what: str) -> None:
@@ -61,8 +62,8 @@ class Expected:
         def look() -> None:
             meanwhile()
             if self._wires.is_asked(self._operation):
-                # Join the other member's exchange, so that it reaches all who wait for this
-                # operation. It raises OperationsDiffer on every member.
+                # Join the other member's comparison, so that it spreads to all who wait for this
+                # operation. The comparison raises OperationsDiffer on every member.
                 self._wires.operations = self._operation - 1
                 self._wires.exchange(self._what, ())
 
@@ -82,7 +83,7 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
         self._last = ""
 
     def configure(self, membership: Membership, said: bytes = b"") -> list[bytes]:
-        # All members must expect the same, and a new member remembers nothing.
+        # Forget the order of operations: all must predict alike, and a new member has no history.
         self._next = {}
         self._last = ""
         return self._inner.configure(membership, said)
@@ -131,8 +132,8 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
     ) -> Sequence[int]:
         """Return the minimum over all members of each number. Up to seven numbers of 64 bits fit.
 
-        `what` names the operation. With `is_patient` it waits for the others however long they
-        take. It raises as `allreduce` does.
+        `what` names the operation. With `is_patient` the wait for the other members has no
+        timeout. This raises the same errors as `allreduce`.
         """
         if self.size == 1:
             return numbers
@@ -165,7 +166,7 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
     def _gather(self, tensor: Tensor, what: str) -> list[Tensor]:
         """Return every member's small tensor, by rank.
 
-        So all members combine the tensors in the same order, and get the same bits.
+        With that fixed order, all members that combine the tensors get bit-identical results.
         """
         own_bytes = ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
         _, content = self._inner.wires.exchange(what, (), own_bytes)

@@ -5,9 +5,10 @@ an operation between threads three times on each member, and on busy cores each 
 tick of the scheduler. A one-element allreduce took 0.3 ms in the median and 1 ms on average. Two
 processes that exchanged 24 bytes on their own threads took 0.045 ms.
 
-A minimum does not change when a number is counted twice, so dissemination works. In round k each
-member sends what it has to the member 2**k ranks after it. After ceil(log2 n) rounds everybody has
-everything. The pattern is the dissemination barrier of Hensgen, Finkel and Manber (1988).
+An *exchange* runs in rounds. In round k each member sends its minima so far to the member 2**k
+ranks after it. After ceil(log2 n) rounds everybody has the minima over all n members. Some numbers
+are counted twice on the way, which does not change a minimum. The pattern is the dissemination
+barrier of Hensgen, Finkel and Manber (1988).
 """
 
 import contextlib
@@ -79,7 +80,7 @@ class Wires:
         # without an exchange before them (votes.py counts those).
         self.operations = 0
         self._own_port = VotePort()
-        # This holds whatever is open between `open` and the end of `connect`.
+        # The listener and the pending connections, from `open` until the end of `connect`.
         self._connecting: list[socket.socket | Gate | Call] = []
 
     def rank_ahead(self, round_: int) -> int:
@@ -134,7 +135,7 @@ class Wires:
             raise StepInterrupted(f"quorum {self.membership.quorum_id} was aborted")
 
     def open(self, host: str) -> VotePort:
-        """Listen on a free port. Tell the other members what this returns, and then `connect`."""
+        """Listen on a free port. Send the result to all members, and then call `connect`."""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, 0), family=family, backlog=_BACKLOG)
         self._connecting = [listener]
@@ -216,8 +217,8 @@ class Wires:
         that of the rank before it, and so on. With `is_patient` there is no timeout: the wait ends
         only when a member is lost or the wires are severed.
 
-        This may raise StepInterrupted or PeerLost. It raises OperationsDiffer on all members,
-        unless all are at the same operation and give it the same name, `what`.
+        This may raise StepInterrupted or PeerLost. It raises OperationsDiffer on all members if
+        they have counted different numbers of operations, or pass different names as `what`.
         """
         self.operations += 1
         stamp = self.operations << _COUNT_SHIFT | zlib.crc32(what.encode())
@@ -290,7 +291,7 @@ class Wires:
         return found
 
     def _lost(self, peer: int, error: OSError) -> StepInterrupted:
-        """Return the error for a failed connection, or raise if it failed by our own `sever`."""
+        """Return PeerLost for a failed connection. After our own `sever`, raise StepInterrupted."""
         self.check()
         return PeerLost(
             f"quorum {self.membership.quorum_id}: the vote's connection failed: {error}", peer

@@ -48,16 +48,16 @@ class WithinGroup:
         return self.on_cpu.allreduce(tensor, op, what)
 
     def reduce_scatter(self, rows: Tensor, what: str) -> Work:
-        """Leave the sum of all ranks' row r in row r of rank r. The other rows become undefined."""
+        """Sum `rows` over all ranks. Rank r gets row r of the sum. Its other rows are undefined."""
         if rows.is_cuda:
             nccl = self._on_gpu(rows)
             start = getattr(nccl, "reduce_scatter_single", None) or nccl._reduce_scatter_base
             return _OnStream(start(rows[self._membership.rank].view(-1), rows.view(-1)))
-        # Gloo's own reduce-scatter is an allreduce, too, of a copy.
+        # Gloo's own reduce-scatter would be no cheaper: it does an allreduce on a copy.
         return self.on_cpu.allreduce(rows, ReduceOp.SUM, what)
 
     def all_gather(self, rows: Tensor) -> Work:
-        """Give every rank row r of rank r, for each r."""
+        """Fill `rows` on all ranks. Rank r contributes row r."""
         own = rows[self._membership.rank]
         if rows.is_cuda:
             nccl = self._on_gpu(rows)

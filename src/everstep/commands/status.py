@@ -156,8 +156,8 @@ def clock(at: float) -> str:
 def top(target: LinkTarget) -> None:
     """Show the summary on the whole terminal, and renew it once a second until Ctrl-C.
 
-    An error of the first request is raised. Later, if the lighthouse cannot be reached, the last
-    summary stays until it is back.
+    If the first request fails, its error is raised. If the lighthouse becomes unreachable later,
+    the last summary stays on the screen until the lighthouse is back.
     """
     summary = job_status(target)["summary"]
     note = ""

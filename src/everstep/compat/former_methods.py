@@ -1,4 +1,4 @@
-"""The methods of the Manager that belong to its engine now. Each one passes the call on.
+"""Former methods of the Manager, which now live in its Engine. Each one forwards the call.
 
 Releases 0.1.0 and 0.2.0 had them as public methods, so they keep working. `help(es.Manager)` leaves
 them out, and Everstep itself does not call them.

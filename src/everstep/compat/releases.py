@@ -1,8 +1,8 @@
 """Adapts what earlier releases offered to today's code, where that takes more than a line or two.
 
 A program of an earlier release must keep working (docs/run.md). It gets one line in its log
-that says what to write now. Every layer may import this file, so it imports no higher layer, and no
-torch. launcher/former_options.py does the same for the options of `everstep run`.
+that names the replacement. Every layer may import this file, so it imports neither a higher layer
+nor torch. launcher/former_options.py adapts the former options of `everstep run`.
 """
 
 import dataclasses

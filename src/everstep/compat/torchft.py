@@ -44,9 +44,10 @@ NOT_NEEDED = {
 
 
 def _asks_for(setting: str) -> Callable[..., str]:
-    """Return a stand-in for a class of torchft's whose objects Everstep makes by itself.
+    """Return a stand-in for one of torchft's process group or transport classes.
 
-    Calling the stand-in returns only `setting`, which tells the Manager what to make.
+    Everstep creates those objects itself. So calling the stand-in just returns the string
+    `setting`, which tells the Manager which backend or transport to use.
     """
     return lambda *_, **__: setting
 

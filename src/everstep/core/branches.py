@@ -3,12 +3,13 @@
 A *record* is what the lighthouse's journal stores of a job. A *branch* is the sequence of quorums
 that led to a state.
 
-Quorum ids grow for ever, but a higher id alone proves nothing. A lighthouse that starts on an old
-record takes a new epoch, so its ids are above those of any newer record that was lost. Each start
-leaves a gap: the ids between the record's newest and the new epoch. A member whose quorum has an id
-in a gap knows something that the record never knew, however often the lighthouse has started since.
+A quorum id is a pair (epoch, seq), and the lighthouse takes a new *epoch* each time it starts. So
+ids only grow, but a higher id does not prove a newer state: a lighthouse that starts on an old
+record also issues ids above those of a newer record that was lost. Each start leaves a *gap*: the
+ids between the record's newest id and the new epoch. If a member's quorum id lies in a gap, the
+record never knew that quorum, however often the lighthouse has started since.
 
-Members hear of the gaps in Welcome and repeat them in Hello, so the gaps outlive a journal, too.
+Members get the gaps in Welcome and send them back in Hello, so the gaps survive a lost journal.
 """
 
 import msgspec
@@ -37,7 +38,7 @@ class Branch(msgspec.Struct, frozen=True, array_like=True):
     gaps: tuple[Gap, ...] = ()
 
     def has_passed(self, quorum_id: QuorumId) -> bool:
-        """Return whether this id, if it is of the same lighthouse, lies on the way to `newest`."""
+        """Return whether this branch includes `quorum_id`, an id from the same lighthouse."""
         if quorum_id > self.newest:
             return False
         return not any(gap.after < quorum_id and quorum_id.epoch < gap.epoch for gap in self.gaps)

@@ -42,7 +42,7 @@ PROTOCOL_VERSION = 5
 
 
 def speak_together(one: int, other: int) -> bool:
-    """Say whether two ends of a link with these protocol versions understand each other."""
+    """Return whether these two protocol versions are compatible."""
     return abs(one - other) <= 1
 
 
@@ -65,7 +65,7 @@ class Cause(str, enum.Enum):
     NO_READY = "no-ready"
     # Two members cannot reach each other, though both reach the lighthouse.
     BROKEN_PATH = "broken-path"
-    # The member's training thread stands still while the others wait for it.
+    # The member's training thread makes no progress while the others wait for it.
     STUCK = "stuck"
     # A newcomer's first steps take long. It joins again when they are done.
     WARMING_UP = "warming-up"
@@ -125,7 +125,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     nonce: str
     store: str = ""
     recovery: str = ""
-    # The identity of the lighthouse, as the last Welcome told it. It is "" in a fresh process.
+    # The identity of the lighthouse, from the last Welcome. It is "" in a fresh process.
     lighthouse: str = ""
     # The first step waits for this many groups. It is 0 if the number is not known.
     expected_replicas: int = 0
@@ -142,17 +142,17 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     gone: tuple[MemberId, ...] = ()
     # The file name of the script that the process runs, or "" if that is not known.
     script: str = ""
-    # The gaps in the quorum ids, as the last Welcome told them (core/branches.py).
+    # The gaps in the quorum ids (core/branches.py), from the last Welcome.
     gaps: tuple[Gap, ...] = ()
-    # These groups may hold state. They are the first ones of the member's quorum, or of the newest
-    # quorum that it has heard of.
+    # Groups that may hold state: the first few members of the sender's quorum, or of the newest
+    # quorum that the sender has heard of.
     peers: tuple[str, ...] = ()
     # The newest round that the member has answered. It ignores older ones.
     round: FailureRound = NO_ROUND
     # The releases of Everstep that its ranks run, sorted, each once. Release 0.2.0 names none.
     releases: tuple[str, ...] = ()
-    # If an operator drains this group as the last one, this sets how long it waits for another
-    # group to take over its state.
+    # If this group is the last one and an operator drains it, this sets how long it waits for
+    # another group to take over its state.
     drain_grace_s: Seconds = 0.0
     # The addresses at which its ranks serve their state while they train. Empty if they do not.
     lends_at: tuple[str, ...] = ()
@@ -161,7 +161,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
 class AskDonor(msgspec.Struct, frozen=True, tag="ask-donor"):
     """Asks for a member whose state can be read while it trains. This may come before Hello."""
 
-    # These two are as in Hello.
+    # `releases` and `min_replicas` mean the same as in Hello.
     releases: tuple[str, ...] = ()
     min_replicas: int = 1
     # The sender's `replica_id`, and how many ranks it has.
@@ -209,17 +209,17 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     step: int = 0
     phase: int = 0
     activity: Activity = Activity.STARTING
-    # This much time has passed since the training thread last moved on.
+    # The seconds since the training thread last made progress.
     activity_s: Seconds = 0.0
     # The innermost section that the script has open.
     section: str = ""
-    # This process has committed so many steps.
+    # The number of steps that this process has committed.
     steps: int = 0
     # The longest time that the member has lately computed between two collectives.
     longest_s: Seconds = 0.0
     # The total computing time, split by what the script did. Waits for others are not counted.
     computed_ms: dict[str, int] = {}
-    # In a group of several ranks, this one spends the most time outside the model, as on data.
+    # In a group of several ranks, the rank with the most time outside the model, e.g. loading data.
     slowest_rank: int | None = None
     # Where the training thread's time went.
     spent: Spent = Spent()
@@ -232,7 +232,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     loss: tuple[int, float] | None = None
     # The script's loop ends after this step. It is 0 if that is not known.
     last_step: int = 0
-    # The script has been at this line for a while, such as "train.py:48". Otherwise it is "".
+    # The script's current line, such as "train.py:48", if it has stayed there a while; else "".
     place: str = ""
     # The member takes part in steps, but is still fetching the state of `step` (member/partial.py).
     is_partial: bool = False
@@ -240,7 +240,8 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     is_away: bool = False
     # The reason why the group has stopped trying to join, or "" if it has not.
     stays_out_for: str = ""
-    # The group has returned, and its loop counts by itself. It may wait in a step past the end.
+    # The group has rejoined after a failure, and its loop has its own step counter. So it may be
+    # waiting in a step beyond the job's last one (core/lighthouse/ending.py).
     may_overrun: bool = False
 
 
@@ -330,7 +331,7 @@ class Grant(msgspec.Struct, frozen=True, tag="grant"):
 
 
 class Donor(msgspec.Struct, frozen=True, tag="donor"):
-    """The answer to AskDonor. Without addresses, no member trains that could be read."""
+    """The answer to AskDonor. `addresses` is empty if no member can serve its state now."""
 
     name: str = ""
     # The addresses at which the member's ranks serve their state.
@@ -381,7 +382,7 @@ class SendToNodes(msgspec.Struct, frozen=True):
 
 
 class Sever(msgspec.Struct, frozen=True):
-    """Abort at once all of the member's collectives in the quorums up to this one.
+    """Abort at once all of the member's collectives in quorum `up_to` and in earlier quorums.
 
     Any thread may do this.
     """
@@ -440,8 +441,8 @@ class JournalRecord(msgspec.Struct, frozen=True):
     leaving: tuple[MemberId, ...] = ()
     # The operator has given the members' state up, and the new history is not founded yet.
     gives_up: bool = False
-    # These groups may hold state outside of `current`. None means that no group does. An empty
-    # tuple means that some group may, and nobody knows which.
+    # The groups that may hold state outside of `current`. None means that there is no such group.
+    # An empty tuple means that there may be one, but its name is unknown.
     forgotten: tuple[str, ...] | None = None
     # The highest id ever issued. A member that knows a higher one proves that this record is old.
     newest: QuorumId = QuorumId(0, 0)

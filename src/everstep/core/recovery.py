@@ -31,8 +31,8 @@ class Claim(msgspec.Struct, frozen=True):
 
     `lineage` is None if the member has no state.
 
-    `units` counts the results of the step that its script was given. A member that has fewer than
-    another gets the missing ones from the others before the barrier ends.
+    `units` counts the reduction results of the current step that the member's script has received.
+    A member that is behind gets the missing results from the others before the barrier ends.
     """
 
     lineage: Lineage | None
@@ -59,8 +59,8 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     # These ranks have the state. They are in rank order.
     holders: tuple[int, ...]
     units: int = 0
-    # These ranks run along, each with this rank as its only donor. Those that are not in
-    # `source_of` have run along before, and need nothing before the first step.
+    # Maps each rank that runs along to its only donor. A rank that is here but not in `source_of`
+    # ran along in the previous quorum too, and needs nothing before the first step.
     partial: dict[int, int] = {}
     # The highest `pace_s` of the holders.
     pace_s: float = 0.0
@@ -149,7 +149,7 @@ class RecoveryOutcome(enum.IntEnum):
 class RecoveryReport(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """How far a member's recovery is.
 
-    `total_bytes` is 0 until the first donor has told the size.
+    `total_bytes` is 0 until the first donor has sent the size.
     """
 
     quorum_id: QuorumId

@@ -67,7 +67,7 @@ class QuorumId(msgspec.Struct, frozen=True, order=True, array_like=True):
 
 
 class FailureRound(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """The handling of one failure, numbered by the lighthouse."""
+    """The id of a failure round: one handling of a failure, numbered by the lighthouse."""
 
     epoch: int
     n: int
@@ -150,7 +150,7 @@ class Quorum(msgspec.Struct, frozen=True, array_like=True, dict=True):
 
 
 class Phase(enum.IntEnum):
-    """How far a member is with its step."""
+    """The stage of a member's current step."""
 
     # The member computes and reduces. Its script may have received some results already.
     RUNNING = 0
@@ -160,13 +160,13 @@ class Phase(enum.IntEnum):
 
 
 class Action(enum.IntEnum):
-    """What the survivors do with the interrupted step after a Grant."""
+    """What the survivors do with the interrupted step once a failure round is decided (Grant)."""
 
-    # Results that a script has received remain. The survivors reduce the rest, and then vote.
+    # Reduction results that a script has received are kept. The survivors reduce the rest and vote.
     GO_ON = 0
     # Everybody voted ok, so the step commits without a second vote.
     COMMIT = 1
-    # Everybody voted, and somebody voted no. The attempt counts on no member.
+    # Everybody voted, and somebody voted no. Every member discards the attempt.
     ABORT = 2
 
 
@@ -305,7 +305,7 @@ def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
 def in_rank_order(members: Iterable[Member]) -> tuple[Member, ...]:
     """Sort members as a quorum has them: by the natural order of replica_id, then incarnation.
 
-    Those that have returned come after all others, with the oldest one first.
+    Members that have rejoined after a failure come last, with the oldest incarnation first.
     """
 
     def position(member: Member) -> tuple[object, ...]:

@@ -4,8 +4,8 @@ It runs as an ordinary job:
 
     everstep run --replica-groups 3 --max-restarts 1 -m everstep.demo FILE [--json] [--seed N]
 
-The group that is killed writes the time into FILE, so that all can measure from that moment. It
-deletes the file when it is back.
+The group that is killed writes the time of the kill into FILE, so that all groups can measure from
+that moment. The killed group deletes the file when it is back.
 """
 
 import argparse
@@ -152,7 +152,7 @@ class Story:
         say(text, self._stream)
 
     def note(self, step: int, participants: int) -> None:
-        """Take note of a committed step. Its participants show whether a group left or came."""
+        """Record a committed step. A change in `participants` shows that a group left or joined."""
         before = self._participants
         self._participants = participants
         self._step = step

@@ -9,7 +9,7 @@ from everstep.engine.stepper import StepResult
 if TYPE_CHECKING:
     from everstep.engine.engine import Engine
 
-# These say why a step was voted down that the script itself has left open.
+# The reasons for voting no on a step in which the script has reduced something, but never voted.
 SKIPPED = "this step was skipped: a GradScaler found infinities, or step() was never called"
 BETWEEN_STEPS = "nothing was to be committed: only manager.allreduce was called"
 
@@ -44,23 +44,23 @@ _SAME_BATCHES = (
 
 
 class Advice:
-    """Writes to the log of one engine."""
+    """Logs the warnings of one engine."""
 
     def __init__(self, engine: "Engine") -> None:
         self._engine: Engine = weakref.proxy(engine)
         # Why the last step did not commit.
         self._last_why = ""
-        # A count that has included a dead group is spoken of only once.
+        # False once the warning _COUNTED_AMONG_MORE is not wanted. It is logged at most once.
         self.speaks_of_counts = True
 
     def step_decided(self, decision: StepResult) -> None:
-        """Say why a step did not commit, but only once while a loop repeats its mistake."""
+        """Log why a step did not commit. The same reason is not logged twice in a row."""
         if not decision.committed:
             if decision.why not in (self._last_why, BETWEEN_STEPS):
                 self._warn("step %d not committed: %s", decision.step + 1, decision.why)
             self._last_why = decision.why
         elif self._last_why != SKIPPED:
-            # That reason is kept, since a loop may skip a step in each of its iterations.
+            # SKIPPED is remembered across commits, since a loop may skip a step in each iteration.
             self._last_why = ""
         has_lost_group = decision.counted_among > decision.participants > 0
         if has_lost_group and self._engine.step_so_far.reduces_itself and self.speaks_of_counts:
@@ -80,21 +80,21 @@ class Advice:
             self._warn(_OTHER_THAN_FIRST, what)
 
     def undecided(self, passes: int) -> None:
-        """Say that the script makes backward passes and no step."""
+        """Warn that the script makes backward passes and no step."""
         self._warn(_UNDECIDED, passes)
 
     def validates_with_sampler(self) -> None:
-        """Say on the main rank that one of several samplers seems to serve a validation."""
+        """Warn on the main rank that one of several samplers seems to serve a validation."""
         if self._engine.is_main():
             self._warn(_VALIDATES_WITH_SAMPLER)
 
     def same_batches(self) -> None:
-        """Say on the main rank that all groups compute the same gradients."""
+        """Warn on the main rank that all groups compute the same gradients."""
         if self._engine.is_main():
             self._warn(_SAME_BATCHES)
 
     def watch_default_group(self) -> DefaultGroupWatch:
-        """Say it if the script uses torch's default group while the job has other groups."""
+        """Warn if the script uses torch's default group while the job has other groups."""
         engine = self._engine
         presence = engine.presence
 

@@ -12,7 +12,7 @@ class BackgroundFetch:
     def __init__(self, fetch: Fetching) -> None:
         self._fetch = fetch
         self._thread = threading.Thread(target=self._run, name="everstep-fetch", daemon=True)
-        # After `stop`, this has the state if all has come, or the error if the fetch has failed.
+        # After `stop`, `state` is set if the fetch has completed, and `error` if it has failed.
         self.state: dict[str, object] | None = None
         self.error: Exception | None = None
 

@@ -2,7 +2,9 @@
 
 torch's Reducer rebuilds its buckets after the first iteration. A joiner has not had that iteration,
 so it would issue other operations than the older members. The buckets here never change. A missing
-gradient needs no search of the graph either: each bucket says which parameters were used.
+gradient needs no search of the graph either: each bucket carries a *mark* for each parameter, a
+number that tells whether the parameter was used. A bucket may also carry the *step header*, which
+lists the samples that each member has put into the step (header.py).
 """
 
 import zlib
@@ -28,7 +30,7 @@ REST_BYTES = 64 << 10
 _LARGE_ON_CPU = 1 << 13
 _LARGE_ON_GPU = 1 << 17
 # Each member marks a parameter that it has used with one of these, and the marks are summed. A sum
-# below 1 says that all gradients were sparse, for up to 16,000 members and in any type of float.
+# below 1 means that all gradients were sparse, for up to 16,000 members and in any type of float.
 _DENSE = 1.0
 _SPARSE = 2.0**-14
 
@@ -36,8 +38,8 @@ _SPARSE = 2.0**-14
 class Bucket:
     """Parameters whose gradients are reduced together, and a pool of flat buffers for that.
 
-    `what` describes the reduction, and members compare it to see that all do the same. Only a
-    pass's first bucket has one, which stands for all its buckets.
+    `what` is a label of the reduction. Members compare it to check that all issue the same one.
+    Only the first bucket of a backward pass has a label, which covers all buckets of that pass.
     """
 
     def __init__(
@@ -86,7 +88,7 @@ class _Buffer:
         self.cut(header_numbers)
 
     def fits(self, parameter: torch.nn.Parameter, header_numbers: int) -> bool:
-        """Return False if the module was moved or cast since, or if the quorum has grown."""
+        """Return False if the module was moved or cast, or the quorum has outgrown this buffer."""
         is_alike = self._all.dtype == parameter.dtype and self._all.device == parameter.device
         return is_alike and self._all.numel() >= self._own_numbers + header_numbers
 
@@ -105,13 +107,13 @@ class GradientReduction:
     """The reduction of one bucket in one backward pass. It is a Reduction of journal.py.
 
     The input stays in the parameters' `.grad`, so it can be reduced again after a failure. The
-    average is copied there when it is final. A parameter that no member has used keeps `.grad =
-    None`. One whose gradients were sparse on all members gets a sparse one.
+    average is copied to `.grad` when it is final. A parameter that no member has used keeps
+    `.grad = None`. If a parameter's gradients were sparse on all members, its average is sparse.
     """
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
-        # The header says how much this member's gradients weigh, and later how much all do.
+        # The header holds the weight of this member's gradients, and once reduced, every member's.
         self.header: StepHeader | None = None
         self._carries = False
         self._header_numbers = 0
@@ -119,9 +121,9 @@ class GradientReduction:
         self._work: Work | None = None
 
     def carry(self, header: StepHeader) -> bool:
-        """Send the step header at the end of this bucket if possible, and return whether it is.
+        """Send the step header at the end of this bucket. Return False if that is not possible.
 
-        Floats of 16 bits cannot hold its numbers. The caller then reduces the header first.
+        16-bit floats cannot hold the header's numbers. The caller then reduces the header first.
         """
         self.header = header
         self._carries = self._bucket.parameters[0].dtype in (torch.float32, torch.float64)
@@ -245,8 +247,9 @@ def make_buckets(
 ) -> list[Bucket]:
     """Return the buckets of these parameters, each of one dtype and one device.
 
-    The last parameters come first, as their gradients do. `which` says for each parameter of the
-    module whether it is among them. Members compare that, and the sizes, before they reduce.
+    The last parameters come first, as their gradients do. `which` has a flag for each parameter of
+    the module: whether it is in `parameters`. Members compare these flags and the parameters' sizes
+    before they reduce.
     """
     buckets: list[list[torch.nn.Parameter]] = []
     open_bucket: dict[tuple[torch.dtype, torch.device], int] = {}

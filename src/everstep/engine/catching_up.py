@@ -1,20 +1,23 @@
-"""A partial member's side of running along: it makes its state the donor's, while both train.
+"""Copies the job's state to a joiner bit by bit, while the other members keep training.
 
-A *partial* member is a joiner that follows the steps without contributing, and its *donor* is the
-member that it copies from (core/member/partial.py). It catches up in three stages:
+Such a joiner is a *partial* member, and *runs along*: it follows the steps without contributing.
+Its *donor* is the member that it copies from (core/member/partial.py). It catches up in three
+stages:
 
     entry    It takes over all that its script needs to begin. It skips the large tensors if it has
              older values of them, from first_weights.py or from an earlier step.
-    sweeps   In the background of each step it goes on through the large tensors, and replaces the
-             chunks that differ. Its own optimizer then keeps them current.
-    check    At a vote it compares all that is not proven yet, and replaces what differs. It may
-             contribute once a check after a step of its own optimizer finds no weight different.
+    sweeps   In the background of each step it scans the large tensors, and replaces the chunks
+             that differ from the donor's. Its own optimizer then keeps those chunks current.
+    check    At a vote it compares all that is not proven yet, and replaces what differs. Once its
+             own optimizer has stepped and a check finds all weights equal, it is *whole*, and
+             contributes.
 
 A chunk is proven if it had the donor's digest in the last sweep, and has the donor's first bytes at
 the check. A state of moderate size needs no such shortcut: the check digests all of it.
 
 When sweeps stop making progress, the check fetches the rest while the members wait. If the weights
-differ again after that, the group steps aside, and takes everything at its next entry.
+differ again after that, the group *steps aside*: it leaves the quorum, and fetches the whole state
+at its next entry.
 """
 
 import dataclasses
@@ -42,7 +45,7 @@ from everstep.recovery.layout import flatten
 from everstep.recovery.pieces import ChunkName, NotLent, Pieces, Repair
 from everstep.recovery.sharded import local_of
 
-# A check digests a state up to this size whole, which takes a few milliseconds.
+# If the state is no larger than this, a check digests all of it. That takes a few milliseconds.
 DIGESTED_AT_ONCE_BYTES = 32 << 20
 # Sweeps make progress while each fetches less than this share of the one before.
 SHRINKS_TO = 0.75
@@ -89,13 +92,13 @@ class _Run:
 
     report: RecoveryReport
     began_at: float
-    # All of the state was the donor's at the entry, or at the last check.
+    # Whether the whole state equalled the donor's after the entry, or after the last check.
     was_exact: bool
     # The current sweep, or None once the sweeps are over and only checks remain.
     sweep: _Sweep | None
     entered_exactly: bool = False
     proven: set[ChunkName] = dataclasses.field(default_factory=set)
-    # Its own optimizer has stepped since the state was last found or made exact.
+    # This rank's optimizer has stepped since the state was last found or made exact.
     has_stepped: bool = False
     # A check has had to replace weights.
     was_repaired: bool = False
@@ -115,9 +118,9 @@ class CatchUp:
         self._pass: tuple[Pieces, BackgroundFetch] | None = None
         # The tensors have had the job's values at some time, so a script may compute with them.
         self.has_weights = False
-        # The last entry has overwritten some of them.
+        # The last entry has overwritten some of this rank's tensors.
         self.has_written = False
-        # The standing that this rank sends with its next vote.
+        # How far this rank has caught up. It sends this with its next vote.
         self.standing = Standing.WHOLE
 
     @property
@@ -180,7 +183,7 @@ class CatchUp:
     # ---- a step
 
     def step_begun(self, begun: Beginning, donor_address: str) -> None:
-        """Go on with the sweep, beside the script's passes."""
+        """Continue the sweep on a background thread, during the forward and backward passes."""
         assert self._run is not None
         assert begun.quorum_id is not None
         sweep = self._run.sweep
@@ -194,7 +197,7 @@ class CatchUp:
         self._pass = pieces, BackgroundFetch(self._read(donor_address, key, pieces)).start()
 
     def end_pass(self) -> None:
-        """Cut the fetch off, and note what has come. Nothing is written after this."""
+        """Stop the background fetch, and record its chunks. It writes to no tensor after this."""
         if self._pass is None:
             return
         pieces, fetch = self._pass
@@ -281,7 +284,7 @@ class CatchUp:
         assert run is not None
         run.has_stepped |= outcome.committed
         if outcome.step < 0:
-            # The others make steps without it from now on.
+            # The other members make steps without this group from now on.
             run.was_exact = False
             self._end(run, RecoveryOutcome.CUT_SHORT)
         elif is_whole:
@@ -294,7 +297,7 @@ class CatchUp:
             )
 
     def close(self) -> None:
-        """Stop what runs beside the script, which has ended."""
+        """Remove the forward hook and stop the background fetch, since the script has ended."""
         self.first_weights.stop_watching()
         self.end_pass()
 
@@ -317,7 +320,7 @@ class CatchUp:
         self._presence.feed(StepAside(quorum_id, setback, detail))
 
     def _count(self, run: _Run, pieces: Pieces) -> None:
-        """Add a fetch to what the heartbeats say of this recovery."""
+        """Add a fetch's figures to the recovery report that the heartbeats carry."""
         before = run.report
         run.sent_bytes += sum(pieces.report.bytes_from.values())
         seconds = time.monotonic() - run.began_at

@@ -81,14 +81,14 @@ class Finding:
     verdict: Verdict
     # The ranks that differ from the majority, if there is one.
     differing: tuple[int, ...] = ()
-    # This tells people what differs, since when, and what to do. It is empty if it was said before.
+    # A message for the user: what differs, since when, and what to do. Empty if logged before.
     text: str = ""
     # Which parameter differs, and since when.
     what: str = dataclasses.field(default="", compare=False)
 
 
 class Comparison:
-    """Compares all watched parameters, so that every byte has had its turn after `within` steps.
+    """Compares the watched parameters, a part in each step, and all of them in `within` steps.
 
     In each step every member sends `digest(step)` with its vote. If two differ, all call
     `investigate` together. If that finds ROUNDING, all call `level` next. Only the training thread
@@ -180,7 +180,7 @@ class Comparison:
         return hash(tuple(self._parameters.settings())) & _SETTINGS_MAX
 
     def level_settings(self, group: ProcessGroupWithVotes, rank: int) -> str:
-        """Take over that rank's settings, and describe the first that was different here."""
+        """Copy the optimizer settings of `rank`, and describe the first setting that changed."""
         own = torch.tensor(self._parameters.settings(), dtype=torch.float64, device="cpu")
         return self._parameters.take_over(group.allgather(own)[rank].tolist())
 
@@ -244,8 +244,8 @@ class Comparison:
     ) -> tuple[list[int], str]:
         """Return the ranks whose script differs from the majority's, and a sentence that says how.
 
-        `next_` says what this member is about to do. Without a majority, the member that has been
-        in the job for longest is right.
+        `next_` describes this member's next operation. Without a majority, the member with the
+        fewest restarts is taken to be right.
         """
         watched = self._parameters.look_again().watched
         own = [

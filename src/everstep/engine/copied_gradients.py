@@ -1,4 +1,4 @@
-"""The average of gradients where every rank of a replica group holds a copy of the module.
+"""Averages the gradients of a module of which every rank of a replica group holds a copy.
 
 A bucket's gradients are laid out in one row per rank of the group. Averaging them has three parts:
 
@@ -8,7 +8,7 @@ A bucket's gradients are laid out in one row per rank of the group. Averaging th
 3. All-gather within the group: every rank gets all rows, and so the same bits.
 
 Each byte crosses the network between the groups once per group, not per rank. Parts 1 and 3 are
-made whatever becomes of the step, so that the ranks of a group always issue the same operations.
+run even if the step aborts, so that the ranks of a group always issue the same operations.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,14 +25,14 @@ from everstep.engine.upload import upload
 class CopiedGradients:
     """Takes the buckets of a backward pass through the three parts.
 
-    `reduce` begins part 2 for a bucket of one row.
+    `siblings` connects the ranks of this group. `reduce` begins part 2 for a bucket of one row.
     """
 
     def __init__(self, siblings: Siblings, reduce: Callable[[Bucket], None]) -> None:
         self._siblings = siblings
         self._reduce = reduce
         self._rows_of: dict[Bucket, _Rows] = {}
-        # The last bucket, while its part 1 runs beside the backward pass.
+        # The bucket that was added last, while its reduce-scatter overlaps with the backward pass.
         self._scattering: tuple[_Rows, Work] | None = None
         self._between_groups: list[_Rows] = []
 
@@ -91,7 +91,7 @@ class _Rows:
         rows = flat.view(ranks, row_length)
         self.as_real = torch.view_as_real(rows) if rows.is_complex() else rows
         self._own_row = rows[rank]
-        # It stands for a parameter whose gradient is this rank's row.
+        # A dummy parameter whose gradient is this rank's row. Part 2 reduces it like a real one.
         self._stand_in = torch.nn.Parameter(self._own_row, requires_grad=False)
         self.own = Bucket([self._stand_in], bucket.what)
         self._are_all_dense = False
@@ -103,7 +103,7 @@ class _Rows:
 
     @torch.no_grad()
     def fill(self) -> None:
-        """Take this rank's share of the average from the parameters' `.grad`."""
+        """Copy the parameters' `.grad` into the rows, divided by the number of ranks."""
         gradients = [parameter.grad for parameter in self._parameters]
         dense = [it for it in gradients if it is not None and not it.is_sparse]
         self._are_all_dense = len(dense) == len(gradients)
@@ -126,7 +126,7 @@ class _Rows:
         upload(self._marks, torch.tensor([is_dense, is_sparse], device="cpu"))
 
     def take_own(self) -> None:
-        """Put the average over all groups into this rank's row, unless it has arrived there.
+        """Put the average over all groups into this rank's row, unless it is in the row already.
 
         The average is in another tensor if this group's batch did not count. In that case
         `hand_out` must read the marks, too.

@@ -1,7 +1,8 @@
 """Keeps the copies of a module equal on the ranks of a replica group.
 
 They begin with the weights of rank 0, and compare a part of their weights after every step.
-copied_gradients.py averages their gradients, and shared_buffers.py shares their buffers.
+copied_gradients.py averages their gradients, and shared_buffers.py shares their buffers. The ranks
+of one group are *siblings*, and siblings.py has the collectives among them.
 """
 
 import logging

@@ -1,7 +1,7 @@
 """Warns of a collective on torch's default group, which reaches only this replica group's ranks.
 
 Under torchrun that group has all processes of the job, and scripts and libraries rely on it.
-torch's own wrappers, such as FSDP, are meant to stay within the replica group, and are passed over.
+torch's own wrappers, such as FSDP, are meant to stay within the replica group, and get no warning.
 """
 
 from collections.abc import Callable
@@ -30,7 +30,7 @@ _SEVERAL_RANKS = (
 
 
 class DefaultGroupWatch:
-    """Says it once, and watches no more after that."""
+    """Warns of the first such collective, and then stops watching."""
 
     def __init__(
         self, ranks: int, has_other_groups: Callable[[], bool], warn: Callable[[str], None]
@@ -45,8 +45,9 @@ class DefaultGroupWatch:
         self.stop = watch_default_group(self._note_collective)
 
     def _note_collective(self, frame: FrameType, *, is_named: bool) -> None:
-        """`frame` is that of torch's function. `is_named` says that it was passed the group."""
-        # To name a group of one process is never meant: libraries do that for "all".
+        """`frame` belongs to torch's collective. `is_named` is whether it got a group argument."""
+        # An explicit default group is taken as intended, unless it has only one rank. In that case
+        # the caller is probably a library that passes the default group to mean all processes.
         if is_named and self._ranks > 1:
             return
         call = frame.f_code.co_name

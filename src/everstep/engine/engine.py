@@ -171,7 +171,7 @@ class Engine:
         self._evaluations_since_step = 0
         # The modules hold the first group's buffers, for `evaluate`.
         self.is_evaluating = False
-        # These groups have run along in the last committed step.
+        # The groups that ran along in the last committed step. `evaluate` sends them its result.
         self._listeners: tuple[MemberId, ...] = ()
 
         self.live_state.register("everstep", self._save_own, self._load_own, may_replace=False)
@@ -234,7 +234,7 @@ class Engine:
     def end(self, error: BaseException | None, *, has_finished: bool = False) -> None:
         """Leave the job. `error` is the exception that ends the script, if one does.
 
-        `has_finished` says that the training is at its end. Groups that have returned then end too.
+        `has_finished` is True if the training is complete. Groups that have rejoined then end too.
         """
         self._last_step = self.known_step()
         if self._optimizer_hook is not None:
@@ -278,7 +278,7 @@ class Engine:
         self._write_last_checkpoint(presence)
 
     def _write_last_checkpoint(self, presence: Presence) -> None:
-        """Write it, unless it is written already, or other groups go on with the job."""
+        """Write the job's last checkpoint, unless it exists or other groups continue the job."""
         if self._stepper is not None and self._stepper.recovery.is_torn:
             # This group never got the complete state, so another group writes the last checkpoint.
             self.live_state.checkpoints.end(None)
@@ -458,8 +458,8 @@ class Engine:
     def ends_loop(self, is_over: bool) -> bool:
         """Return whether a loop ends here. `is_over` is whether it does by this group's own count.
 
-        That count is certain only if this group's latest step has committed. It then need not meet
-        the other groups, which may have left by now, or be busy with what comes after the loop.
+        That count is certain only if this group's latest step has committed. In that case the loop
+        ends without asking the other groups, which may have left, or be busy after their loop.
         """
         if not is_over or not self._has_made_last_step:
             return False
@@ -481,7 +481,7 @@ class Engine:
             self.stepper.complete()
 
     def reduce_optional(self, reduction: Reduction) -> None:
-        """Make a reduction that the step can do without, such as of buffers, and wait for it."""
+        """Make a reduction that the step does not depend on, as for buffers, and wait for it."""
         if not self._steps_to_sit_out and not self._awaits_entrance and self.stepper.makes_optional:
             self.stepper.reduce_optional(reduction)
 
@@ -538,7 +538,7 @@ class Engine:
     # ---- a step is decided
 
     def report_error(self, error: Exception) -> None:
-        """Vote no on the step at hand. Any thread may call this, and the first error counts."""
+        """Vote no on the current step. Any thread may call this, and the first error counts."""
         if self.step_so_far.error is None:
             self.step_so_far.error = error
 
@@ -574,7 +574,7 @@ class Engine:
         return decision
 
     def skip_open_step(self) -> None:
-        """Vote no on a step that was reduced and never decided, since a new one begins.
+        """Before a new step begins, vote no on a step that has reductions but has had no vote.
 
         A GradScaler leaves such a step, and so does a script that reduces between its steps.
         """
@@ -590,7 +590,7 @@ class Engine:
             self.decide(objection=BETWEEN_STEPS, turn=ONLY_REDUCTIONS)
 
     def _prepare_vote(self, turn: str) -> None:
-        """Issue all that belongs to this step and that the script has not caused yet."""
+        """Finish the step's bookkeeping, and issue the reductions that are still outstanding."""
         self._do_without_entrance()
         self.live_state.end_first_step(runs_along=self._steps_to_sit_out > 0 or self.runs_along_now)
         self._entrances.step_made()
@@ -643,13 +643,13 @@ class Engine:
             raise ConfigError(text)
 
     def check_averaged(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Raise ConfigError for a parameter that is to be stepped, and that nobody averages."""
+        """Raise ConfigError if the gradient of one of these parameters is never averaged."""
         # A script that reduces tensors by itself may have averaged any of them.
         if not self.step_so_far.reduces_itself:
             self.modules.check_averaged(parameters)
 
     def _before_any_optimizer_steps(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        """Raise ConfigError if it would change wrapped weights before the groups have voted."""
+        """Raise ConfigError if the optimizer would change wrapped weights before the vote."""
         is_within_backward = backward_pass_id() >= 0
         if self.has_open_step or is_within_backward:
             self.modules.refuse_early_step(optimizer)
@@ -678,7 +678,7 @@ class Engine:
     ) -> torch.Tensor:
         """Return the sum of `measure(batch)`, with the batches shared out over the groups.
 
-        If `measure` `runs_modules`, they have the first group's buffers meanwhile.
+        With `runs_modules`, the registered modules have the first group's buffers during the call.
         """
         self._evaluations_since_step += 1
         name = f"{self.current_step()}.{self._evaluations_since_step}"
@@ -750,12 +750,12 @@ class Engine:
 
     @property
     def runs_along_now(self) -> bool:
-        """Whether this group is a partial member in the step at hand."""
+        """Whether this group runs along in the current step."""
         return self._stepper is not None and self._stepper.along.is_partial
 
     @property
     def is_between_steps(self) -> bool:
-        """Whether the state may be lent, taken over or saved when the script goes on."""
+        """Whether no step has begun, so that the state may yet be sent, replaced or saved."""
         return self._stepper is None or not self._stepper.is_in_step
 
     @property
@@ -801,7 +801,7 @@ class Engine:
 
     @property
     def is_alone(self) -> bool:
-        """Whether no other group has a part in the step at hand."""
+        """Whether no other group contributes to the current step."""
         return len(self.stepper.drawn_among().members) == 1
 
     def members(self) -> tuple[tuple[str, ...], str]:

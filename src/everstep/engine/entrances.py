@@ -1,4 +1,4 @@
-"""Finds the place in the script's loop at which a joiner enters, and the members lend their state.
+"""Finds the place in the script's loop at which a joiner enters and copies the members' state.
 
 A script may change its weights for a moment: it adds noise, or swaps an average in. So the state is
 taken over at an *entrance*, where an iteration begins. That is a draw from our sampler or loader,
@@ -22,7 +22,7 @@ from everstep.core.member.replica import HELD_BACK_MAX
 # The next entrance is predicted only if the last iterations, up to this many, were equally long.
 LENGTHS_KEPT = 3
 PLACES_MAX = 16
-# A joiner steps aside this often at most because the members have let it in between two entrances.
+# The maximum number of times that a joiner leaves again because it was let in between entrances.
 DECLINES_MAX = 3
 
 _Place = tuple[tuple[CodeType, int], ...]
@@ -34,7 +34,7 @@ class _Passage(enum.Enum):
     NOTHING = enum.auto()
     # A forward pass has come first.
     FORWARD = enum.auto()
-    # An entrance has followed it. That may only draw the next step's batch, to have it in time.
+    # An entrance has followed the forward pass. It may be just a prefetch of the next step's batch.
     FORWARD_THEN_ENTRANCE = enum.auto()
     # The step has begun at an entrance.
     ENTERED = enum.auto()
@@ -53,9 +53,9 @@ class Entrances:
         # How many steps each of the last iterations had, and how many came since the last entrance.
         self._lengths: list[int] = []
         self._since = 0
-        # This script has begun the step at hand without the entrance that its other steps have.
+        # This script has begun the current step without the entrance that its other steps have.
         self._is_between = False
-        # The script whose state was taken over last had done so.
+        # The value of `_is_between` on the member from which this group last took the state over.
         self._were_others_between = False
         self._declines = 0
 
@@ -88,7 +88,7 @@ class Entrances:
             self._passage = _Passage.ENTERED
 
     def step_begins(self) -> None:
-        """Note that the step begins here. The state may be lent now."""
+        """Note that the step begins here. A joiner may copy the state now."""
         is_passed = self._passage in (_Passage.ENTERED, _Passage.FORWARD_THEN_ENTRANCE)
         self._is_between = bool(self._has_entrance and self._lengths) and not is_passed
 

@@ -11,7 +11,8 @@ in which they are added stay what they were.
 A group that has only run along in the last step is a *listener*, and has no share. It receives the
 sums of the others, so its script acts on the same number.
 
-Before that, the first group hands out its buffers in the same way (evaluation_buffers.py).
+Before any batch is evaluated, the first group sends its modules' buffers to the others, through the
+same stores (evaluation_buffers.py).
 
 Ranks that hold copies of the model each take a part of the batches. Rank r does all of the above
 for part r, with rank r of the other groups. At the end the ranks of each group add up their parts.
@@ -76,7 +77,7 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
     # The shape of the sum, and its numbers. A share without a batch has none.
     shape: tuple[int, ...] = ()
     sums: tuple[float, ...] = ()
-    # The member has evaluated with the buffers that all are to use.
+    # False if the member did not receive the first group's buffers before it evaluated.
     has_buffers: bool = True
 
 
@@ -129,7 +130,7 @@ class Evaluation:
                 "evaluate() may have to read batches again: give it a DataLoader or a list, no "
                 "iterator"
             )
-        # torch's own loader tells its indices, so that only a share's batches need to be loaded.
+        # A plain DataLoader exposes its indices, so only a share's batches need to be loaded.
         indices = indices_of(loader)
         if indices is not None and isinstance(getattr(loader, "sampler", None), RandomSampler):
             raise ConfigError(
@@ -178,7 +179,7 @@ class Evaluation:
         if len(self._members) == 1:
             return {self._rank: evaluate(self._rank)}
         is_listener = self._rank >= self._shares
-        # The ranks of a group that hold parts could not agree on another try.
+        # Ranks that each hold a part of the model have no way to agree on a retry.
         may_try_again = self._copies is not None or self._presence.group_size == 1
         shares: dict[int, Share] = {}
         for source in range(self._shares):
@@ -224,7 +225,7 @@ class Evaluation:
     # ---- with the others
 
     def _share_buffers(self, source: int, buffers: EvaluationBuffers) -> bool:
-        """Hand out the buffers if this member is the `source`, or take them. False if that fails."""
+        """Send the buffers if this member is `source`, else receive them. False if none arrive."""
         if not len(buffers) or self._rank >= self._shares:
             return True
         is_source = self._rank == source
@@ -256,7 +257,7 @@ class Evaluation:
     def _swap(
         self, subject: str, value: bytes, peers: Iterable[int], timeout_s: float
     ) -> dict[int, bytes]:
-        """Give `value` to these members, and return the values of those that come in time."""
+        """Send `value` to `peers`, and return their values that arrive within `timeout_s`."""
         found: dict[int, bytes] = {}
         with contextlib.ExitStack() as stack:
             meetings = {}
@@ -373,7 +374,7 @@ def like(loader: Any, batches: Iterable[list[int]]) -> DataLoader[Any]:
 
 
 def indices_of(loader: Any) -> list[list[int]] | None:
-    """Return the indices of each of the loader's batches, or None if only it knows them."""
+    """Return the indices of each of the loader's batches, or None if it does not expose them."""
     if (
         type(loader) is not DataLoader
         or loader.batch_sampler is None

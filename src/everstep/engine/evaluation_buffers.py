@@ -15,7 +15,7 @@ from everstep.engine.copies import Copies
 from everstep.engine.header import bytes_of
 from everstep.engine.module_buffers import buffers_of
 
-# A buffer's digests: one of its name, shape and dtype, and one of its values.
+# Maps the digest of a buffer's name, shape and dtype to the digest of its values.
 Digests = dict[int, int]
 
 
@@ -42,7 +42,7 @@ class EvaluationBuffers:
         try:
             yield
         finally:
-            # Two names may stand for one tensor, whose own values were noted first.
+            # Restore in reverse: if two names share a tensor, the first clone has its own values.
             for key, own in reversed(self._own.items()):
                 self._buffers[key].copy_(own)
 
@@ -62,7 +62,7 @@ class EvaluationBuffers:
         return b"".join(bytes_of(values) for values in on_host)
 
     def take(self, keys: Sequence[int], content: bytes) -> None:
-        """Write what `content` has returned on another member."""
+        """Overwrite these buffers with the bytes that `content(keys)` gave on another member."""
         self._keep_own(keys)
         start = 0
         for buffer in (self._buffers[key] for key in keys):
@@ -79,5 +79,5 @@ class EvaluationBuffers:
 
 
 def differing(one: Digests, other: Digests) -> list[int]:
-    """Return the buffers that both members have with other values, in the same order for both."""
+    """Return the sorted keys of the buffers that both members have, but with different values."""
     return sorted(key for key in one.keys() & other.keys() if one[key] != other[key])

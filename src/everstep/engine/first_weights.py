@@ -1,7 +1,8 @@
 """Fetches a running job's state once, before this process joins, while the members train.
 
 That way a script never computes with untrained weights, and the members need not pause. The pieces
-come from different steps. They are made exact later, while this group runs along (catching_up.py).
+come from different steps. They are made exact later, while this group *runs along*: it follows the
+steps without contributing (catching_up.py). The member that serves the state is the *donor*.
 
 A script may use its model before its first step, for a rollout or an evaluation. If the job is
 running when the Manager starts, the first forward pass of any registered module therefore waits for
@@ -38,7 +39,7 @@ TRIES_MAX = 3
 
 
 class FirstWeights:
-    """Belongs to one start of a Manager. Only the training thread calls it."""
+    """The early fetch of one start of a Manager. Only the training thread calls it."""
 
     def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
         self._presence = presence
@@ -54,13 +55,13 @@ class FirstWeights:
         self.have_come = False
         # Some of this process's tensors have been overwritten.
         self.has_written = False
-        # What has come for tensors that the script does not have yet, such as an optimizer's.
+        # Fetched values of tensors that the script has not created yet, such as an optimizer's.
         self.spare: dict[TensorsOfRegion, torch.Tensor] = {}
 
     def watch_forward_passes(self) -> None:
         """If the job is running, have the first forward pass fetch the weights."""
         if self._ask().addresses:
-            # Scripts call parts of their modules, too, and only this hook sees those.
+            # Scripts also call submodules directly, and only a global hook sees those calls.
             self._hook = register_module_forward_pre_hook(self._before_forward)
 
     def stop_watching(self) -> None:
@@ -87,7 +88,8 @@ class FirstWeights:
             self._parts = {part for registered in modules.values() for part in registered.modules()}
         if module in self._parts:
             self.stop_watching()
-            # An optimizer looks for its schedulers when it is first saved, which would be too early.
+            # Save only the modules. An optimizer searches for its schedulers when it is first
+            # saved, and the script may not have created them yet.
             self._fetch(self._state.save_parts(modules))
 
     def _fetch(self, own: dict[str, object]) -> None:
@@ -103,7 +105,7 @@ class FirstWeights:
         timekeeper.mark(Activity.STARTING)
 
     def _fetch_from(self, donor: Donor, own: dict[str, object]) -> bool:
-        """Return False if another try may go better."""
+        """Fetch the state from this donor. Return False if that failed and is worth a retry."""
         presence = self._presence
         assert isinstance(presence.transport, HttpTransport)
         started_at = time.monotonic()
@@ -137,7 +139,7 @@ class FirstWeights:
         return True
 
     def _ask(self, otherwise: Donor | None = None) -> Donor:
-        """Return the lighthouse's answer, or `otherwise` if none comes in time."""
+        """Ask the lighthouse for a donor. After ANSWER_S without an answer, return `otherwise`."""
         presence = self._presence
         replica = presence.replica
         with presence.changed:

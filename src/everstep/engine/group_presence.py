@@ -49,10 +49,10 @@ from everstep.link.group_channel import GroupClient, GroupServer
 from everstep.link.local_lighthouses import token_for
 from everstep.settings.config import ManagerSettings
 
-# The ranks wait this long for each other, beyond the time to connect, because they import, build
-# and load at different speeds.
+# This is added to the connect timeout when the ranks wait for each other at the start, because they
+# import, build and load at different speeds.
 MEET_S = 60.0
-# One request to the ranks' store may take this long. A follower then asks again.
+# The timeout of one request to the ranks' store. A follower retries after it.
 ASK_S = 2.0
 # A rank that leaves the job waits this long for the other ranks to leave too.
 LEAVE_S = 60.0
@@ -103,7 +103,7 @@ class RankPresence(Presence):
 
     @functools.cached_property
     def _store_of_ranks(self) -> Store:
-        """The store of torch's in which the leader publishes its address for the followers."""
+        """The torch Store in which the leader publishes its address for the followers."""
         group = self._settings.group
         if group.store is not None:
             timeout = datetime.timedelta(seconds=ASK_S)
@@ -178,7 +178,7 @@ class RankPresence(Presence):
         return isinstance(self._replica, Leader | Follower) and self._replica.has_everyone_left
 
     def _leave(self, reason: str) -> None:
-        """Wait until every rank has left. Then the leader says Goodbye for the group."""
+        """Wait until every rank has left. Then the leader sends Goodbye for the group."""
         self.feed(Leave(reason, self.has_finished))
         if not self._wait_until(lambda: self._has_everyone_left, LEAVE_S):
             raise GroupFailed(
@@ -193,10 +193,9 @@ class RankPresence(Presence):
         """
         self._asked_grace_s = grace_s
 
-    # ---- the channel's thread
-
+    # ---- on the thread of the channel, which connects the leader and its followers
     def _take_message(self, message: FromRank | ToFollower | None = None) -> None:
-        """Feed the machine this rank's request to leave, if it has one, and then the message."""
+        """Feed the state machine this rank's request to leave, if any, and then the message."""
         assert self._driver is not None
         grace_s = self._asked_grace_s
         self._asked_grace_s = None

@@ -1,11 +1,12 @@
 """The step header, from which every member learns who has put which samples into the step.
 
 Each member fills its own row of a small matrix and leaves the others zero, so the sum has all rows.
-The matrix rides at the end of a bucket of gradients, or is a reduction of its own. To survive as
-floats, each integer is cut into three limbs of 21 bits.
+The matrix is appended to a bucket of gradients, or is a reduction of its own. To stay exact as
+floats, each integer is cut into three pieces of 21 bits, called *limbs*.
 
 Each backward pass has a header, since a script may draw a batch for each. The last one counts. Its
-digest goes into the lineage, which thereby depends on the samples.
+digest goes into the lineage (the hash chain over all committed steps), so that depends on the
+samples.
 
 With a thousand members the matrix has 24,000 numbers, and every step reads it. So its bytes are
 hashed as they are, and become Contributions only when somebody asks for them.
@@ -58,7 +59,7 @@ class Contribution:
 # memoryview knows the matrix's types by these letters.
 _TYPE_CODES = {torch.float32: "f", torch.float64: "d", torch.int64: "q"}
 _COLUMNS = len(dataclasses.fields(Contribution))
-# These are numbers of columns. The columns from _SLOTS on say how much a member has drawn.
+# Column indices. The columns from _SLOTS on describe how much a member has drawn.
 _SLOT = 1
 _SLOTS = 2
 _WEIGHT = 5
@@ -83,7 +84,7 @@ class Contributions(Mapping[MemberId, Contribution]):
         self._members = members
         self._content = content
         self._dtype = dtype
-        # These are the answers of `common`, by its argument.
+        # Caches the results of `common`, by its argument.
         self._common: dict[int, Contribution | None] = {}
 
     def __len__(self) -> int:
@@ -114,7 +115,7 @@ class Contributions(Mapping[MemberId, Contribution]):
         """Return the first member's contribution if it stands for all, and else None.
 
         It stands for all in an undisturbed step: all have drawn equally often, in rank order,
-        and no slot is missing. `shards` says how many ranks of each group draw.
+        and no slot is missing. `shards` is the number of ranks in each group that draw samples.
         """
         if shards not in self._common:
             self._common[shards] = self._find_common(shards) if self._members else None
@@ -158,7 +159,8 @@ class Contributions(Mapping[MemberId, Contribution]):
     def after(self, earlier: "Contributions") -> "Contributions":
         """Return these contributions, and those of members that have died since `earlier`.
 
-        `earlier` is of a former backward pass of this step, in which their samples have counted.
+        `earlier` comes from a previous backward pass of this step, in which the samples of those
+        dead members have counted.
         """
         if not earlier or earlier._members == self._members:
             return self
@@ -179,7 +181,7 @@ def _contribution(columns: list[list[int]]) -> Contribution:
 
 
 class StepHeader:
-    """Carries this member's contribution out, and everybody's back. It is a journal's Reduction."""
+    """Sends this member's contribution, and receives everybody's. A Reduction of journal.py."""
 
     def __init__(self, own: Contribution, *, is_of_backward: bool = False) -> None:
         self.is_of_backward = is_of_backward
@@ -192,7 +194,7 @@ class StepHeader:
         self.contributions = Contributions()
         self._digest = b""
 
-    # ---- riding on a bucket
+    # ---- appended to a bucket
 
     def write(self, room: torch.Tensor, quorum: Quorum, rank: int) -> None:
         """Write the matrix into `room`, which has ROW_NUMBERS elements for each member."""

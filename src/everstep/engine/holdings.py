@@ -69,7 +69,7 @@ class _Held:
     """A module that trains."""
 
     module: torch.nn.Module
-    # What the argument `ranks` or the kind of module determines, if anything.
+    # The holding that follows from the argument `ranks` or from the module's type, or None.
     said: Holding | None
     # Copies begin with the buffers of rank 0, unless the script has said otherwise.
     shares_buffers: bool = True
@@ -92,7 +92,7 @@ class Holdings:
         """`comparison` is the one between the groups, which knows all that is registered."""
         self._comparison = comparison
         self._held: dict[str, _Held] = {}
-        # None where the group has one rank, and while the Manager does not run.
+        # None if the group has one rank, or if the Manager is not running.
         self._copies: Copies | None = None
         self._is_one_world = False
         self._may_doubt = False
@@ -113,10 +113,10 @@ class Holdings:
     def add(
         self, name: str, module: torch.nn.Module, ranks: str | None, *, shares_buffers: bool = True
     ) -> None:
-        """Note a module that is being wrapped. Raises ConfigError where `ranks` cannot be right.
+        """Note a module that is being wrapped. Raises ConfigError if `ranks` cannot be right.
 
-        Where nothing can change the answer any more, copies are made equal at once, as by torch's
-        DDP: the script may derive a target network or an average from them next.
+        If it is already certain that the ranks hold copies, they are made equal at once, as by
+        torch's DDP: the script may derive a target network or an average from them next.
         """
         held = self._held[name] = _Held(module, _said(ranks, module), shares_buffers)
         if held.said is not None or grouping() is Grouping.AUTOMATIC:
@@ -242,7 +242,10 @@ class Holdings:
 
 
 def _said(ranks: str | None, module: torch.nn.Module) -> Holding | None:
-    """Return what the argument `ranks` or the module itself says, or None. Raises ConfigError."""
+    """Return the holding that follows from `ranks` or from the module itself, or None.
+
+    Raises ConfigError if `ranks` is unknown, or contradicts the module.
+    """
     if ranks not in (None, "copies", "parts"):
         raise ConfigError(
             f"ranks={ranks!r} is unknown; use 'copies' where each rank of a replica group holds "
@@ -267,7 +270,7 @@ def _said(ranks: str | None, module: torch.nn.Module) -> Holding | None:
 
 
 def _warn_now_and_last(text: str, rank: int) -> None:
-    """Say it now, and again when the job ends: a line in the first steps scrolls away."""
+    """Log the warning now, and again when the job ends: a line in the first steps scrolls away."""
     is_left_with_agent = agent_notes.leave_last_line(text)
     if rank == 0:
         log.warning("%s", text)

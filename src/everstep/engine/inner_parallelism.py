@@ -59,8 +59,8 @@ def changes_gradients_at_the_end(module: torch.nn.Module) -> bool:
     """Return whether something in the module changes gradients at the end of a backward pass.
 
     torch's DDP and FSDP1 do. FSDP2 calls a parameter's hooks when its gradient is complete. With
-    CPUOffloadPolicy, however, some versions of torch call them while it is still on its way to the
-    CPU.
+    CPUOffloadPolicy, however, some versions of torch call the hooks while the gradient is still
+    being copied to the CPU.
     """
     if (
         fsdp2_parts(module)

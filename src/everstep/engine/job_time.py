@@ -1,7 +1,7 @@
 """Adds this member's time to the time of the whole job, from which people read the goodput.
 
 Nothing is measured here: the seconds come from the member's Stopwatch. Joiners and checkpoints take
-the sum over with the state, so it goes on over all restarts of the job.
+the sum over with the state, so the sum survives all restarts of the job.
 """
 
 import collections
@@ -12,7 +12,7 @@ import msgspec
 from everstep.core.member.stopwatch import Stopwatch
 from everstep.core.status.ledger import JobTime, Spent
 
-# `steps_per_s` looks at this many steps.
+# `steps_per_s` averages over this many steps.
 RECENT_STEPS = 50
 
 
@@ -63,7 +63,7 @@ class JobTimes:
     def load_state_dict(self, state: object) -> None:
         self._added = self._spent_now()
         self._time = msgspec.convert(state, JobTime).taken_over(self._added, time.time())
-        # The next heartbeat must carry it, or the lighthouse would believe this member's old one.
+        # The next heartbeat must carry the loaded time, or the lighthouse would use the old value.
         self._publish()
 
     def _publish(self) -> None:

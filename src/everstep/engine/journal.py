@@ -124,7 +124,7 @@ class StepJournal:
 
     def __init__(self) -> None:
         self.units: list[Unit] = []
-        # The script has the results of this many units.
+        # The number of units, from the first on, whose results were handed to the script.
         self.given = 0
         # The quorum in which reductions of this step were issued last.
         self.issued_in: QuorumId | None = None

@@ -1,4 +1,4 @@
-"""Entries of the job's `state_dict()` that a joiner's module does not have yet.
+"""Keeps the entries of the job's `state_dict()` that a joiner's module does not have yet.
 
 A forward pass may register a buffer, such as a causal mask, and a script may add a submodule, such
 as a target network. The joiner's own code has to make them, since it may set other attributes in
@@ -29,7 +29,7 @@ class LateEntries:
         self.lacking = [name for name in values if not self._has_owner(name)]
 
     def take(self) -> None:
-        """Give their values to the entries that exist by now."""
+        """Copy the waiting values into those entries that the module has by now."""
         own = self._module.state_dict()
         for name in self._values.keys() & own.keys():
             value = self._values.pop(name)

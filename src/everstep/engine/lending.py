@@ -1,6 +1,7 @@
-"""A whole member's side of running along: it lends its live state while it trains.
+"""Lets joiners read this member's live state while this member keeps training.
 
-A *whole* member has the state, and a *partial* one still copies it (core/member/partial.py).
+A *whole* member has the state. A *partial* one is a joiner that follows the steps while it still
+copies the state (core/member/partial.py).
 To *lend* is to let others read the live tensors over the network. There are three loans, and none
 of them copies the state or makes the member pause:
 
@@ -79,7 +80,7 @@ class Lender:
         # Whether a group wanted the standing loan at the last vote, and whether that loan is open.
         self._is_wanted = False
         self._is_standing = False
-        # The key of the loan that ends with the step at hand, or "".
+        # The key of the open loan of a pass or of a vote, or "" if there is none.
         self._key = ""
 
     @property
@@ -88,7 +89,7 @@ class Lender:
         return self._transport is not None and self._transport.is_asked_for(self._standing_key)
 
     def snapshot(self) -> Snapshot:
-        """Return the state in the pieces of a partial member, or a refusal that says why not."""
+        """Return a snapshot that partial members can read in chunks, or a refusal with a reason."""
         return self._state.lend(self._in_pieces)
 
     def _in_pieces(self, state: Mapping[str, object]) -> Snapshot:

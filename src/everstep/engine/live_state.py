@@ -1,7 +1,9 @@
 """The state of this rank that joiners take over and checkpoints store.
 
 `LiveState` holds the parts that the script has registered. `Checkpoints` is how the engine sees the
-job's state on disk. recovering.py lends this state, and loads that of others into it.
+job's state on disk. recovering.py *lends* the live state, which is to let joiners read it, and
+loads the state of other groups into it. A *history* is the job's chain of committed steps, which
+begins at step 0 or at a checkpoint.
 """
 
 import logging
@@ -91,7 +93,7 @@ class Checkpoints:
         return lineage.step, self.load(lineage.step, own())
 
     def meet_groups(self, history: str, saved_job: str, folders: Mapping[str, str]) -> None:
-        """Learn each group's folder in a new quorum, and how holders of the state name the job."""
+        """In a new quorum, learn each group's folder, and a state holder's `saved_job`."""
 
     def state_replaced(self, since_due_s: float) -> None:
         """Note that a checkpoint or the state of another group has replaced this group's state."""
@@ -128,16 +130,16 @@ class LiveState:
         self._parts: dict[str, tuple[Save, Load]] = {}
         # The recovered state is kept until this group has made a step.
         self._recovered: dict[str, object] = {}
-        # These parts have yet to load it: they were made, or have changed, since the recovery.
+        # These parts have yet to load `_recovered`: they were made or changed after the recovery.
         self._late: dict[str, None] = {}
         self.checkpoints = Checkpoints()
-        # This rank agrees with the others of its group through this, once the Manager has started.
+        # Exchanges values among the ranks of this group. It is None until the Manager has started.
         self.ranks: RankExchange | None = None
         # What this group begins with has come from a checkpoint, not from another group.
         self.is_from_checkpoint = False
         # Why the state could not be lent last time. The same reason is not logged again.
         self._refused_for = ""
-        # What each wrapped module lacks of the job's, by the name of its part.
+        # The entries of the job's state that each wrapped module lacks, by the name of its part.
         self.late_entries: dict[str, LateEntries] = {}
 
     def register(self, name: str, save: Save, load: Load, *, may_replace: bool) -> None:
@@ -232,7 +234,7 @@ class LiveState:
         return [f"{part}.{it}" for part, late in self.late_entries.items() for it in late.lacking]
 
     def load_again(self, name: str) -> None:
-        """Note that a part has changed, so that `load_late` gives it what was recovered for it."""
+        """Note that a part has changed, so that `load_late` loads its recovered state again."""
         if name in self._recovered:
             self._late[name] = None
 
@@ -249,7 +251,7 @@ class LiveState:
     def end_first_step(self, *, runs_along: bool = False) -> None:
         """Drop the recovered state. Raises ConfigError if the script has not made all its parts.
 
-        A group that runs along gets more steps for that.
+        A group that still catches up (`runs_along`) gets more steps to make them, and no error.
         """
         unknown = [name for name in self._recovered if name not in self._parts]
         self._recovered = {}

@@ -18,7 +18,7 @@ def is_main_before_first_step(settings: ManagerSettings) -> bool:
 
 
 class MainRank:
-    """Follows the steps of this group.
+    """Tracks which groups made the last step, and so whether this rank is the main one.
 
     `is_main` changes only where a step begins or ends. If it followed the quorum at once, the group
     that finishes last would become the main one as the others leave, and save the model again.
@@ -29,13 +29,13 @@ class MainRank:
         self.last_members: tuple[MemberId, ...] = ()
         # It is None before this group's first step.
         self.is_main: bool | None = None
-        # This group has lost its state since it made `last_members`' step.
+        # This group has lost its state since the step that `last_members` describes.
         self._is_left_out = False
 
     def step_begun(self, presence: Presence, begun: Beginning) -> None:
         """Update `is_main`. A new joiner does not know who made the last step, and is not main."""
         first = self.first_among(presence, begun.members)
-        # The job has ended for a relieved group, and another one has saved the final model.
+        # A relieved group is never main: the job has ended, and another has saved the final model.
         may_be_main = presence.group_rank == 0 and not presence.replica.is_relieved
         self.is_main = first == begun.member and may_be_main
 

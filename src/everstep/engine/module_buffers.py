@@ -212,7 +212,7 @@ class Broadcast:
     ) -> None:
         """`receive` is called with the source's snapshot, once that is final.
 
-        `what` names the operation. Members compare that, to see that all do the same.
+        `what` names the operation. Members compare the name to check that all issue the same one.
         """
         self._what = what
         self._own = own

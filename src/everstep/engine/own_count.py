@@ -1,7 +1,7 @@
 """Warns of a loop that counts its steps by itself, such as `for step in range(1000)`.
 
-Such a count begins anew when the process does. A group that has returned ends with the older ones,
-but without those the script trains past its end. Nothing but the script's source shows such a loop,
+Such a count begins anew when the process restarts. A restarted group stops when the older groups
+finish, but if none is left, it trains too many steps. Only the script's source shows such a loop,
 so this module reads the call stack and the source. It only writes a line to the log, and gives the
 older groups more time for their final save. It does neither where it cannot read the source.
 """

@@ -3,7 +3,8 @@
 The monitor runs in the agent's process, and reads this worker's heartbeats and sections from a
 *page* of shared memory (monitor/beats.py). A *section* is a named span of time. The Manager writes
 a heartbeat for each step, and opens a section of its own for each phase in which the script does
-not compute. Only the Timekeeper calls this.
+not compute. A *mixed* section may contain any kind of work, so the monitor allows it more time.
+Only the Timekeeper calls this.
 """
 
 import contextlib
@@ -32,10 +33,10 @@ class Phases:
 
     def __init__(self) -> None:
         self._open = NO_SECTION
-        # These two wait for other groups, on any node. The lighthouse finds the one that is stuck.
+        # In these two the thread waits for other groups. The lighthouse finds a stuck group.
         for name in (REDUCTION, VOTE):
             here.describe(name, waits=True, is_judged=True)
-        # This one also waits for groups that start again, however long that takes them.
+        # WAITING also covers the wait for groups that restart, however long that takes.
         here.describe(WAITING, waits=True, is_mixed=True)
         here.describe(RECOVERY, is_mixed=True)
 

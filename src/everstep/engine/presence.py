@@ -1,9 +1,10 @@
 """This process as a member of the job: its state machine, its link, and its servers.
 
-The machine (core/member/replica.py) decides, and the Presence performs what it returns: it sends
-messages to the lighthouse, aborts collectives, and logs. Two threads share the machine under the
-lock `changed`. The link's thread feeds it the lighthouse's messages. The training thread asks it
-for moves and reports their results (stepper.py).
+The *link* is the connection to the lighthouse. The state machine (core/member/replica.py) decides,
+and the Presence performs the effects that the machine returns: it sends messages to the lighthouse,
+aborts collectives, and logs. Two threads share the machine under the lock `changed`. The link's
+thread feeds it the lighthouse's messages. The training thread asks it for the next *move*, such as
+to reduce or to vote, and reports the result (stepper.py).
 
 A group of several ranks uses the subclasses in group_presence.py.
 """
@@ -109,7 +110,7 @@ CLEAN_S = 30.0
 # Any other stuck process exits after this time at the latest. The limit is needed because printing
 # its stacks blocks if nobody reads stderr.
 EXIT_STUCK_S = 3.0
-# The link has its own time limit for connecting. The wait for it is longer by this much.
+# The link enforces the connect timeout itself. `_start` waits this much longer for the link.
 CONNECT_MARGIN_S = 10.0
 _HOW_GONE = {Cause.LEFT: "left", Cause.WARMING_UP: "stepped aside"}
 
@@ -119,7 +120,7 @@ class _OpenRound:
     """A failure round under way, kept for the log line at its end."""
 
     notice: RoundOpened
-    # This member's quorum when the Notice came, and the time of that.
+    # This member's quorum and `time.monotonic()` when the Notice came.
     quorum: Quorum
     opened_at: float
 
@@ -138,10 +139,10 @@ class Presence:
         self._settings = settings
         self._host = host
         self.job_id = settings.job_id
-        # This rank's number within its replica group, and how many ranks that has.
+        # This rank's number within its replica group, and the number of ranks in the group.
         self.group_rank = settings.group.rank
         self.group_size = settings.group.size
-        # This separates the process groups that the ranks of a replica group form in one quorum.
+        # In a quorum, rank r of every group forms a process group. This prefix tells those apart.
         self.rank_prefix = f"rank{self.group_rank}" if self.group_rank > 0 else ""
         # The agent's name for this process, or "" without an agent. It includes the process id,
         # because a child that has inherited the environment is another process.
@@ -349,7 +350,7 @@ class Presence:
         self.changed.notify_all()
 
     def _log(self, line: Log) -> None:
-        """Log the line at debug level. If it is news for the user, also say it in a sentence."""
+        """Log the line at debug level. If it matters to the user, also log it as a sentence."""
         if self.log.isEnabledFor(logging.DEBUG):
             member = self.replica.member
             text = " ".join(f"{name}={value}" for name, value in line.fields.items())
@@ -420,12 +421,12 @@ class Presence:
     # ---- what the ranks of a group agree on; group_presence.py overrides these three
 
     def begin_batch(self) -> Beginning:
-        """Return the batch that the script begins. It is the same on every rank of the group."""
+        """Return the attempt at a step that the script begins. All ranks of the group agree."""
         with self.changed:
             return self.replica.beginning()
 
     def agree(self, outcome: Outcome) -> Outcome:
-        """Return how the batch has ended. That is the same on every rank of the group."""
+        """Return how the attempt has ended. That is the same on every rank of the group."""
         return outcome
 
     def _tell(self, message: object) -> None:
@@ -475,8 +476,8 @@ class Presence:
     def on_message(self, message: ToMember) -> None:
         assert self._driver is not None
         if isinstance(message, Notice) and self.replica.member in message.victims:
-            # A script that handles an exception for long, before it leaves the Manager, looks
-            # stuck. If that exception is recorded, its agent gives it time to clean up.
+            # A script that spends long in an exception handler inside the Manager's block looks
+            # stuck. If the exception is recorded, the agent gives the script time to clean up.
             error = handled_error()
             write_error(error, error.__traceback__ if error is not None else None)
         self._driver.receive(message)

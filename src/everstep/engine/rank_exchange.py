@@ -13,17 +13,18 @@ SAY_AFTER_S = 30.0
 class RankExchange:
     """Gathers values among the ranks of this group, also while the group is entering a quorum.
 
-    That is safe where a history begins: no rank gets into the quorum before all have read their
-    checkpoint, and one that waits stops when the group loses its place.
+    That cannot deadlock when the job begins from a checkpoint: no rank gets into the quorum before
+    all have read their checkpoint, and a waiting rank gives up if the group is evicted.
     """
 
     def __init__(self, presence: Presence) -> None:
         self._presence = presence
 
     def exchange(self, name: str, value: bytes) -> list[bytes]:
-        """Give a value under a name that was not used before, and return those of all ranks.
+        """Return the `value` of every rank. `name` must not have been used before.
 
-        Raises GroupFailed, and StepInterrupted if the group loses its place in the job meanwhile.
+        Raises GroupFailed if a rank is lost or does not answer within WAIT_MAX_S, and
+        StepInterrupted if the group is evicted meanwhile.
         """
         presence = self._presence
         if presence.siblings is None:

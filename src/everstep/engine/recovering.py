@@ -2,7 +2,8 @@
 
 To *settle* is to build the quorum's process group and exchange *claims*, in which each member says
 which state it has. To *lend* the state is to let joiners read the live tensors, without a copy. A
-member that does so is a *donor*.
+member that does so is a *donor*. A *history* is the job's chain of committed steps, from step 0 or
+from a checkpoint, and a *founder* is a group with whose state a history begins.
 
 `Recovery` does these things when the Stepper calls it. The state itself is in live_state.py, and
 the transport (recovery/transport.py) moves its bytes.
@@ -81,10 +82,10 @@ class RankClaim(msgspec.Struct, frozen=True, array_like=True):
     recovery: str = ""
     # The name of its recovery transport, which must be the same on all members.
     transport: str = "http"
-    # These two are those of its Checkpoints.
+    # This rank's checkpoint folder, and the name that the job has in its checkpoints.
     saves_to: str = ""
     saved_job: str = ""
-    # Release 0.2 does not warm its process group up. All members do so, or none.
+    # Release 0.2 does not warm its process group up. Members warm up only if all of them can.
     warms_up: bool = False
 
 
@@ -120,7 +121,7 @@ class Recovery:
     def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
         self._presence = presence
         self._state = state
-        # These two are the sides of a join in which the joiner runs along.
+        # The donor's side and the joiner's side of a join in which the members keep training.
         self.lender = Lender(presence, state, comparison)
         self.catch_up = CatchUp(presence, state, comparison)
         # The quorum whose process group was built last, and this member's rank in it.
@@ -143,7 +144,7 @@ class Recovery:
         self._holds_state_after: int | None = None
         # The step of the state that the script has made, or loaded by itself.
         self._own_step = presence.replica.config.start_step
-        # The step of the checkpoint that was read, while the machine does not know it yet.
+        # The step of the checkpoint that was read, until the machine has learned that step.
         self._read_step: int | None = None
         self._is_checked = False
         state.ranks = RankExchange(presence)
@@ -157,7 +158,7 @@ class Recovery:
     def save_if_due(self) -> None:
         """Write a checkpoint if one is asked for. Call this between two steps.
 
-        Once, early in the training, this also checks that the state can travel.
+        Once, early in the training, this also checks that the state can be saved and sent.
         """
         if not self._is_checked and self._presence.replica.stopwatch.steps >= CHECK_AFTER_STEPS:
             self._is_checked = True
@@ -212,7 +213,7 @@ class Recovery:
             self._is_torn = False
 
     def _begins_at(self, lineage: Lineage) -> bool:
-        """Return whether the history begins at the step that was read. If not, move it there.
+        """Return whether `lineage` begins at the loaded checkpoint's step. If not, correct it.
 
         The steps differ if the newest checkpoint has proved damaged. The other groups take the step
         from this group's claim, so only this group's machine must be told.
@@ -302,7 +303,7 @@ class Recovery:
                 return
 
     def _await_plan(self, quorum: Quorum) -> RecoveryPlan | None:
-        """Wait until every rank of this group has passed the barrier, and return the plan.
+        """Wait until every rank of this group has exchanged its claims, and return the plan.
 
         Return None if a failure or another quorum has come in between.
         """
@@ -471,7 +472,7 @@ class Recovery:
     def _may_overwrite(self, move: Recover) -> bool:
         """Return whether the fetch may write straight into this process's own tensors.
 
-        A transfer that fails would leave them torn. So it must not in these cases:
+        A failed transfer would leave them partly overwritten. So the answer is no in these cases:
 
         - The group has other ranks, and all must apply their parts together.
         - The group was evicted. Its state was the job's once, and may be the last one left.

@@ -101,8 +101,8 @@ class Reducer:
         # the module has a name that the state lacks.
         self.differing: list[str] = []
         self.late_entries = engine.live_state.late_entries[name] = LateEntries(module)
-        # All members have the same weights. If the module is wrapped after the first step, its
-        # first forward pass has to see to that.
+        # Whether all members have the same weights. If the module is wrapped after the first step,
+        # this is False until its first forward pass has broadcast them.
         self._is_shared = not (init_sync and engine.has_begun)
         self._has_begun = False
 
@@ -111,8 +111,8 @@ class Reducer:
         self._copies: Copies | None = None
         self._copied_gradients: CopiedGradients | None = None
 
-        # These describe the step at hand: whether a forward pass has trained the module, how many
-        # backward passes were reduced, and the one that is under way.
+        # These describe the current step: whether a forward pass has trained the module, how many
+        # backward passes were reduced, and the backward pass that is under way.
         self.is_used = False
         self.passes = 0
         self._pass: _BackwardPass | None = None
@@ -122,7 +122,7 @@ class Reducer:
         # To overlap is to reduce buckets while the backward pass still runs. It is not done
         # - where torch's DDP or FSDP1 within the module change the gradients at the pass's end,
         # - in the first pass, which shows whether each gradient comes only once,
-        # - beside another wrapped module, since members may complete their buckets in other orders.
+        # - with several wrapped modules, since members may complete buckets in different orders.
         self._may_overlap = not changes_gradients_at_the_end(module)
         self._overlaps = False
 
@@ -200,7 +200,7 @@ class Reducer:
         differing = self.differing
         if self.late_entries.are_awaited:
             self.late_entries.take()
-            # A group that runs along has some steps' time to make what it lacks.
+            # A joiner that still catches up gets several steps to create the missing submodules.
             if not self._engine.runs_along_now:
                 differing = differing or self.late_entries.lacking
         if differing:
@@ -313,7 +313,7 @@ class Reducer:
         return self._parameters
 
     def flush(self) -> None:
-        """Issue the module's buffers. The engine calls this after `average`, before the vote."""
+        """Start the broadcast of the buffers. This is called after `average`, before the vote."""
         if self.late_entries.are_awaited:
             self.late_entries.end_step()
         self.buffers.before_vote(self._copies)

@@ -17,8 +17,8 @@ AGENT_ANSWERS_S = 120.0
 def start_again_as_groups() -> None:
     """Ask the agent for replica groups, and wait for it to end this process.
 
-    Returns only where no agent has started this process in a world of several. The process does not
-    end by itself: the other nodes would take that for a failure.
+    This returns only if no agent has started this process as one rank of a larger world. The
+    process does not exit by itself: the other nodes would take that for a failure.
     """
     if grouping() is not Grouping.WORLD or not agent_notes.ask_for_groups():
         return

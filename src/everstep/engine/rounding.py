@@ -6,10 +6,11 @@ element differed by more than
 
     0.84 * eps * sqrt(n) * the largest element of the parameter
 
-With gradients that were not averaged, float32 differed by more than 100 times that, except where
-updates are almost too small to change a parameter. In bfloat16 both are of the same size, so the
-weights alone cannot tell. But averaged gradients are equal, and others differ in the first digit.
-So the gradients must agree as well, where there are any.
+With gradients that were not averaged, float32 weights differed by more than 100 times that bound,
+except where updates are almost too small to change a parameter. In bfloat16, rounding and a missing
+average cause differences of the same size, so the weights alone cannot tell the two apart. But
+averaged gradients are equal, and unaveraged ones differ in the first digit. So if there are
+gradients, they must agree as well.
 """
 
 import math

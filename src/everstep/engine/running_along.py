@@ -1,7 +1,8 @@
-"""What a step involves while a group runs along, on the partial member and on the whole ones.
+"""The extra work in each step while a joiner copies the state and the others keep training.
 
-A *partial* member is a joiner that follows the steps while it still copies the state. The members
-that have the state are *whole* (core/member/partial.py).
+Such a joiner *runs along*, and is a *partial* member: it follows the steps without contributing.
+The members that have the state are *whole* (core/member/partial.py). A member's *standing* tells
+whether it is whole, still fetches the state, or checks it.
 
 The Stepper calls this at the beginning of a step, before its vote, and at its end. A whole member
 then lends (lending.py), and a partial one catches up (catching_up.py). The rules are P1 to P7 of
@@ -40,7 +41,7 @@ class RunningAlong:
         self._recovery = recovery
         self._lender = recovery.lender
         self._catch_up = recovery.catch_up
-        # The step at hand, while its quorum has partial members.
+        # The current step if its quorum has partial members, and else None.
         self._begun: Beginning | None = None
         self._has_met = False
 
@@ -57,7 +58,7 @@ class RunningAlong:
         return self._begun is not None and self._begun.quorum_id == quorum.id
 
     def whole_part(self, quorum: Quorum) -> tuple[ProcessGroupWithVotes, Quorum]:
-        """Return the process group and the quorum as the step's reductions are to see them."""
+        """Return views of the process group and the quorum that hide the partial members."""
         if self._begun is None or not self.has_partial_members(quorum):
             return self._presence.group, quorum
         partial = self._begun.partial
@@ -109,7 +110,7 @@ class RunningAlong:
         self._begun = None
 
     def step_aside(self, detail: str, setback: Setback = Setback.ELSEWHERE) -> None:
-        """Give up this partial member's place. As a rule its script differs from the others'."""
+        """Take this partial member out of the quorum, usually because its script differs."""
         assert self._begun is not None
         assert self._begun.quorum_id is not None
         self._presence.feed(StepAside(self._begun.quorum_id, setback, detail))

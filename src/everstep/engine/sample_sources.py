@@ -20,7 +20,7 @@ from everstep.engine.stepper import StepResult
 
 
 class Samples(Protocol):
-    """What shares the samples out among the groups: a DistributedSampler or a ShardedLoader."""
+    """A source of samples for the groups: a DistributedSampler or a ShardedLoader."""
 
     @property
     def has_drawn(self) -> bool:
@@ -30,7 +30,7 @@ class Samples(Protocol):
         """Return what this rank has drawn for the step at hand."""
 
     def before_vote(self) -> None:
-        """Issue the reductions that it needs in this step."""
+        """Issue the reductions that this source needs in this step."""
 
     def check(self, contributions: Contributions) -> str:
         """Return why these contributions must not commit together, or ""."""
@@ -76,9 +76,9 @@ class SampleSources:
 
     def __init__(self) -> None:
         self._sources: dict[str, Samples] = {}
-        # So many sources were made without a name, by the name that the first of their kind gets.
+        # The number of sources that were made without a name, for each kind, such as "sampler".
         self._unnamed: collections.Counter[str] = collections.Counter()
-        # The weight of the last batches. The step of a second optimizer is on the same ones.
+        # The weight of the batches drawn last. A second optimizer's step uses the same batches.
         self._weight = 1
         # These are the sources' headers in the step at hand.
         self._headers: list[SourceHeaders] = []
@@ -90,7 +90,7 @@ class SampleSources:
         return f"{kind}.{number}" if number else kind
 
     def add(self, name: str, source: Samples) -> None:
-        """A source of the same name is replaced."""
+        """Add a source. It replaces an earlier one of the same name."""
         self._sources = dict(sorted({**self._sources, name: source}.items()))
 
     def __contains__(self, source: Samples) -> bool:
@@ -113,7 +113,7 @@ class SampleSources:
         self._headers.append(SourceHeaders(own, is_of_backward=is_of_backward))
         drawing = [contribution for contribution in own.values() if contribution.slots]
         self._weight = max((it.weight for it in drawing), default=min(self._weight, 1))
-        # The lineage depends on the samples by this digest, and ranks compare their draws.
+        # `digest` makes the lineage depend on the samples. A group's ranks compare `draws`.
         of_all = Contribution(
             digest=functools.reduce(operator.xor, (it.digest for it in drawing), 0),
             draws=sum(it.draws for it in drawing),
@@ -131,7 +131,7 @@ class SampleSources:
         return next(filter(None, reasons), "")
 
     def step_decided(self, decision: StepResult, *, is_skipped: bool) -> None:
-        """The batches of a step that the script has skipped count with its next one."""
+        """Tell each source the result. If the step was skipped, its batches count with the next."""
         for name, source in () if is_skipped else self._sources.items():
             if self._headers and decision.committed:
                 own = self._of(name, decision.contributions)

@@ -1,4 +1,4 @@
-"""When a module's buffers, such as BatchNorm's statistics, become those of the first group.
+"""Decides when a module's buffers, such as BatchNorm's statistics, are copied between groups.
 
 As under torch's DDP, each group has buffers of its own from one forward pass to the next, and
 `step()` leaves them alone. "The first group" is the lowest-ranked group that made the last step, so
@@ -13,8 +13,8 @@ group may make alone, a call of the inner module, and ranks that hold parts of t
 passes follow each other. Such a pass takes the kept values, except for buffers that the script has
 written to since the vote.
 
-After a step that has sent, only what a validation usually needs is kept: the small buffers that
-belong to the `state_dict()`. So masks and tables travel once in a step, as under torch's DDP.
+If a forward pass of the step has broadcast, only what a validation usually needs is kept: the small
+buffers in the `state_dict()`. So masks and tables travel once in a step, as under torch's DDP.
 
 Buffers thus differ between groups, and so do those of copies such as an EMA. They must never be
 compared, and a group that returns needs those of any member, not of a certain one.
@@ -35,7 +35,7 @@ SMALL_BYTES = 64 << 10
 
 @dataclasses.dataclass
 class _Kept:
-    """The first group's buffers at a vote, and how this rank's own were then."""
+    """Snapshots of the first group's buffers and of this rank's own, both taken at one vote."""
 
     buffers: ModuleBuffers
     own: torch.Tensor
@@ -205,7 +205,7 @@ class SharedBuffers:
                 self._kept.offer_again()
         is_never_called = not self._is_wrapper_called and not self._is_inner_called
         if is_never_called and self._kept is not None:
-            # The script calls only parts of the module, so no forward pass will come for them.
+            # The script calls only parts of the module, so no forward pass will take the values.
             self._kept.take()
 
 

@@ -1,7 +1,7 @@
 """How the training thread of a rank talks to its siblings: the other ranks of its replica group.
 
-The leader hosts a store, where they gather small values. A process group for tensors is built only
-when it is needed, which is where they hold copies of a module.
+The leader (rank 0) hosts a store, through which the ranks gather small values. A process group for
+tensors is built only when it is needed, which is when the ranks hold copies of a module.
 
 A rank must never wait here while a sibling waits for it in a new quorum. So these calls are made
 only where a script may use collectives of its own: not from within the Stepper's moves.
@@ -117,7 +117,7 @@ class Siblings:
                 work.wait(self._check)
 
     def abort(self) -> None:
-        """End whatever waits for a sibling. Any thread."""
+        """Abort the collectives among the ranks. Any thread may call this."""
         self._group.abort()
 
     def close(self) -> None:
@@ -131,7 +131,7 @@ class Siblings:
 
     @contextlib.contextmanager
     def _waiting(self) -> Iterator[None]:
-        """Show that this rank is not the one that holds the others up."""
+        """Mark this rank as waiting, so that it is not mistaken for the one that is stuck."""
         self._presence.timekeeper.mark(Activity.WAITING)
         try:
             yield

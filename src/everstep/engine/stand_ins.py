@@ -1,8 +1,8 @@
 """Puts a module's own parameters back for a moment, while `torch.func` has replaced them.
 
 `functional_call` runs a module with other tensors in the place of its parameters. Within `vmap` or
-`grad` those have no memory, and neither has any tensor that is made there. If such a forward pass
-begins a step, the state is lent, taken over or saved at that point. That needs the real parameters.
+`grad` these stand-ins have no memory, and neither has any new tensor. If such a forward pass begins
+a step, the state may be sent, replaced or saved at that point. That needs the real parameters.
 """
 
 import contextlib

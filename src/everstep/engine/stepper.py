@@ -2,8 +2,9 @@
 
 The moves are: settle in a quorum, recover, reduce, vote and compare. `Stepper._drive` is the one
 loop that makes them, and everything here runs on the training thread. The *machine* is the state
-machine of core/member/replica.py, whose top explains *settled*. A *batch* is one attempt at a step,
-from `begin` to `decide`.
+machine of core/member/replica.py. A member is *settled* once it has built the process group of its
+quorum and holds the job's state. A *batch* is one attempt at a step, from `begin` to `decide`. A
+*unit* is the reductions whose results the script gets at once (journal.py).
 
 When a member fails, the link's thread aborts the collectives, and the machine says how to go on.
 Nothing that was computed is computed again, and nothing that the script was given changes.
@@ -74,11 +75,11 @@ class StepResult:
     saves: bool = dataclasses.field(default=False, repr=False)
     # This group has lost its place in the quorum, and its state with it.
     is_left_out: bool = dataclasses.field(default=False, repr=False)
-    # This one is for scripts too. It stands here so that earlier fields keep their positions.
+    # `ran_along` is public. It comes this late so that the older fields keep their positions.
     ran_along: bool = dataclasses.field(default=False, repr=False)
     # The vote has let joiners in, who wait for the beginning of the next step.
     lets_in: bool = dataclasses.field(default=False, repr=False, compare=False)
-    # So many groups took part in the step's first reduction, if that was not of gradients.
+    # The number of groups in the step's first reduction, or 0 if that was one of gradients.
     counted_among: int = dataclasses.field(default=0, repr=False, compare=False)
     # These groups have run along in the step.
     listeners: tuple[MemberId, ...] = dataclasses.field(default=(), repr=False, compare=False)
@@ -121,7 +122,8 @@ class Stepper:
     ) -> None:
         """`contribution` returns the samples that this rank has drawn, for a header.
 
-        It is told whether that is a backward pass's, and may return a reduction to go with it.
+        Its argument is whether the header belongs to a backward pass. It may also return a
+        reduction that must be made together with the header.
         `ends_iteration` returns whether the step is the last of an iteration of the script's loop.
         """
         self._presence = presence
@@ -132,7 +134,8 @@ class Stepper:
         self._contribution = contribution
         self._ends_iteration = ends_iteration
         self.along = RunningAlong(presence, recovery)
-        # This process can run along, and let others do so. The Engine says so before it begins.
+        # Whether this process can run along, and let others do so. The Engine sets this before the
+        # first step.
         self.runs_along = False
 
         # These belong to the batch at hand. `_begun` is None between two batches.
@@ -350,8 +353,8 @@ class Stepper:
     def _given(self) -> int:
         """Return how many units of this batch the script gets. Call this under the lock.
 
-        It gets them whatever has happened since. The other ranks' scripts are given them too, and
-        may wait for this rank's.
+        The script gets these units even after a failure. The scripts of the group's other ranks get
+        them too, and may then wait for this rank's script.
         """
         return self._replica.given_in(self._begun.batch) if self._begun is not None else 0
 
@@ -390,7 +393,7 @@ class Stepper:
         except StepInterrupted as error:
             with reporting(self._presence, quorum.id):
                 if isinstance(error, OperationsDiffer):
-                    # The ranks of one group could learn of it at different times.
+                    # Several ranks of one group could learn of the mismatch at different times.
                     if self._presence.group_size == 1:
                         self._give_up_optional()
                     self._blame(quorum, str(error))
@@ -492,7 +495,7 @@ class Stepper:
         return vote
 
     def _compare(self, quorum: Quorum) -> None:
-        """Find out with the same rank of the other groups what the vote has shown to differ."""
+        """Find out which settings or weights differ, after a vote with unequal digests."""
         group, whole = self.along.whole_part(quorum)
         members = whole.member_ids
         self._level_settings(quorum)

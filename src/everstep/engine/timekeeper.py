@@ -1,4 +1,4 @@
-"""The training thread reports each change of its activity here, once. This passes it on:
+"""Passes each change of the training thread's activity on to the two parts that track time:
 
     Timekeeper --> Stopwatch (core/member/stopwatch.py) --> heartbeats, metrics, the job's time
                --> Phases (phases.py) --> the rank monitor
@@ -45,7 +45,7 @@ class Timekeeper:
         self._phases.mark(activity)
 
     def book(self, move: Move) -> None:
-        """Note the machine's next move, which decides on the account. Call this under the lock."""
+        """Choose the account for the coming time by the next move. Call this under the lock."""
         self._replica.book(move, time.monotonic())
 
     def wait_for_reduction(self) -> None:

@@ -17,7 +17,8 @@ from typing import Any
 
 # The letters of this many steps are kept. An iteration of half as many steps is recognised.
 STEPS_KEPT = 512
-# If only this many of the last steps repeat, then the script has changed its order.
+# If the kept letters do not repeat, the script may have changed its order. Then only this many of
+# the latest are searched.
 STEPS_RECENT = 64
 
 # The first optimizer has this letter, and the others have the letters that follow it.
@@ -77,7 +78,7 @@ class Turns:
             # two backward passes, of which the first has changed the weights for a while.
             return not self._taken.endswith(ANY_OPTIMIZER)
         if len(known) < 2:
-            # Another optimizer may still take its turn, unless it has not for very long.
+            # Another optimizer may still take its turn, unless none has in STEPS_KEPT steps.
             return len(self._taken) == STEPS_KEPT
         return self._length > 0 and self._since % self._length == 0
 

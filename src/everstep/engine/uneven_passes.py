@@ -152,7 +152,7 @@ class UnevenPasses:
         self._step.weight = None
 
     def weighed(self, contribution: Contribution) -> Contribution:
-        """Return what this member's row of the header says in the pass at hand."""
+        """Return this member's row of the step header, with the weight of the current pass."""
         if self._step.weight is None:
             return contribution
         return dataclasses.replace(contribution, weight=self._step.weight)

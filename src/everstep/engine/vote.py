@@ -14,7 +14,7 @@ from everstep.engine.comparison import are_equal, extremes
 
 # The vote's name as an operation. Members compare it, and error messages may show it.
 END_OF_STEP = "the end of the step"
-# A quorum's id is sent as one integer: its epoch above this many bits, and its `seq` within them.
+# A quorum's id is sent as one integer: `seq` in this many low bits, and the epoch above them.
 _SEQ_BITS = 32
 _SEQ_MASK = (1 << _SEQ_BITS) - 1
 

@@ -83,7 +83,7 @@ class Piece:
         self._memory = memory_of(self.read()) if self.is_on_host and is_dense(values) else None
 
     def is_current(self) -> bool:
-        """Return whether the parameter's values still lie where they did."""
+        """Return whether the parameter's values still have the same address and size."""
         values = self._parameter if self._is_plain else local_values(self._parameter)
         return (
             values is not None
@@ -209,7 +209,7 @@ class WatchedParameters:
         self._optimizers: dict[str, torch.optim.Optimizer] = {}
         # The live tables of parameters and children in the modules, as the layout found them.
         self._tables: list[Mapping[str, object]] = []
-        # These objects were in those tables and in the optimizers' groups when it was made.
+        # The objects in `_tables` and in the optimizers' groups when the layout was made.
         self._seen: list[object] = []
         self._layout: Layout | None = None
 

@@ -1,4 +1,4 @@
-"""Adds two facts to a member's heartbeats, for display: its script's line, and its last step."""
+"""Adds to heartbeats, for display: the script's current line, and the step where its loop ends."""
 
 import sys
 import threading

@@ -26,7 +26,7 @@ class Reducer(Passes, Protocol):
         """Issue what else the step needs before its vote."""
 
     def step_decided(self, is_committed: bool) -> None:
-        """Keep the step's buffers, or return to those before it."""
+        """Keep the buffers if the step has committed, and else restore their earlier values."""
 
     def let_go(self) -> None:
         """Stop following the module."""
@@ -39,7 +39,7 @@ class WrappedModules:
         self._reducers: dict[str, Reducer] = {}
         # The torch optimizers within the script's es.Optimizers, by their names.
         self._optimizers: dict[str, torch.optim.Optimizer] = {}
-        # How many modules were ever wrapped, also those that others have replaced.
+        # How many modules were ever wrapped, including those that were replaced since.
         self.wrapped_so_far = 0
         # A module is tensor parallel, so all ranks of the group need the same samples.
         self.share_batches = False
@@ -108,7 +108,7 @@ class WrappedModules:
         )
 
     def _is_inner(self, optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> bool:
-        """Return whether its steps only prepare those of an es.Optimizer of the same weights."""
+        """Return whether `optimizer` makes inner steps on weights that an es.Optimizer steps."""
         outer = self._optimizers.values()
         if backward_pass_id() >= 0 or any(it is optimizer for it in outer):
             return False

@@ -1,7 +1,8 @@
-"""Cuts the connections on which a restartable function waits, so that its waits fail.
+"""Shuts down the sockets on which an `es.restartable` function is blocked, so that it raises.
 
-A signal interrupts neither a collective nor torch's wait at a store. But both fail by
-themselves once their sockets are shut down. interrupt.py decides when that happens.
+A signal interrupts neither a collective nor a wait on a TCPStore. But both fail once their sockets
+are shut down, which is called *cutting* or *severing* here. interrupt.py decides when to cut. An
+*attempt* is one call of the function on all ranks.
 """
 
 import logging
@@ -38,7 +39,7 @@ class Connections:
         self._open_before_call: set[OpenSocket] = set()
         # Duplicates keep severed connections open until the next call, because a peer that has not
         # left its function yet may still send into them. If they were closed, the peer's Gloo could
-        # lose track of that send, and wait for its end for ever.
+        # lose track of that send, and wait for ever for the send to complete.
         self._duplicates: list[socket.socket] = []
         # Sockets are remembered by inode, since a duplicate is the same connection.
         self._severed_inodes: set[int] = set()
@@ -85,7 +86,7 @@ class Connections:
         self._sever(find_sockets(lambda ends: not ends.is_listening, new))
 
     def reconnect_stores(self) -> None:
-        """Reconnect the stores that the script made before the call, and `cut_stores` severed."""
+        """Reconnect the script's own stores, from before the call, that `cut_stores` severed."""
         while self._stores_to_reconnect:
             opened, address = self._stores_to_reconnect.popitem()
             try:

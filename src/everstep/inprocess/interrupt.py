@@ -6,10 +6,10 @@ A watching thread uses three means:
   `time.sleep`, a lock or a read.
 - It *cuts* (shuts down) connections, because a signal does not interrupt a collective. The
   collective then fails by itself (connections.py).
-- If the function has still not ended within a limit, the whole process ends. faulthandler does
-  that, and writes every thread's stack first. Its thread runs in C and needs no GIL.
+- If the function has still not ended after a timeout, faulthandler writes every thread's stack and
+  ends the whole process. faulthandler's thread runs in C and needs no GIL.
 
-The rest of the time, the same thread checks whether the function hangs.
+The rest of the time, the watching thread checks whether the function hangs.
 
 `here.words` is the shared memory through which this process and its agent (`everstep run`) exchange
 heartbeats and requests (monitor/page.py).
@@ -47,8 +47,8 @@ CUT_ALL_AFTER_S = 1.0
 LOOKS_PER_LIMIT = 20
 # The longest interval between two checks, because the agent may report a hang at any time.
 LOOK_S = 1.0
-# A rank that waits in a collective gets this multiple of the hang timeout. So the rank that it
-# waits for times out first, and is named as the one that hangs.
+# A rank that waits in a collective gets this multiple of the hang timeout. That way the rank that
+# holds up the collective times out first, and is reported as the one that hangs.
 WAITING_FACTOR = 1.15
 
 _log = logging.getLogger("everstep.restartable")
@@ -58,7 +58,7 @@ _Result = TypeVar("_Result")
 class Interrupted(BaseException):
     """This is raised in the function to end it.
 
-    It is not an Exception, so that code which handles its own errors lets it pass.
+    It does not derive from Exception, so that the script's `except Exception` does not catch it.
     """
 
 
@@ -72,7 +72,7 @@ class _Position(NamedTuple):
 
 
 class Interrupter:
-    """Calls a function on the main thread, and ends it when it is told to or the function hangs.
+    """Calls a function on the main thread, and ends the call on request or when it hangs.
 
     `call`, `atomic`, `settle` and `finish` are for the main thread. Any thread may call the others.
     """
@@ -108,7 +108,8 @@ class Interrupter:
         self._is_running = False
         self._is_closed = False
 
-        # Whoever cuts or signals holds this lock, and so does the function in an atomic block.
+        # A thread holds this lock while it cuts connections or sends the signal. The function holds
+        # it within an `atomic` block, which therefore cannot be interrupted.
         self._atomic = threading.RLock()
         self._atomic_depth = 0
         self._has_called_abort = False
@@ -157,8 +158,8 @@ class Interrupter:
     def renew(self) -> None:
         """Forget why the last attempt ended, so that the reason does not end the next one.
 
-        Call it on the thread that receives the server's messages, so that it stays in order with
-        that thread's calls of `interrupt`.
+        Call this on the thread that receives the restart server's messages (meeting.py), so that it
+        stays in order with that thread's calls of `interrupt`.
         """
         with self._changed:
             self._end_reason = ""
@@ -170,7 +171,10 @@ class Interrupter:
             self._changed.notify_all()
 
     def fail(self, why: str) -> bool:
-        """End a function that has failed without knowing it. Return False if none is running."""
+        """Report a failure that the function cannot see, such as a hang, and end the function.
+
+        Return False if no function is running.
+        """
         with self._changed:
             if not self._is_running:
                 return False
@@ -185,7 +189,7 @@ class Interrupter:
     def call(self, function: Callable[[], _Result]) -> _Result:
         """Call the function, and pass on what it returns or raises.
 
-        If it was told to end, this raises Interrupted, even if the function has caught that.
+        If the function was told to end, this raises Interrupted, even if the function caught it.
         """
         # All ranks have left their last call by now.
         self.connections.close_severed()
@@ -240,7 +244,7 @@ class Interrupter:
         """
         _end_process_after(self._limit_s)
         with self._atomic:
-            # The exception's frames keep the function's locals alive, such as a listening store.
+            # Drop the exception, since its frames keep the function's locals (a TCPStore) alive.
             self._handled_before_end = None
             self._cut()
             self.connections.reconnect_stores()
@@ -270,15 +274,15 @@ class Interrupter:
     def _is_cleaning_up(self, handled: BaseException | None) -> bool:
         """Return whether the function handles an exception that came after it was told to end.
 
-        It is then in its `except` and `finally` blocks, which may run until the limit.
+        The function is then in its `except` and `finally` blocks, which may run for `limit_s`.
         """
         return handled is not None and handled is not self._handled_before_end
 
     def _cut(self, *, stores_too: bool = False, all_new: bool = False) -> None:
         """Make every collective of this process fail. The caller holds `_atomic`.
 
-        `stores_too` adds whatever waits for peers to make a process group. `all_new` adds every
-        connection that the function has opened.
+        `stores_too` also cuts the waits for stores and peers by which a process group is created.
+        `all_new` also cuts every connection that the function has opened.
         """
         gloo_sockets = self.connections.cut_collectives()
         if stores_too:
@@ -296,8 +300,8 @@ class Interrupter:
     def _renew_process_deadline(self) -> None:
         """Have the process end unless this is called again in time.
 
-        A call in C that keeps the GIL stops every thread of Python, so the watching thread could
-        not notice that hang.
+        This catches a hang in a C call that holds the GIL. Such a call stops every Python thread,
+        so the watching thread could not notice it.
         """
         # `_leave` takes the same lock to cancel the deadline.
         with self._changed:
@@ -331,8 +335,8 @@ class Interrupter:
         if self._hang_s is None:
             return
         self._renew_process_deadline()
-        # This sends no real signal, so it wakes no wait. The handler runs as soon as the main
-        # thread is in Python, and notes the time.
+        # This only simulates the signal, so it interrupts no blocking call. The handler runs as
+        # soon as the main thread executes Python code, and records that time in `_alive_at`.
         _thread.interrupt_main(SIGNAL)  # type: ignore[arg-type]  # any number will do
         beat_at = here.words[W_BEAT] / 1e9
         progress_at = beat_at if beat_at > self._begun_at else self._alive_at
@@ -423,7 +427,10 @@ def _end_process_after(limit_s: float) -> None:
 
 
 def _let_agent_watch_again() -> None:
-    """Let the agent watch for hangs from now on. The wait for other ranks until now was no hang."""
+    """Let the agent watch for hangs again.
+
+    The last heartbeat is moved to now, so that the wait for other ranks does not count as a hang.
+    """
     here.say_over(False)
     if here.words[W_BEAT]:
         here.words[W_BEAT] = time.monotonic_ns()

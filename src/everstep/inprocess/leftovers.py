@@ -29,9 +29,9 @@ def collect_garbage() -> None:
     A full collection takes 0.1 s with torch's modules, and 0.2 s with its compiler's. So the
     objects that survive are frozen (`gc.freeze`), and later collections leave them out.
 
-    Nothing is frozen while one of those objects keeps a tensor. The object and the tensor may
-    become garbage in the next attempt, and must be found then. A model that was made before the
-    call is no obstacle: it keeps its gradients, but it is frozen already.
+    Nothing is frozen if any surviving object refers to a tensor. That object and its tensor may
+    become garbage in the next attempt, and must be collected then. A model that was made before the
+    call does not prevent freezing: it refers to its gradients, but it is frozen already.
     """
     gc.collect()
     if len(gc.get_objects()) > OBJECTS_MAX:
@@ -43,7 +43,7 @@ def collect_garbage() -> None:
 
 def scripts_threads() -> list[threading.Thread]:
     """Return the living threads that belong neither to Everstep nor to torch."""
-    # A thread of torch's that has run Python once is listed for ever, as a dummy.
+    # Once one of torch's C++ threads has run Python code, it is listed for ever as a _DummyThread.
     return [
         thread
         for thread in threading.enumerate()

@@ -43,7 +43,7 @@ _from_rank: msgspec.msgpack.Decoder[FromRank] = msgspec.msgpack.Decoder(FromRank
 
 # Counts how often the script has invoked a restartable function. It is the same on every rank.
 _calls = itertools.count()
-# These are the servers that this process has started. Each ends by itself, and is reaped later.
+# The server processes that this process has started. Each exits by itself, and is reaped later.
 _servers: list["subprocess.Popen[bytes]"] = []
 
 
@@ -95,7 +95,7 @@ class Link:
         self._hear(Over("this rank has lost its connection to the others"))
 
 
-# Both have `host`, the address at which the other ranks reach this process.
+# Both classes have `host`, the address at which the other ranks reach this process.
 Meeting = OneRank | Link
 
 
@@ -202,7 +202,7 @@ class _Server:
 
     def on_connect(self, connection: Connection) -> None:
         rank = int(connection.about)
-        # The rank's process may have been started again before its end was seen here.
+        # A restarted rank may connect before the server has noticed that its old connection died.
         self._disconnect(rank)
         tune(connection.sock)
         self._ranks[rank] = connection

@@ -1,8 +1,10 @@
 """`everstep.restartable` calls a training function again when it fails on any rank.
 
-The processes stay the same. The idea is that of `inprocess.Wrapper` in NVIDIA's resiliency
-extension. core/restarts/calls.py has the rules by which ranks begin and end together, and
-interrupt.py ends a function. In this folder an *attempt* is one call of the function on all ranks.
+No process is restarted. The idea comes from `inprocess.Wrapper` in NVIDIA's resiliency extension.
+
+In this folder an *attempt* is one call of the function on all ranks. A small server (meeting.py)
+makes the ranks begin and end each attempt together, by the rules in core/restarts/calls.py.
+interrupt.py ends a running function.
 """
 
 import contextlib
@@ -60,8 +62,8 @@ _Message = TypeVar("_Message")
 SPARE = -1
 # Attempt n numbers its process groups from n * GROUPS_MAX on.
 GROUPS_MAX = 1_000_000
-# The server's timeout for ending the function is this much longer than the rank's own. The rank's
-# should expire first, because it reports more about the cause.
+# The server's timeout for ending the function is this much longer than the rank's own timeout. The
+# rank's timeout should expire first, because the rank can report more about the cause.
 LATE_S = 5.0
 
 
@@ -174,7 +176,7 @@ class restartable:  # noqa: N801  # used like a function
 class _Run:
     """One invocation of a restartable function by the script, with all its attempts.
 
-    It belongs to the main thread. Only `_send`, `_hear` and `_call_abort` also run on others.
+    Its methods run on the main thread. Only `_send`, `_hear` and `_call_abort` also run on others.
     """
 
     def __init__(self, options: restartable, function: Callable[[Attempt], object]) -> None:
@@ -185,8 +187,8 @@ class _Run:
         self._inbox: queue.SimpleQueue[ToRank] = queue.SimpleQueue()
         self._meeting: Meeting | None = None
 
-        # The process groups of the attempts meet at this store. Before the first attempt, the field
-        # keeps the launcher's store alive.
+        # The TCPStore from which the attempts create their process groups. Before the first
+        # attempt, this field holds the launcher's store instead, to keep that alive.
         self._store: object = None
         self._store_at = ("", 0)
         self._hosts_store = False
@@ -226,7 +228,7 @@ class _Run:
             stack.enter_context(contextlib.closing(self._meeting))
             stack.enter_context(restored_rank())
             stack.enter_context(torch_private.meets_by(self._store_for_process_group))
-            # The collections between attempts need not look through what exists already.
+            # Freeze all existing objects, so that garbage collections between attempts skip them.
             stack.callback(gc.unfreeze)
             gc.freeze()
             while True:
@@ -397,10 +399,11 @@ class _Run:
     def _free(self, groups: list[object]) -> None:
         """Free the process groups on another thread, because that takes Gloo a while."""
         used_scripts_store = bool(groups) and not self._store_uses
-        # The thread is no daemon, because it must not be at work when the interpreter ends.
+        # The thread is not a daemon, because it must finish before the interpreter shuts down.
         freeing = threading.Thread(target=groups.clear, name="everstep-restartable-groups")
         freeing.start()
-        # The script's next store will have the same port, and no rank may reach the old one there.
+        # If the script made its own store, its next one will use the same port. Wait until the old
+        # store is freed, so that no rank connects to it by mistake.
         if used_scripts_store:
             freeing.join()
 

@@ -69,7 +69,7 @@ class Accelerated:
         self._accelerator = accelerator
         # Each trained model has a wrapper that averages its gradients.
         self._averaged: dict[torch.nn.Module, DistributedDataParallel] = {}
-        # The first of the groups that made the last step saves and logs for all.
+        # Whether this is the main process, which saves and logs for all groups.
         self.is_first = False
         # accelerate has found LOCAL_RANK, so it would average gradients and share out samples among
         # this group's ranks by itself. Make it believe that there is only one process.
@@ -83,7 +83,7 @@ class Accelerated:
     def note_first(self, is_first: bool) -> None:
         """Tell accelerate whether this is the main process, the one that saves and logs.
 
-        Until the job begins, every group takes itself for the main process.
+        Until the job begins, accelerate treats every group as the main process.
         """
         self.is_first = is_first
         for state in self._states:
@@ -166,7 +166,7 @@ class _ReplicaGroup(Accelerated):
         self._project.iteration = state["saves"]
 
     def _set_num_processes(self, count: int) -> None:
-        """Set the number of processes that accelerate believes in.
+        """Set `num_processes` in accelerate's state.
 
         A script makes its schedule for one process, and accelerate advances it `count` times in
         each step.
@@ -243,7 +243,7 @@ class _ReplicaGroup(Accelerated):
             self.look_who_is_first()
 
     def end_training(self, own: Callable[[], Any]) -> None:
-        """End the job as a `with` block does, so that a group which has returned ends too."""
+        """End the job as leaving `with manager:` does, so that a restarted group ends too."""
         own()
         self.manager.__exit__(None, None, None)
 

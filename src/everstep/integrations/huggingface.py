@@ -87,7 +87,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._saved_step = 0
         # Whether this process is rank 0 of its replica group.
         self._is_leader = True
-        # The training has reached its regular end.
+        # Whether the trainer's `train()` has returned normally.
         self._is_done = False
         # This is the trainer's original method, which writes without waiting for other groups.
         self._save = trainer._save_checkpoint
@@ -187,7 +187,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         batches, items = own(*args)
         if items is not None and self._trainer.args.average_tokens_across_devices:
             items = torch.as_tensor(items, dtype=torch.float32)
-            # An average count suits the survivors of a failure, too, and users cannot change this.
+            # Suppress the advice about reducing counts. An average count stays valid after a group
+            # has failed, and users cannot change this code anyway.
             engine_of(self.manager).advice.speaks_of_counts = False
             self.manager.allreduce(items).wait()
         return batches, items
@@ -204,7 +205,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             if isinstance(value, (int, float))
         }
         if self._trainer.is_in_train and numbers:
-            # The first group gets the only batch of this evaluation, so all receive its numbers.
+            # This is a broadcast: the first group runs the only batch, and all get the result.
             shared = engine_of(self.manager).evaluate(
                 [None],
                 lambda _: torch.tensor([*numbers.values()], dtype=torch.float64, device="cpu"),
@@ -378,7 +379,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
 def _newest_checkpoint(folder: str) -> str | None:
     """Return the path of the newest complete checkpoint, or None if there is none.
 
-    This does not use `glob`, which would take a folder that it cannot read for an empty one.
+    This does not use `glob`, which would treat an unreadable folder as empty.
     """
     storage = Storage(Path(folder), retry_s=RETRY_S)
     storage.open()

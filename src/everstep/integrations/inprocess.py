@@ -1,7 +1,7 @@
 """Offers the names of `nvidia_resiliency_ext.inprocess`, so that a script changes only its import.
 
-Its `Wrapper` then is an `es.restartable`. A hook is any callable that takes the `State`.
-docs/from-torchrun-and-nvidia.md says what becomes of each argument.
+`Wrapper` is implemented with `es.restartable`. A hook is any callable that takes the `State`.
+docs/from-torchrun-and-nvidia.md says how each of NVIDIA's arguments is handled.
 """
 
 import contextlib
@@ -194,7 +194,7 @@ def _hook(function: Callable[[State], Any] | None) -> Callable[[Attempt], object
 class _Hook:
     """A hook that accepts any arguments and does nothing.
 
-    It also stands for those of NVIDIA's hooks whose work Everstep does in every attempt anyway.
+    It also replaces each NVIDIA hook whose work Everstep does in every attempt anyway.
     """
 
     def __init__(self, *_: object, **__: object) -> None:

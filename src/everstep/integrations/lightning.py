@@ -135,8 +135,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
 
     def setup_environment(self) -> None:
         if self.lightning_module.trainer.state.fn == "fit":
-            # Nobody knows yet which group is the first. If each took itself for the first, each
-            # would open a log of its own.
+            # It is not yet known which group is the first. If every group acted as global rank 0,
+            # each would open a log of its own.
             self._note_first(False)
         super().setup_environment()
 
@@ -232,7 +232,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         assert self._module is not None
         with self._accumulating():
             reducer_of(self._module).before_wrapper_is_called()
-        # Lightning's -1 says that the epochs decide.
+        # `max_steps` is -1 if the run is limited by epochs instead.
         engine_of(self._manager).presence.last_step = max(0, self._trainer.max_steps)
         output = super().training_step(*args, **more)
         loss = output.get("loss") if isinstance(output, Mapping) else output
@@ -246,7 +246,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         return output
 
     def validation_step(self, *args: Any, **more: Any) -> Any:
-        """Validate with the first group's buffers. Lightning's own strategy calls its DDP here."""
+        """Validate with the first group's buffers, as under Lightning's own DDP strategy."""
         if self._module is not None and self._trainer.state.fn == "fit":
             reducer_of(self._module).before_wrapper_is_called()
         return super().validation_step(*args, **more)
@@ -303,7 +303,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         progress.is_last_batch = (
             self._loader.is_at_end or progress.current.ready >= loop.max_batches
         )
-        # The fetcher must not end the epoch by the loader's length, which assumes all groups.
+        # The fetcher must not stop at `len(loader)`, which is right only if all groups are present.
         loop._data_fetcher.length = None
         loop._data_fetcher.done = False
 
@@ -318,7 +318,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         if not self._has_joined:
             return decision
         assert self._manager is not None
-        # The first group gets the only batch of this evaluation, so all receive its result.
+        # This is a broadcast: the first group runs the only batch, and all get the result.
         engine = engine_of(self._manager)
         return bool(engine.evaluate([None], lambda _: float(decision), runs_modules=False))
 

@@ -59,7 +59,7 @@ check_torch(torch)
 ROLE_INFO = "torchelastic/role_info/"
 ASSIGNED_RANKS = "torchelastic/assigned_ranks/"
 
-# How long a handler that has just connected waits for the news that the rendezvous is closed.
+# How long a newly connected handler waits for a possible message that the rendezvous is closed.
 CLOSED_NEWS_S = 0.2
 # How long a node waits for the news that a round is over, once the round's store has failed.
 ROUND_OVER_NEWS_S = 1.0
@@ -122,7 +122,7 @@ class EverstepRendezvousHandler(RendezvousHandler):
         self._is_started = False
         # This is what `shutdown` has returned, or None before its first call.
         self._closed: bool | None = None
-        # The job ended while this node waited as a spare.
+        # Whether the job ended while this node was still waiting as a spare.
         self._was_spare = False
         # This is the round's store, if this agent hosts it.
         self._server: TCPStore | None = None
@@ -179,10 +179,11 @@ class EverstepRendezvousHandler(RendezvousHandler):
             )
 
     def num_nodes_waiting(self) -> int:
-        """Return how many nodes wait and would fit in. Above 0, torch's agent joins a new round.
+        """Return the number of waiting nodes that the job has room for.
 
-        So the result is at least 1 when this node's round is over. It is 0 while the lighthouse
-        cannot be reached, since training needs the lighthouse only when the nodes change.
+        torch's agent joins a new round whenever the result is above 0. So it is made at least 1
+        when this node's round is over. It is 0 while the lighthouse cannot be reached, since
+        training needs the lighthouse only when the nodes change.
         """
         self._connect()
         try:
@@ -318,8 +319,8 @@ class AgentStore(TCPStore):
     ) -> Any:
         """Run an operation on the keys `about`. With `waits`, first wait until they are set.
 
-        Return `instead` if the round ends while the workers are being numbered. Any numbers will do
-        then, since these workers are ended at once.
+        Return `instead` if the round ends while the agents assign the workers' ranks. Any ranks
+        will do then, since these workers are stopped at once.
         """
         try:
             if waits:

@@ -30,9 +30,9 @@ SUPPORTED_VERSION = "0.3.0"
 
 
 def _import_trainer() -> Any:
-    """Return torchtitan's module of the trainer. Raises ConfigError if it is of another design.
+    """Import `torchtitan.trainer`. Raises ConfigError if its Trainer has an unsupported interface.
 
-    A checkout of torchtitan keeps its version number for months, so the trainer itself is asked.
+    This checks for a method, since torchtitan's version number stays the same for months.
     """
     module = importlib.import_module("torchtitan.trainer")
     if not hasattr(module.Trainer, "forward_backward_step"):

@@ -46,8 +46,8 @@ def put_before(owner: Any, *methods: Callable[..., Any]) -> None:
 def make_manager(device: torch.device, arguments: Mapping[str, Any]) -> Manager:
     """Return the Manager of a trainer on this device. `arguments` come from the script.
 
-    A trainer's ranks hold copies of the model. So if they were started as one world, their agent
-    starts them again as replica groups, and this call does not return.
+    Each rank of a trainer holds a full copy of the model. So if the ranks were started as one
+    torch.distributed world, the agent restarts them as replica groups, and this never returns.
     """
     if not any(arguments.get(name) is not None for name in PLACE_ARGUMENTS):
         start_again_as_groups()
@@ -77,8 +77,8 @@ def let_first_write(
                 write()
         return 0.0
 
-    # An evaluation of a single batch does just that: the first living group gets the batch, and
-    # all others wait for its result.
+    # `evaluate` with one dummy batch has the needed behaviour: the first living group runs the
+    # function, and all others wait for its result.
     engine_of(manager).evaluate([None], write_if_first, runs_modules=False)
 
 

@@ -4,8 +4,10 @@ The state machine in core/restarts/restart_policy.py decides, and this file carr
 in order. One loop on the calling thread feeds the machine with events from a queue. They come from
 the threads that watch workers, from the threads that wait for rendezvous rounds, and from signals.
 
-Each replica group of this node has its own *link* (connection) to the lighthouse. The workers keep
-running while the lighthouse is down, and the links reconnect by themselves.
+A *replica group* is the set of workers that hold one copy of the model. The *lighthouse* is the
+server that coordinates the job. Each replica group of this node has its own *link* (connection) to
+the lighthouse. The workers keep running while the lighthouse is down, and the links reconnect by
+themselves. To *drain* a node is to stop its workers gracefully, without restarting them.
 
 A *plain world* is a job without replica groups, as under torchrun. It is handled as one group with
 an empty name. A world is *regrouped* when its script asks for replica groups: the workers are
@@ -93,8 +95,8 @@ from everstep.monitor import agent_notes
 from everstep.monitor.events import WorkloadAction
 from everstep.monitor.reader import Monitor
 
-# The timeout of the loop's wait for an event. It is needed because a signal that arrives just
-# before the wait does not interrupt it.
+# The timeout of the loop's wait for an event. Without a timeout, a signal that arrives just before
+# the wait begins would go unhandled until the next event.
 WAIT_S = 1.0
 STANDBYS_MAX = 8
 # The number of recent incidents that are remembered, so that each is logged only once.
@@ -181,7 +183,7 @@ def _run_agent(
     notifier: Notifier,
     seats: SeatClient | None = None,
 ) -> int | None:
-    """Run an Agent. Return its exit code, or None if its world is to go on as replica groups."""
+    """Run an Agent. Return its exit code, or None if the job must restart as replica groups."""
     settings = dataclasses.replace(settings, environment=common_environment(settings))
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(
@@ -287,12 +289,12 @@ class Agent:
         self.stores = StoreHost(settings.environment, self._on_store_end)
         # The failures of each group since its latest start on this node.
         self._failures: dict[str, list[Failure]] = {}
-        # For each reason, these are the groups that have ended for it.
+        # Maps each reason for ending to the groups that have ended for that reason.
         self._ended_for: dict[str, list[str]] = {}
         # These keys of `_ended_for` only repeat why another node or group has ended.
         self._reasons_of_others: set[str] = set()
-        # A notice is a signal that announces the end ahead of time (`sbatch --signal=USR1@120`).
-        # Only replica groups can use it, since they leave at a step boundary.
+        # A *notice* is a signal that announces a shutdown in advance (`sbatch --signal=USR1@120`).
+        # Only replica groups can make use of a notice, since they leave at a step boundary.
         self._notices = (signal.SIGUSR1,) if settings.replica_groups else ()
         # The signals received so far. Notices are not listed, but do set `_was_signalled`.
         self._signals: list[int] = []
@@ -300,8 +302,8 @@ class Agent:
         self._logged_incidents: collections.deque[Incident] = collections.deque(
             maxlen=INCIDENTS_MAX
         )
-        # The last failure that this agent logged itself, because the lighthouse was unreachable. It
-        # is not logged again when the lighthouse sends it back as an incident.
+        # The last failure that this agent logged directly, because the lighthouse was unreachable.
+        # That failure is not logged again when the lighthouse sends it back as an incident.
         self._logged_failure = ""
         self._has_warned_of_manager = False
         # The groups in which a script closed its es.Manager without an error, and exited cleanly.
@@ -310,7 +312,7 @@ class Agent:
         self._finished: list[str] = []
         self._code: int | None = None
         self._is_regrouped = False
-        # The other nodes have finished the job while this one was starting.
+        # True if the other nodes finished the job while this node was still starting.
         self._is_too_late = False
         # These exceptions have been reported for workers that had not made a step yet.
         self._reported_causes: set[str] = set()
@@ -318,7 +320,7 @@ class Agent:
     # ---- the loop
 
     def run(self) -> int | None:
-        """Return the exit code, or None if this world is to go on as replica groups."""
+        """Return the exit code, or None if the workers must be restarted as replica groups."""
         self._start()
         try:
             while self._code is None:
@@ -375,8 +377,8 @@ class Agent:
     def _start(self) -> None:
         settings = self.settings
         groups = settings.replica_groups or (WORLD,)
-        # Try the store's port now, so that a taken one is reported at once. With
-        # `hosts_only_if_free`, another agent on this machine may rightly have it.
+        # Test the TCPStore's port now, so that a port conflict is reported at once. With
+        # `hosts_only_if_free`, another agent on this machine may legitimately hold that port.
         if settings.meeting.store and not settings.meeting.hosts_only_if_free:
             self.stores.listen(WORLD, *settings.meeting.store).close()
         config = RestartConfig(
@@ -394,7 +396,11 @@ class Agent:
         self._perform(self._machine.start(time.monotonic()))
 
     def _poll_groups(self) -> None:
-        """Poll for what sends no event: a script's request for groups, and changes of the seat."""
+        """Poll for two things that send no event.
+
+        One is a script's request for replica groups. The other is a change of this node's *seat*:
+        the group number that the lighthouse has given it under `--replica-groups auto`.
+        """
         if WORLD in self._rendezvous and agent_notes.wants_groups(self.scratch):
             self._rendezvous[WORLD].regroup()
         if self._seats is None:
@@ -425,7 +431,7 @@ class Agent:
             self.on_request(WorkloadAction.ExcludeThisNode, why)
 
     def _move(self, old: str, new: str) -> None:
-        """Leave the replica group `old`, of which no worker runs here, and join the group `new`."""
+        """Move this node from replica group `old` to `new`. No worker of `old` is running here."""
         if new in self._rendezvous:
             # This node has joined `new` in the meantime, so it goes back to waiting in `old`.
             new = old
@@ -594,7 +600,8 @@ class Agent:
         # gets the signal that the agent received, as under torchrun.
         passes_signal_on = bool(self._signals) and group == WORLD and not self._has_manager()
         number = self._signals[0] if passes_signal_on else signal.SIGTERM
-        # The workers of a regrouped world have trained nothing, and only wait to be killed.
+        # Workers that are being restarted as replica groups have trained nothing, and only wait to
+        # be killed.
         if self._is_regrouped:
             how = Stop.KILL
         self._workers[group].stop(how, number)
@@ -635,7 +642,7 @@ class Agent:
         return failure.why if is_new else "of the same exception"
 
     def _on_incident(self, incident: Incident) -> None:
-        """Log an incident of the job and act on it, once. Each group's link delivers a copy."""
+        """Log an incident of the job and act on it. Ignore the copies from other groups' links."""
         if incident in self._logged_incidents:
             return
         self._logged_incidents.append(incident)

@@ -2,7 +2,7 @@
 
 The command line is torchrun's, so the settings first describe one *world*: all workers together,
 as under torchrun. This module converts them into settings for replica groups. The agent also uses
-it when a script that was started as a world asks for replica groups.
+this module when a script that was started as a world asks for replica groups.
 
 With several nodes, the lighthouse gives each node a *seat*: the number of its replica group.
 """
@@ -40,13 +40,13 @@ def described(world: JobSettings) -> str:
 
 
 def groups_of_workers(world: JobSettings) -> JobSettings:
-    """Return the settings of a single node, where each worker is a group."""
+    """Return the settings for a single-node job, in which each worker is a replica group."""
     workers = world.node.local_world_size
     return _as_groups(world, tuple(map(str, range(workers))), ranks=1, total=workers)
 
 
 def group_of_node(world: JobSettings, seat: Seat) -> JobSettings:
-    """Return the settings of a node that is one group."""
+    """Return the settings for a node whose workers together form one replica group."""
     ranks = world.node.local_world_size
     return _as_groups(world, (str(seat.number),), ranks=ranks, total=seat.groups)
 
@@ -91,7 +91,7 @@ def seat_client(world: JobSettings, target: LinkTarget) -> SeatClient:
 
 @contextlib.contextmanager
 def leaving_on_signals(world: JobSettings) -> Iterator[None]:
-    """Exit at once on a signal that would drain this node. Use it only while no workers run."""
+    """Within the block, exit at once on any shutdown signal. Use it only while no workers run."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return

@@ -39,7 +39,10 @@ def parse(arguments: Sequence[str], prog: str) -> dict[str, str | tuple[str, ...
 
 
 def make_parser(prog: str = "everstep run", *, shows_all: bool = False) -> argparse.ArgumentParser:
-    """Make a parser like torchrun's. Values stay text, and a config file may name SCRIPT."""
+    """Make a parser like torchrun's, which leaves all values as text.
+
+    SCRIPT is optional here, since a config file may name it.
+    """
     parser = _Parser(prog, shows_all)
     parser.add_argument("-h", "--help", HELP_ALL, action="help")
     if prog == SHOW:
@@ -82,7 +85,10 @@ class _Parser(argparse.ArgumentParser):
         return "\n\n".join(parts) + "\n"
 
     def _get_option_tuples(self, option_string: str) -> list[Any]:
-        """Expand an abbreviation. torchrun's options win, so ours never make one ambiguous."""
+        """Expand an abbreviated option.
+
+        torchrun's options take precedence, so an abbreviation that works there also works here.
+        """
         matches = {match[0].dest: match for match in super()._get_option_tuples(option_string)}
         of_torchrun = [
             match

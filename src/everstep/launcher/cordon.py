@@ -3,7 +3,7 @@
 Slurm calls that draining, and Kubernetes cordoning. Work that runs on the node is left alone.
 
 A wrong health check fails on every node that the scheduler tries, and would take a whole cluster
-out of service. So only the first `--cordon-nodes` of a job's excluded nodes are cordoned. The
+out of service. So `--cordon-nodes N` cordons only the first N nodes that a job excludes. The
 lighthouse records the order of the exclusions. If it does not answer, no node is cordoned.
 """
 
@@ -45,7 +45,7 @@ class ScheduledNode(Protocol):
 
 @dataclasses.dataclass(frozen=True)
 class SlurmNode:
-    """A node of Slurm. Only its operators and administrators may drain one."""
+    """A Slurm node. Only Slurm's operators and administrators may drain a node."""
 
     name: str
     environment: Mapping[str, str] = dataclasses.field(repr=False)
@@ -81,7 +81,7 @@ def cordon_if_excluded(settings: JobSettings, target: Callable[[], LinkTarget]) 
     """After the block, cordon this node if `--cordon-nodes` is set and the job has excluded it.
 
     `target` is called after the block, since failover may change the lighthouse's address.
-    Raises ConfigError before the block if there is no scheduler to tell.
+    Raises ConfigError before the block if the option is set, and no scheduler can be contacted.
     """
     if not settings.said.cordon_nodes:
         yield

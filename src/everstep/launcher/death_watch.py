@@ -74,7 +74,7 @@ class ExitStatus:
 
 
 class WatchedProcess:
-    """A worker that has been started. Any thread may use this object.
+    """The process of a worker that has been started. Any thread may use this object.
 
     The worker is a child of this process, and nothing else may reap it. It leads a session and a
     process group of its own.
@@ -84,7 +84,7 @@ class WatchedProcess:
         self.pid = pid
         # `time.monotonic()` when the worker was told to run its script.
         self.started_at = started_at
-        # Why the agent ended the worker, for people. Code that kills a faulty worker sets it first.
+        # A message that says why the agent ended the worker. Set it before killing a faulty worker.
         self.why_ended = ""
         self._oom_kills_at_start = oom_kills()
         # The lock ensures that no signal is sent during or after reaping. Once the worker is
@@ -99,7 +99,7 @@ class WatchedProcess:
         """Start the thread that watches the worker, which may have ended already.
 
         That thread calls `on_death` with the time as soon as the worker is ending, and `on_exit`
-        once it is reaped. It calls each of them once. They must be quick, and must not raise.
+        once the worker is reaped. Each callback is called once, must be quick, and must not raise.
         """
         threading.Thread(
             target=self._wait_for_exit,
@@ -135,7 +135,7 @@ class WatchedProcess:
         while not (_is_ending(f"/proc/{self.pid}/stat") and is_dying(self.pid)):
             time.sleep(LOOK_S)
         on_death(time.monotonic())
-        # Kill the process group only after `on_death`, for which every millisecond counts.
+        # `on_death` is time-critical, so the rest of the process group is killed only after it.
         self._kill_rest()
         with contextlib.suppress(ChildProcessError):
             os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
@@ -259,7 +259,7 @@ def oom_kills(path: str | None = None) -> int:
 
 
 def find_counter(groups: str, mounted_at: str = "/sys/fs/cgroup") -> str | None:
-    """Return the file that counts the kills, if any. `groups` is the text of /proc/self/cgroup."""
+    """Return the file that counts OOM kills, if any. `groups` is the text of /proc/self/cgroup."""
     if version_1 := re.search(r"^\d+:(?:[^:]*,)?memory(?:,[^:]*)?:(.*)$", groups, re.MULTILINE):
         root = f"{mounted_at}/memory"
         group = version_1[1].rstrip("/")

@@ -1,7 +1,8 @@
-"""Runs a lighthouse on a thread of the agent, for a job that is given no other one.
+"""Runs the job's lighthouse on a thread of the agent, if no separate lighthouse is given.
 
-That lighthouse dies with the agent. The next lighthouse rebuilds its state from what the clients
-report. When the job ends, the job's web page is saved for `everstep report`.
+The *lighthouse* is the server that coordinates a job, and the *agent* is a node's `everstep run`
+process. An embedded lighthouse dies with its agent. The next lighthouse rebuilds the job's state
+from what the clients report. When the job ends, its web page is saved for `everstep report`.
 """
 
 import contextlib
@@ -24,7 +25,7 @@ from everstep.link.local_lighthouses import LocalLighthouse
 from everstep.link.operate import job_report
 from everstep.settings.config import LighthouseSettings, is_loopback
 
-# When this agent is done, this is the timeout for the other nodes to learn of it and disconnect.
+# How long a finished agent waits for the other nodes to learn of the end and disconnect.
 OTHERS_S = 5.0
 # How long a finished node keeps its lighthouse up for nodes that still work. torchrun waits too.
 LAST_NODES_S = 300.0
@@ -37,10 +38,11 @@ log = logging.getLogger("everstep.launcher")
 
 
 def with_token(settings: JobSettings) -> JobSettings:
-    """Default to this user's own token, if one of their agents here hosts a local lighthouse.
+    """Return the settings, with this user's own token as the default for a local lighthouse.
 
-    With that token, a group that is started by hand can join the user's job on this machine. Raises
-    ConfigError.
+    The default applies if no token is given, and one of this user's agents hosts the lighthouse on
+    this machine. With that token, a group that is started by hand can join the user's job here.
+    Raises ConfigError.
     """
     meeting = settings.meeting
     if meeting.hosts_lighthouse or meeting.lighthouse_port:
@@ -56,7 +58,7 @@ def with_token(settings: JobSettings) -> JobSettings:
 def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | None]]:
     """Yield the URL to connect to, and the lighthouse itself if it runs in this agent.
 
-    Raises ConfigError if a lighthouse is to run here, and cannot.
+    Raises ConfigError if this agent must host the lighthouse, but cannot listen on its port.
     """
     meeting = settings.meeting
     if not meeting.hosts_lighthouse:
@@ -130,7 +132,7 @@ def _say_how_to_watch(settings: JobSettings, url: str) -> None:
 
 
 def see_job_end(hosted: Hosted, target: LinkTarget) -> None:
-    """Give the other nodes a moment to hear of the end, and keep the job's web page."""
+    """Wait briefly for the other nodes to learn that the job has ended, and save its web page."""
     _wait_for_disconnects(hosted, OTHERS_S)
     # The lighthouse knows no job, and has no report, if no script has made a Manager.
     with contextlib.suppress(ConfigError, LighthouseUnreachable):
@@ -143,7 +145,7 @@ def see_job_end(hosted: Hosted, target: LinkTarget) -> None:
 
 
 def wait_for_other_nodes(hosted: Hosted) -> None:
-    """Keep the lighthouse for nodes whose workers still run, after this node's have finished.
+    """After this node has finished, keep its lighthouse up for nodes whose workers still run.
 
     A node that came back during the last steps may still be loading. Only the lighthouse can tell
     that node that the job is over. Otherwise the node would keep waiting for the finished job.
@@ -170,9 +172,9 @@ def _wait_for_disconnects(lighthouse: Hosted, timeout_s: float) -> bool:
 def url_for_workers(url: str, hosted: Hosted, local_addr: str | None) -> str:
     """Return the URL by which this node's workers reach the lighthouse that is in its agent.
 
-    Workers listen at the address by which they reach the lighthouse. On Debian and Ubuntu a
-    machine's own name resolves to a loopback address, at which no other node would reach them. So
-    the URL has `--local-addr`, or the address to which other nodes have connected.
+    Workers listen on the local address from which they reach the lighthouse. On Debian and Ubuntu a
+    machine's own name resolves to a loopback address, where no other node could reach the workers.
+    So the URL uses `--local-addr`, or else the address to which other nodes have connected.
     """
     from_outside = (host for host in hosted.own_hosts if host and not is_loopback(host))
     host = local_addr or next(from_outside, None)

@@ -1,5 +1,8 @@
 """Finds the job's lighthouse for an agent, with failover or without.
 
+The *lighthouse* is the server that coordinates a job, and an *agent* is a node's `everstep run`
+process. *Failover* means that another agent takes over the lighthouse when its node is lost.
+
 Without failover, the command line says where the lighthouse is (embedded.py). With failover, the
 agent joins the job's *council*: the agents that elect one of themselves to run the lighthouse. Its
 workers connect to the agent's *door*, a port that leads to the current lighthouse.
@@ -48,13 +51,14 @@ class Access:
     def __init__(self, settings: JobSettings, stack: contextlib.ExitStack) -> None:
         self._settings = settings
         self._stack = stack
-        # The agent and its workers connect here.
+        # The URL at which the agent and its workers reach the lighthouse.
         self.url = ""
-        # The lighthouse may run in this agent.
+        # The lighthouse that runs in this agent, or may do so after a failover. Otherwise None.
         self.hosted: embedded.Hosted | None = None
-        # This agent is the one that the job's address names.
+        # True if this agent listens at the job's endpoint, such as `--rdzv-endpoint`.
         self.is_at_endpoint = False
-        # Set this if the job's training is complete, so that the same command begins a new one.
+        # The caller sets this when the training is complete, so that running the same command again
+        # begins a new job.
         self.is_complete = False
         self._news: CouncilNews | None = None
         # This agent has found the council at these addresses without joining it.
@@ -62,7 +66,7 @@ class Access:
 
     @property
     def meeting(self) -> Meeting:
-        """The settings' Meeting, corrected for what this node has turned out to host."""
+        """The settings' Meeting, updated with what this node really hosts (lighthouse, store)."""
         meeting = dataclasses.replace(
             self._settings.meeting,
             hosts_lighthouse=self.is_at_endpoint,
@@ -86,7 +90,7 @@ class Access:
             self._join(is_wanted=failover is Failover.ON)
 
     def regroup(self) -> None:
-        """Take part in the failover from now on, if this world's replica groups are to have one."""
+        """Take part in failover, if it applies, now that the world restarts as replica groups."""
         if self._news is not None:
             self._news.is_quiet = False
         elif self._found_at:
@@ -150,7 +154,10 @@ class Access:
     def _watch(
         self, stack: contextlib.ExitStack, node: FailoverNode, config: CouncilConfig, is_quiet: bool
     ) -> CouncilNews:
-        """Log changes in the council until `stack` closes. Then forget the job, if it has ended."""
+        """Log changes in the council until `stack` closes.
+
+        If the job has ended by then, drop the addresses that this machine has stored for it.
+        """
         settings = self._settings
         known = KnownNodes(
             job_id=settings.job_id,
@@ -170,7 +177,10 @@ class Access:
         return news
 
     def _connect_directly(self, standing: Standing) -> None:
-        """Connect as without failover: to a lighthouse that has none, or as a node of a world."""
+        """Connect straight to the lighthouse, without joining the council.
+
+        Either that lighthouse has no failover, or this node belongs to a plain world.
+        """
         endpoints = self._settings.meeting.endpoints
         if standing.leader is None:
             address = next(endpoint for endpoint in endpoints if endpoint in standing.foreign)

@@ -1,6 +1,8 @@
-"""Logs which node a job cannot do without, and stores its voters' addresses on this machine.
+"""Logs whether a job depends on a single node, and stores the addresses of the job's voters.
 
-Under failover, the agents form a *council*. Its *voters* elect the agent that runs the lighthouse.
+The *lighthouse* is the server that coordinates a job. Under failover, the job's agents (its
+`everstep run` processes) form a *council*, whose *voters* elect the agent that runs the lighthouse.
+Their addresses are stored on this machine, so that a restarted agent can find the job again.
 """
 
 import contextlib
@@ -24,14 +26,14 @@ from everstep.link.known_nodes import KnownNodes
 LOOK_S = 0.25
 # Voters change one at a time, so they are logged only after this many polls without a change.
 STEADY_LOOKS = 4
-# A warning is logged after this time without a leader, which is more than an election takes.
+# A warning is logged once the council has had no leader for this long. An election takes less.
 LEADERLESS_S = 4.0
 
 log = logging.getLogger("everstep.launcher")
 
 
 def say_which_node_is_needed(settings: JobSettings) -> None:
-    """Log, at the start of a job of replica groups, what the death of a node would mean for it."""
+    """At the start of a job of replica groups, log whether it depends on the lighthouse's node."""
     meeting = settings.meeting
     if not meeting.endpoints:
         if settings.said.failover and meeting.lighthouse is not None:

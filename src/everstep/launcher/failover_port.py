@@ -1,7 +1,8 @@
 """Works out where an agent listens under failover, and by which address the others reach it.
 
-Every node listens at the port of `--rdzv-endpoint`. An agent takes a free port instead if another
-program has that port, or if it runs on the endpoint's machine without being the endpoint's agent.
+Normally every agent (a node's `everstep run` process) listens on the port of `--rdzv-endpoint`. An
+agent takes a free port instead if another program has that port, or if the agent runs on the
+endpoint's machine but does not serve the endpoint.
 """
 
 import dataclasses
@@ -44,7 +45,7 @@ def open_port(settings: JobSettings) -> Port:
         try:
             return Port(_listener(bind, meeting.lighthouse_port), None)
         except OSError:
-            # Another job has the port here. Any port will do: this agent tells its peers which.
+            # Another job uses that port here. Any port will do, since the agent announces its port.
             pass
     try:
         return Port(_listener(bind, 0), None)
@@ -55,7 +56,8 @@ def open_port(settings: JobSettings) -> Port:
 def own_address(settings: JobSettings, port: Port, others: Iterable[str]) -> str | None:
     """Return this agent's host:port, or None while there is no route to any of the `others`.
 
-    The host is the one from which this machine reaches the others, as it is for the workers.
+    The host is the local address from which this machine reaches the others. Workers choose their
+    address in the same way.
     """
     bound = str(port.listener.getsockname()[0])
     if is_loopback(bound):
@@ -76,7 +78,10 @@ def own_address(settings: JobSettings, port: Port, others: Iterable[str]) -> str
 
 
 def _route_to(host: str, family: socket.AddressFamily) -> str | None:
-    """Return this machine's address towards the host, unless that is loopback. Nothing is sent."""
+    """Return the local address that routes to `host`, or None if there is none or it is loopback.
+
+    No packet is sent.
+    """
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((host, PROBE_PORT))

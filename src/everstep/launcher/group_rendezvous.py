@@ -1,7 +1,8 @@
-"""Takes part in one group's rendezvous for the agent, whose loop must never block.
+"""Runs one replica group's rendezvous on a thread, since the agent's loop must never block.
 
-The agent's calls return at once. A thread waits for each rendezvous round, watches it, and turns
-what happens into events for the agent.
+In a rendezvous *round*, the group's nodes agree on their ranks and their TCPStore, through the
+lighthouse (the job's coordinating server). The agent's calls return at once. The thread waits for
+each round, watches it, and turns what happens into events for the agent (agent.py).
 """
 
 import dataclasses
@@ -77,8 +78,8 @@ class GroupRendezvous(NodeClient):
         self.group = group
         self._agent = agent
         self._tell = tell
-        # The agent puts its count of restarts here for each round that it wants, and None to end
-        # the thread.
+        # To request a round, the agent puts its restart count into this queue. None ends the
+        # thread.
         self._wanted: queue.SimpleQueue[int | None] = queue.SimpleQueue()
         # These events describe the current round as the agent knows it.
         self._reported_events: list[RestartEvent] = []
@@ -108,7 +109,7 @@ class GroupRendezvous(NodeClient):
             )
 
     def regroup(self) -> None:
-        """Have all nodes of this world go on as replica groups. Does nothing without a link."""
+        """Ask all nodes to restart their workers as replica groups. Does nothing while offline."""
         with self._changed:
             self._send(self._machine.regroup())
 
@@ -165,8 +166,9 @@ class GroupRendezvous(NodeClient):
         own = self.link_address
         if own and not is_loopback(own):
             return own
-        # The link's own address is a loopback one if the lighthouse is on this very host. On
-        # Debian and Ubuntu, so is the host's name, and workers would listen on loopback only.
+        # The link's local address is loopback if the lighthouse runs on this host. On Debian and
+        # Ubuntu the host's name also resolves to loopback, so workers would listen only there.
+        # Prefer an address at which other nodes have reached this agent.
         arrivals = (
             host for host in settings.meeting.reached_at() if host and not is_loopback(host)
         )
@@ -190,7 +192,7 @@ class GroupRendezvous(NodeClient):
             self._tell(event)
 
     def _watch(self) -> None:
-        """Tell the agent what changes in this round, until it is over or the next one is wanted."""
+        """Send the agent this round's changes, until the round ends or the agent wants the next."""
         self._reported_events = [LinkChanged(self.group, True)]
         while not isinstance(self._reported_events[-1], RoundOver):
             self.wait_changed(

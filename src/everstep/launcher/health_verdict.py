@@ -35,14 +35,15 @@ log = logging.getLogger("everstep.launcher")
 class NodeHealth:
     """Checks this node before it joins, and again after each failure of a worker here.
 
-    All groups of a node share one, and any thread may use it.
+    All groups of a node share one NodeHealth, and any thread may use it.
 
-    The quick checks block only the first join. Later they run on a background thread. On a node
-    that is alone they never block, since no other machine could take its place.
+    The quick checks block only the first join. Later they run on a background thread. If this is
+    the job's only node they never block, since no other machine could take its place.
 
-    Two faults are only logged, once. One is an error that a GPU had before this agent began, since
-    otherwise no job could ever begin on it. The other is a wrong clock, since the lighthouse's
-    clock may be the wrong one.
+    Two kinds of fault do not exclude the node, and are only logged once:
+
+    - An error that a GPU had before this agent began. Otherwise no job could ever use that GPU.
+    - A clock that differs from the lighthouse's. The lighthouse's clock may be the wrong one.
     """
 
     def __init__(
@@ -58,9 +59,11 @@ class NodeHealth:
     ) -> None:
         """Remember how to check. Nothing is checked yet.
 
-        `command` is for /bin/sh. It is "" if there is none, and OFF turns off the quick checks,
-        too. `failures_max` failures within an hour exclude the node, and 0 allows any number.
-        `find` runs the quick checks. `on_ill` is called when a background check finds a fault.
+        - `command` is run by /bin/sh. "" means no command. OFF also turns off the quick checks.
+        - `failures_max` is the number of failures within an hour that excludes the node. With 0,
+          failures never exclude it.
+        - `find` runs the quick checks.
+        - `on_ill` is called when a background check finds a fault.
         """
         self._command = command
         self._environment = environment

@@ -42,7 +42,10 @@ class KubernetesNode:
 
     @classmethod
     def of_this_pod(cls, name: str, environ: Mapping[str, str]) -> "KubernetesNode":
-        """Find the API server as every pod does. Raises ConfigError without a service account."""
+        """Find the API server from the pod's standard environment variables.
+
+        Raises ConfigError if the pod has no service account.
+        """
         if not (ACCOUNT / "token").is_file():
             raise ConfigError(
                 f"--cordon-nodes needs a service account, and there is none in {ACCOUNT}: set "

@@ -36,7 +36,7 @@ _STARTED_AT = time.time()
 
 
 def launched(settings: JobSettings, group: str) -> Launched:
-    """Describe how this node runs the group, which is "" for a plain world."""
+    """Describe how this node runs the group. `group` is "" for a job without replica groups."""
     if len(settings.replica_groups) > 1:
         words = _for_one_group(settings, group)
     else:
@@ -60,7 +60,7 @@ def script_line(settings: JobSettings) -> str:
 
 
 def _for_one_group(settings: JobSettings, group: str) -> Advice:
-    """Return the beginning of a command that starts this group alone, without the node's others."""
+    """Return the beginning of a command that starts only this one of the node's groups."""
     place = option_words(
         rdzv_id=settings.job_id,
         replica_group_id=group,
@@ -89,7 +89,7 @@ def _given_options(settings: JobSettings, without: tuple[str, ...]) -> list[str]
         written = settings.said.said(option.name).value
         if option.is_switch:
             words += [option.flag] if getattr(settings.said, option.name) else []
-        # A list or a table can only come from a file, which the command names too.
+        # Lists and tables are skipped. They can only come from a file, which the command names too.
         elif isinstance(written, str) and written.startswith("-"):
             words.append(f"{option.flag}={written}")
         elif isinstance(written, str):

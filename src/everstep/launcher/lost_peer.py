@@ -1,7 +1,8 @@
 """Recognises the exception with which a worker ends because another rank has died.
 
-Its traceback does not show the cause, and would bury the output that does. So the worker prints
-one line instead. The whole exception is still in its error file (monitor/error_file.py).
+That exception's traceback does not show the root cause, and would bury the dead rank's output. So
+the worker prints one line instead. The full exception is still in the worker's error file
+(monitor/error_file.py).
 """
 
 import re
@@ -16,7 +17,7 @@ _OF_GLOO = re.compile(
 
 def line_for_lost_peer(error: BaseException) -> str:
     """Return the line to print in place of the traceback, or "" for any other exception."""
-    # A script that has not imported this module cannot have raised its exceptions.
+    # A script that has not imported everstep.errors cannot have raised GroupFailed.
     group_failed = getattr(sys.modules.get("everstep.errors"), "GroupFailed", None)
     if group_failed is not None and isinstance(error, group_failed):
         return f"everstep: this rank ends: {error}\n"

@@ -31,16 +31,16 @@ class Machine:
     pid: int
     python: str
     cpus: int
-    # The installed torch was built for this: "cuda", "hip" or "cpu".
+    # What the installed torch was built for: "cuda", "hip" or "cpu".
     accelerator: str
-    # A process here sees these devices. They are named as in CUDA_VISIBLE_DEVICES.
+    # The GPUs that a process on this machine sees, named as in CUDA_VISIBLE_DEVICES.
     devices: tuple[str, ...]
     # Returns whether a host name or an address is one of this machine's.
     is_here: Callable[[str], bool]
 
 
 def this_machine(environ: Mapping[str, str]) -> Machine:
-    """Look at /proc, /dev and the version of the installed torch. No name server is asked yet."""
+    """Describe this machine from /proc, /dev and the installed torch's version, without DNS."""
     accelerator = torch_accelerator()
     return Machine(
         environ=environ,
@@ -120,8 +120,8 @@ def is_this_host(host: str) -> bool:
         return False
     for family, kind, _, _, address in found:
         with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
-            # Connecting a UDP socket only chooses the sender's address. For a packet to an address
-            # of its own, a machine chooses that same address.
+            # Connecting a UDP socket only selects the source address. If the destination is one of
+            # this machine's addresses, the source address equals the destination.
             probe.connect(address)
             if probe.getsockname()[0] == address[0]:
                 return True

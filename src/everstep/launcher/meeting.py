@@ -1,13 +1,14 @@
 """Works out where the nodes of a job meet, from `--lighthouse` and torchrun's rendezvous options.
 
-With `--lighthouse`, all nodes meet there. Without it, one node runs a lighthouse in its agent:
+Nodes meet at a *lighthouse*, the server that coordinates the job. `--lighthouse` names one that is
+running already. Without that option, one node runs a lighthouse in its agent (`everstep run`):
 
     which node                when
     the only node             with `--standalone`, or with one node and no address
     node 0                    with the static backend, where nodes have ranks
     the node of the endpoint  otherwise
 
-With failover, that node only begins: any other agent may run the lighthouse later (failover.py).
+With failover, that node is only the first host: any other agent may take over (failover.py).
 """
 
 import enum
@@ -37,7 +38,7 @@ class Failover(enum.Enum):
 
     OFF = enum.auto()
     ON = enum.auto()
-    # The nodes begin as one world. If they go on as replica groups, those have failover.
+    # The job begins without replica groups. It gets failover if it restarts as replica groups.
     IF_REGROUPED = enum.auto()
 
 
@@ -53,13 +54,13 @@ class Meeting:
     hosts_only_if_free: bool = False
     lighthouse_bind: str = "127.0.0.1"
     lighthouse_port: int = 0  # 0 takes any free port
-    # The workers' store listens here. With None it takes a new free port in each round.
+    # The address of the workers' TCPStore. With None, each rendezvous round takes a new free port.
     store: tuple[str, int] | None = None
     # No other node can ever join.
     is_alone: bool = False
-    # If the lighthouse is in an agent, the command names these HOST:PORT for it.
+    # If the lighthouse runs in an agent: each HOST:PORT that the command line gives for it.
     endpoints: tuple[str, ...] = ()
-    # This agent may listen at these of them.
+    # The `endpoints` on which this agent may listen.
     own_endpoints: tuple[str, ...] = ()
     failover: Failover = Failover.OFF
     # This returns the addresses of this machine at which other nodes have reached its agent.
@@ -101,7 +102,10 @@ def where_to_meet(values: Values, node_rank: int | None, machine: Machine) -> Me
 
 
 def _are_given_alike(values: Values) -> bool:
-    """Say whether both options are from one place. Otherwise the command line wins, as always."""
+    """Return whether --failover and --no-failover are both on the command line, or neither is.
+
+    If only one of them is on the command line, that one wins.
+    """
     return (values.origin("failover") == COMMAND_LINE) == (
         values.origin("no_failover") == COMMAND_LINE
     )
@@ -136,7 +140,7 @@ def _endpoints(values: Values) -> list[str]:
     if any(entry.isdecimal() for entry in entries):
         raise ConfigError(f"{name}={text}: write a host before each port")
     found = [addresses.ADDRESS.of(entry, name) for entry in entries]
-    # A port that is written once holds for all names: `node0,node1:29400`.
+    # A port that is written once applies to all hosts: `node0,node1:29400`.
     ports = [each.port for each in found if each.port is not None] or [PORTS[values.rdzv_backend]]
     if 0 in ports:
         raise ConfigError("port 0 is for a single node; give the port that all nodes use")
@@ -221,7 +225,7 @@ def _at_an_agent(
         return ALONE
     if port == 0:
         raise ConfigError("port 0 is for a single node; give the port that all nodes use")
-    # A world of one node needs no port that is open to the network.
+    # A single-node job without replica groups needs no port that is open to the network.
     if is_alone or host == "localhost":
         host = "127.0.0.1"
     return Meeting(
@@ -235,14 +239,18 @@ def _at_an_agent(
 
 
 def _address_to_bind(host: str) -> str:
-    """Return a loopback host as it is, and otherwise the address that stands for all interfaces."""
+    """Return `host` if it is loopback, and otherwise the wildcard address (all interfaces)."""
     if is_loopback(host):
         return host
     return "::" if is_ipv6(host) else "0.0.0.0"
 
 
 def _address(values: Values, endpoint: str) -> tuple[str, int]:
-    """Return the endpoint's host and port, else `--master-addr` and `--master-port` if static."""
+    """Return the host and port of `endpoint`.
+
+    If that is empty, the static backend uses `--master-addr` and `--master-port`, and any other
+    backend uses localhost.
+    """
     default_port = PORTS[values.rdzv_backend]
     if endpoint:
         host, port = addresses.ADDRESS.of(endpoint, values.named("rdzv_endpoint"))

@@ -22,11 +22,13 @@ from everstep.settings.rendezvous_conf import NodeNumber
 def group_ids(
     values: Values, number: NodeNumber, meeting: Meeting, hostname: str
 ) -> tuple[str, ...]:
-    """Return the names of this node's replica groups, or nothing for a plain world.
+    """Return the names of this node's replica groups, or () for a job without replica groups.
 
-    `--replica-group-id` wins. Without it, the groups are numbered if this node is alone or has a
-    number. In a Slurm job that is only a part of the training job, they are named after the Slurm
-    job. On any other node they are named after the host.
+    `--replica-group-id` takes precedence. Without it, the groups are:
+
+    - named after the Slurm job, if that Slurm job is only a part of the training job;
+    - else numbered, if this node is the job's only one or has a number;
+    - else named after the host.
     """
     count = _groups_on_node(values)
     if count == 0:
@@ -35,7 +37,8 @@ def group_ids(
     name = values.replica_group_id
     first = 0
     if not name and not meeting.is_alone:
-        # Slurm has started no more nodes than one group has, so their numbers name no group.
+        # If Slurm has started at most one group's worth of nodes, a node's number does not say
+        # which group it belongs to.
         is_few = 0 < number.tasks <= nodes_max and nodes_min == nodes_max
         if is_few and number.tasks == nodes_max and _expects_other_groups(values, count):
             name = f"job-{number.job}" if number.job else hostname
@@ -95,7 +98,7 @@ def _groups_on_node(values: Values) -> int:
 def groups_in_total(values: Values, meeting: Meeting, groups: int) -> int:
     """Return how many groups the first step waits for, or 0 if that is not known.
 
-    `groups` is how many of them this node has.
+    `groups` is the number of replica groups on this node.
     """
     given = values.num_replica_groups
     if given is None:
@@ -111,7 +114,7 @@ def groups_in_total(values: Values, meeting: Meeting, groups: int) -> int:
 def may_change_group(values: Values, number: NodeNumber, groups: tuple[str, ...]) -> bool:
     """Return whether this node may move to another replica group that lacks a node.
 
-    It may move if its group was derived from its number, and not named explicitly. A node with
+    A node may move if its group was derived from its number, and not named explicitly. A node with
     several groups may move only if each group consists of a single node.
     """
     if not groups or number.number is None or values.is_given("replica_group_id"):
@@ -147,7 +150,8 @@ def number_in_group(
     """
     nodes_max = values.nnodes[1]
     if groups and number.number is not None:
-        # A node that may move keeps no number, since another node of its new group may have it.
+        # A node that may change groups gets no number, since a node of its new group might have the
+        # same one.
         if may_change_group(values, number, groups) and ranks != RankPolicy.INFRASTRUCTURE.value:
             return dataclasses.replace(number, number=None, tasks=0)
         return dataclasses.replace(number, number=number.number % nodes_max, tasks=0)

@@ -54,9 +54,9 @@ class Finding:
 
     what: str
     said: str
-    # This says what to do. It is empty if all is well.
+    # What the operator should do. It is empty if all is well.
     remedy: str = ""
-    # A job would not run on this machine, or not for long.
+    # True if a job would not run on this machine, or not for long.
     is_fatal: bool = False
     subject: Subject = Subject.OTHER
 
@@ -72,7 +72,7 @@ def quick(devices: Sequence[str], target: LinkTarget) -> Iterator[Finding]:
 
 
 def shared_memory() -> Finding:
-    """Check /dev/shm. Small is enough for many jobs, but full breaks DataLoaders and NCCL."""
+    """Check /dev/shm. A small one suits many jobs, but a full one breaks DataLoaders and NCCL."""
     free, error = _probe_free_space("/dev/shm")
     remedy = ""
     if free < SHARED_MEMORY_MIB:
@@ -110,7 +110,7 @@ def _probe_free_space(folder: str) -> tuple[int, int]:
 
 
 def clock(target: LinkTarget) -> Finding | None:
-    """Compare this machine's clock with the lighthouse's. Return None if that cannot be read."""
+    """Compare this machine's clock with the lighthouse's. Return None if the request fails."""
     try:
         with contextlib.closing(connect(target, target.urls[0], CLOCK_WAIT_S)) as connection:
             date = request(connection, target, "GET", "/healthz", "read").headers["Date"]

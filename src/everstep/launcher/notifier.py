@@ -1,8 +1,9 @@
-"""`everstep run --notify`: asks the lighthouse which alarms are due, and has them sent.
+"""`everstep run --notify`: polls the lighthouse for alarms, and sends them as notifications.
 
-The lighthouse gives each alarm to one agent only (core/status/alarms.py). It also gives each agent
-a *turn*, for the case that the lighthouse itself goes down. The agent with turn 0 then sends the
-notification, the agent with turn 1 a reminder an hour later, and so on.
+The lighthouse (the job's coordinating server) gives each alarm to only one of the job's agents
+(core/status/alarms.py). It also gives each agent a *turn*: a number that says when to report an
+outage of the lighthouse itself. The agent with turn 0 sends the first notification of an outage,
+the agent with turn 1 sends a reminder an hour later, and so on.
 """
 
 import contextlib
@@ -48,7 +49,7 @@ class Notifier:
         self._sender = Sender(settings.notify) if settings.notify is not None else None
         self._is_ending = threading.Event()
         self._thread = threading.Thread(target=self._run, name="everstep-alarms", daemon=True)
-        # This is the lighthouse's last answer.
+        # The lighthouse's latest answer. It is kept during an outage, for its turn and its summary.
         self._answer: Answer | None = None
         # `time.monotonic()` when the lighthouse stopped answering, and the latest error.
         self._gone_since: float | None = None
@@ -83,7 +84,7 @@ class Notifier:
             self._sender.close()
 
     def follow(self, target: LinkTarget) -> None:
-        """Ask at this address from now on."""
+        """Poll the lighthouse at this address from now on."""
         self._target = dataclasses.replace(target, connect_timeout_s=REQUEST_S)
 
     def group_ended(self, code: int, why: str, *, is_known: bool) -> None:
@@ -184,8 +185,8 @@ class Notifier:
         if is_answered:
             self._ask(is_last=True)
             return
-        # Only the agent with turn 0 notifies. It need not if the lighthouse learned of this end
-        # before it exited, since the lighthouse then had the notification sent.
+        # The lighthouse does not answer, so only the agent with turn 0 notifies. Even that agent
+        # skips it if the lighthouse knew of this end, and so has already had a notification sent.
         if self._code is None or self._turn or (self._is_end_known and self._answer is not None):
             return
         how = {CODE_OK: "has finished", CODE_DRAINED: "was stopped"}.get(self._code, "has failed")

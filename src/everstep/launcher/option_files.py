@@ -25,7 +25,7 @@ log = logging.getLogger("everstep.launcher")
 
 
 class Unquoted(str):
-    """A value that has no quotes in the file. Only here does `null` mean YAML's null, not text."""
+    """A value that has no quotes in the file. Only an unquoted `null` means YAML's null."""
 
     __slots__ = ()
 
@@ -107,7 +107,7 @@ def _written(name: str, value: object, where: str) -> Written | None:
     others |= {option.name: option.kind for option in FORMER_OPTIONS}
     kind = BY_NAME[name].kind if name in BY_NAME else others[name]
     if _is_null(value):
-        # For a limit, null is a value of its own, as in NVIDIA's launcher: there is no limit.
+        # For a time limit, null means "no limit" and not "unset", as in NVIDIA's launcher.
         return "null" if kind is spelling.LIMIT else None
     if kind is option_kinds.HEALTH_CHECK and isinstance(value, Unquoted):
         # A program that rewrites a YAML file turns `off` into `false`.

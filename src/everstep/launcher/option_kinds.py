@@ -137,7 +137,7 @@ def _script_arguments(text: str) -> tuple[str, ...]:
 
 
 def _is_list_with_commas(text: str) -> bool:
-    """Say whether the text is like `--lr,3e-4`, which files written for release 0.2 may have."""
+    """Return whether the text is like `--lr,3e-4`, as in config files written for release 0.2."""
     if re.match(r"-[\w-]+,", text):
         return True
     is_one_plain_word = re.fullmatch(r"[^\s'\"]+", text) is not None

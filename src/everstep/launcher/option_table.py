@@ -67,9 +67,9 @@ class Option:
     otherwise: str = ""
     # Only `--help-all` and the documents show these details.
     more: str = ""
-    # An option without effect is accepted, and one warning names all that were given.
+    # False for an option that is accepted but ignored. One warning lists all such options given.
     has_effect: bool = True
-    # The value is never shown.
+    # True if the value must never be printed.
     is_secret: bool = False
     # Few people need this option, so the short help leaves it out.
     is_rare: bool = False
@@ -507,7 +507,8 @@ class FtLauncherOptions:
     )
 
 
-# These keys of ft_launcher set what Everstep does by itself, by other means, or not at all.
+# These keys of NVIDIA's ft_launcher are accepted and ignored. Everstep either handles their subject
+# automatically, handles it by other means, or lacks the feature.
 NEEDLESS_FT_KEYS = (
     "log_level",
     "rdzv_impl",

@@ -43,7 +43,10 @@ class Said(NamedTuple):
 
 
 class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
-    """Has each option's value under the option's name: `values.nnodes`. Raises ConfigError."""
+    """The parsed options, each as an attribute, such as `values.nnodes`.
+
+    The constructor raises ConfigError for an invalid value.
+    """
 
     def __init__(self, said: Mapping[str, Said]) -> None:
         self._said = {name: one for name, one in said.items() if name in BY_NAME}
@@ -52,7 +55,7 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
             setattr(self, option.name, self._read(option))
         script = said.get(SCRIPT, Said("", "default"))
         arguments = said.get(SCRIPT_ARGS, Said((), "default"))
-        # The script is "" where nobody has named one.
+        # This is "" if no script was given.
         self.script = spelling.PATH.of(script.value, f"{SCRIPT} ({script.origin})")
         self.script_args = SCRIPT_ARGUMENTS.of(
             arguments.value, f"{SCRIPT_ARGS} ({arguments.origin})"
@@ -77,7 +80,7 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
         return self._origins.get(name, "default")
 
     def named(self, name: str) -> str:
-        """Return what an error calls the option: its flag, and its variable or file."""
+        """Return the option's name for errors: its flag, plus the variable or file that set it."""
         flag = BY_NAME[name].flag
         if not self.is_given(name) or self.said(name).origin == COMMAND_LINE:
             return flag
@@ -162,7 +165,7 @@ def _show_as_json(values: Values, with_origin: bool) -> None:
     found = {option.name: _as_json(values, option) for option in OPTIONS}
     found |= {SCRIPT: values.script or None, SCRIPT_ARGS: values.script_args}
     origins = {name: values.origin(name) for name in found}
-    # Release 0.1.0 has shown these two under their former names.
+    # Two options are also shown under their former names, as release 0.1.0 showed them.
     found |= {"no_template": values.no_standby, "rank_assignment": values.rdzv_conf.get("ranks")}
     origins |= {"no_template": origins["no_standby"], "rank_assignment": origins["rdzv_conf"]}
     if with_origin:

@@ -71,7 +71,7 @@ class Failure:
     at: float  # seconds since the epoch
     raised: Raised | None = None
     files: WorkerFiles = dataclasses.field(default_factory=WorkerFiles)
-    # This says why the worker could not be started, or why the agent ended it, if either is so.
+    # Why the worker could not be started, or why the agent ended it. Otherwise it is empty.
     detail: str = ""
     # The agent had asked the worker to end before it failed.
     was_told: bool = False
@@ -90,7 +90,7 @@ class Failure:
 
     @property
     def would_fail_again(self) -> bool:
-        """Whether the mistake seems to be in the script or its call, so that no restart helps."""
+        """Whether the script or its command line seems to be wrong, so that no restart helps."""
         return (
             not self.pid
             or self.status.code == CODE_USAGE
@@ -174,7 +174,7 @@ def _cause_in(stack: str) -> str:
     """
     frames = [*FRAME.finditer(stack)]
     lines = stack[frames[-1].end() :].splitlines() if frames else stack.splitlines()
-    # The last frame is followed by its source line, and by the marks under that.
+    # Skip the last frame's source line, and the ^^^ markers under it.
     while lines and (not lines[0].strip() or lines[0].startswith(" ")):
         del lines[0]
     said = " ".join(" ".join(lines).split())
@@ -212,9 +212,9 @@ def failure_table(name: str, failures: Sequence[Failure]) -> str:
 
 
 def hand_on_error_file(failure: Failure, target: str) -> None:
-    """Copy the failure's error file to `target`, if there is one.
+    """Copy the failure's error file to `target`, if the file exists and `target` is not empty.
 
-    Whoever has started the agent may ask for that, by setting the agent's TORCHELASTIC_ERROR_FILE.
+    Whoever starts the agent can ask for this copy by setting the agent's TORCHELASTIC_ERROR_FILE.
     """
     with contextlib.suppress(OSError):
         if failure.files.error_file and target and Path(failure.files.error_file).exists():
@@ -222,7 +222,7 @@ def hand_on_error_file(failure: Failure, target: str) -> None:
 
 
 def _described(number: int, failure: Failure, root: Failure | None) -> str:
-    """Return one entry of the table. `root` is the root cause, or None in its own entry."""
+    """Return one entry of the table. `root` is the root cause, or None if `failure` is that."""
     status = failure.status
     code = -status.signal if status.signal is not None else status.code
     shown_code = NOT_AVAILABLE if code is None else code

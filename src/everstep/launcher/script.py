@@ -1,8 +1,9 @@
 """The code that runs first in a worker process, and then turns into the user's script.
 
-starter.py starts an interpreter that calls `main`. The interpreter waits until the agent tells it
-what to run: a script, a module or any program. From then on it behaves as `python script.py` does,
-with the same `__main__`, argv, path, tracebacks and exit status.
+The agent (`everstep run`, see starter.py) starts an interpreter that calls `main`. The interpreter
+waits until the agent tells it what to run: a script, a module or any program. From then on it
+behaves as `python script.py` does, with the same `__main__`, argv, path, tracebacks and exit
+status. A *standby* is such an interpreter that imports torch before it waits, for a quick restart.
 
 The agent and this process talk over a SOCK_SEQPACKET socket, the channel:
 
@@ -140,7 +141,7 @@ def _preload(modules: str, search_path: str) -> None:
     except BaseException as error:
         # A module may raise anything. The agent gets the text, and logs it.
         raise ImportError(f"importing {module} failed: {type(error).__name__}: {error}") from error
-    # `run` will put the script's own folder in its place.
+    # Remove `search_path` again, since `run` will add the script's own folder.
     if search_path in sys.path:
         sys.path.remove(search_path)
     set_title(["everstep-standby"])
@@ -247,7 +248,7 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
         else:
             sys.argv = [target, *args]
             if _is_folder_or_archive(target):
-                # `__main__` is found there, so the interpreter adds it even with -P.
+                # `__main__` is inside the target, so Python adds the target even with -P.
                 sys.path.insert(0, os.path.abspath(target))
             else:
                 set_first_path(os.path.dirname(os.path.realpath(target)))
@@ -257,8 +258,8 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
         _show_with_traceback(error, None)
         raise
 
-    # Both calls must stay in this function. The script's frames then follow this one directly, and
-    # its traceback is the whole one without the first frame.
+    # Both calls below must stay in this function. The script's frames then follow this frame
+    # directly, so dropping the first frame of a traceback leaves exactly the script's traceback.
     try:
         if code is not None:
             exec(code, namespace)
@@ -277,7 +278,7 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
 def _write_whole_lines_if_shared() -> None:
     """Write output line by line if other workers may write to the same place.
 
-    With `-u` a line and its end are two writes, and another worker's output could come between.
+    With `-u` a line and its newline are two writes, and another worker's output could come between.
     """
     has_siblings = os.environ.get("LOCAL_WORLD_SIZE", "1") != "1"
     if has_siblings or "REPLICA_GROUP_ID" in os.environ:
@@ -349,8 +350,9 @@ def _forget_file(namespace: dict[str, object]) -> None:
 def _show_with_traceback(error: BaseException, stripped: types.TracebackType | None) -> None:
     """Make the interpreter print `stripped` as the traceback when this exception reaches it.
 
-    That keeps the launcher's frames out of what the user reads. Nothing is printed if another
-    worker has shown the same exception, and one line if it only tells of another worker's death.
+    That keeps the launcher's frames out of what the user reads. If another worker has shown the
+    same exception, nothing is printed. If the exception only results from another worker's death,
+    a single line is printed.
     """
     if isinstance(error, SystemExit):
         return

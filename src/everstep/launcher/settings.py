@@ -59,26 +59,26 @@ class RunAs(enum.Enum):
 class JobSettings:
     """Says what to run, on how many nodes, where they meet, and what follows a failure."""
 
-    # The options as they were read, for those that need no working out. See option_table.py.
+    # The parsed options (option_table.py). Options that need no further processing are read here.
     said: Values
     run_as: RunAs
     # Workers run in this interpreter, with -u. As under torchrun, PYTHON_EXEC may name it.
     python: str
     # Workers inherit these variables.
     environment: Mapping[str, str] = dataclasses.field(repr=False)
-    # Whether preloaded interpreters are kept for restarts (starter.py). They are not with
-    # --no-standby, with an interpreter other than the agent's, or with --no-python.
+    # Whether preloaded interpreters are kept for restarts (starter.py). This is False with
+    # --no-standby, with --no-python, or if the workers use another interpreter than the agent.
     use_standbys: bool
 
     # What this node tells the lighthouse about itself. The nonce is empty here, since each group's
     # rendezvous makes its own.
     node: NodeSpec
-    # This node has ranks of these replica groups. Without any, it is part of a plain world, as
-    # under torchrun.
+    # The replica groups that have ranks on this node. It is empty for a *plain world*: a job
+    # without replica groups, as under torchrun.
     replica_groups: tuple[str, ...]
     # The number of groups that the first step waits for (NUM_REPLICA_GROUPS), or 0 if unknown.
     replica_groups_total: int
-    # Each of `replica_groups` has its CUDA_VISIBLE_DEVICES here, if the devices are split.
+    # The CUDA_VISIBLE_DEVICES of each of `replica_groups`. It is empty if the GPUs are not split.
     devices: tuple[tuple[str, ...], ...]
 
     # True with `--replica-groups auto`: each node, or each worker, is a group. The other fields
@@ -207,10 +207,10 @@ def _max_restarts(values: Values) -> int:
 
 
 def _inherited_environment(conf: RendezvousConf, environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the agent's environment, with the files of the token and of the TLS authorities.
+    """Return the agent's environment, plus variables that name the token file and the TLS CA file.
 
-    An option may have named those files, and workers see no options. The paths are absolute, since
-    a script may change its folder.
+    Options may have named those files, and workers do not see the agent's options. The paths are
+    absolute, since a script may change its working directory.
     """
     inherited = dict(environ)
     # EVERSTEP_NOTIFY is a secret, and scripts often print or upload their environment.
@@ -236,7 +236,7 @@ def _run_as(values: Values) -> RunAs:
 
 
 def _conf(values: Values) -> RendezvousConf:
-    """Return `--rdzv-conf`. A key that it lacks is taken from the option that means the same."""
+    """Parse `--rdzv-conf`. A missing key defaults to the equivalent option, such as --tls-ca."""
     if spelling.word(values.rdzv_conf.get("store_type", "tcp")) != "tcp":
         raise ConfigError(
             f"{values.named('rdzv_conf')}: nodes meet at a lighthouse, so leave store_type out"

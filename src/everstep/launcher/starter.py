@@ -4,9 +4,9 @@ Each worker is an interpreter of its own, which begins in script.py. It is eithe
 *standby*: an interpreter that has imported torch already, and waits.
 
 The first start of a script always gets a new interpreter, since the script may set environment
-variables before it imports torch. When it does import torch, the worker reports which variables it
-has changed. If none of them is read during an import, a standby is prepared. The worker's next
-start takes that standby, and saves seconds.
+variables before it imports torch. When the script imports torch, the worker reports which variables
+the script has changed. If none of them can affect an import (see READ_LATER), a standby is
+prepared. The worker's next start takes that standby, and saves seconds.
 """
 
 import concurrent.futures
@@ -38,16 +38,16 @@ IMPORT_S = 600.0
 EXEC_S = 30.0
 # This argument makes room for the worker's title in `ps`, which overwrites the arguments.
 PADDING = "." * 4096
-# `-c` puts the current folder on the path. It is removed, since a file in that folder may have the
-# name of a standard module.
+# `python -c` puts the current folder into `sys.path`. This code removes it, since a file in that
+# folder could shadow a standard module.
 CODE = """\
 import sys
 if not getattr(sys.flags, 'safe_path', False): del sys.path[0]
 from everstep.launcher.script import main
 main()"""
-# A standby can become a worker whose environment differs in variables with these prefixes. They
-# tell workers apart, or are not read before a device or a process group is made. Any other
-# variable may be read just once, while the interpreter starts or a module is imported.
+# A standby can become a worker only if their environments differ in nothing but variables with
+# these prefixes. These variables identify a worker, or are first read when a device or a process
+# group is set up. Any other variable might be read only at interpreter start or during an import.
 READ_LATER = (
     "RANK",
     "LOCAL_",
@@ -128,14 +128,14 @@ class Starter:
     def __init__(self, python: str = sys.executable, standbys: Standbys | None = None) -> None:
         self._python = python
         self._settings = standbys or Standbys()
-        # One long-lived thread starts all interpreters. They are to die with the agent, but the
-        # kernel sends that signal (PR_SET_PDEATHSIG) as soon as the starting *thread* ends.
+        # One long-lived thread starts all interpreters. They use PR_SET_PDEATHSIG to die with the
+        # agent, but the kernel sends that signal as soon as the *thread* that started them ends.
         self._parent = concurrent.futures.ThreadPoolExecutor(1, "everstep-starter")
         self._lock = threading.Lock()
         self._standbys: list[_Interpreter] = []
         self._loading = threading.Lock()
-        # This limits the threads that wait to load a standby. A script may fail again and again,
-        # faster than torch loads.
+        # This limits how many threads wait to load a standby. They could pile up if a script fails
+        # repeatedly, faster than torch loads.
         self._loaders = threading.Semaphore(self._settings.count)
         self._is_closed = threading.Event()
 

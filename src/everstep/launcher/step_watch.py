@@ -1,7 +1,8 @@
-"""Watches the steps of a group's workers whose script has no Manager, and reports a stall.
+"""Watches the optimizer steps of a script that has no es.Manager, and reports when they stall.
 
-The watch tells the lighthouse of the steps, so that the status and the page show them. It ends
-nothing, unless `--restart-on-hang` is given. core/hangs/stalls.py has the rules.
+The watch runs in the agent. It sends the step count to the lighthouse (the job's coordinating
+server), for `everstep status` and the web page. It kills no worker, unless `--restart-on-hang` is
+given. core/hangs/stalls.py has the rules for what counts as a stall.
 """
 
 import dataclasses
@@ -30,8 +31,9 @@ LOOKS_MIN = 10
 # After this many steps without a Manager, the script is assumed to train without one.
 STEPS_OF_TRAINING = 10
 
-# This module lets torch call the hook in a program that `--no-python` runs. That program's Python
-# may lack Everstep, and an exception would make `import torch` fail.
+# This generated module makes torch install the step hook in a program that `--no-python` runs (see
+# `with_plugin`). It ignores import errors: that program's Python may lack Everstep, and an
+# exception would make `import torch` fail.
 _PLUGIN = "everstep_step_plugin"
 _PLUGIN_SOURCE = """\
 def load():
@@ -50,7 +52,7 @@ class _Rank:
     # The rank monitor knows the worker by this number.
     number: int
     probe: StepProbe
-    # A Manager writes into this file.
+    # This file is empty until the worker's script makes an es.Manager.
     steps_file: Path
 
 
@@ -158,7 +160,7 @@ class StepWatch:
         if self._is_excused or any(map(self._is_member, running.values())):
             return
         stepped = {name: rank.probe.stepped() for name, rank in running.items()}
-        # A rank has no time of its last step once its script has ended.
+        # Skip ranks that have made no step, and those whose script has ended (`at` is then 0).
         stepped = {name: made for name, made in stepped.items() if made.steps and made.at}
         if not stepped:
             return
@@ -170,8 +172,8 @@ class StepWatch:
         self._log(stall)
         self._stall = stall
         self._tell_steps(running[next(iter(stepped))], self._judge.steps)
-        # Ranks that stand still here may only wait for busy ones on another node. So with several
-        # nodes the decision is left to the lighthouse, which gets reports from all of them.
+        # Stalled ranks on this node may just be waiting for busy ranks on another. So with several
+        # nodes the decision is left to the lighthouse, which gets reports from all nodes.
         if stall is None or not stall.is_overdue:
             return
         if self._round.size == 1 or self._judge.is_overdue_anywhere(stall):

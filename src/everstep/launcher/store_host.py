@@ -40,7 +40,7 @@ class StoreHost:
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
         self._orders: socket.socket | None = None
-        # These groups have had a store before.
+        # These groups have had a store before, which may still hold their port for a while.
         self._opened: set[str] = set()
         # Bound sockets, by group. Each reserves a port for the store that rank 0 will open.
         self._reserved: dict[str, socket.socket] = {}
@@ -132,8 +132,8 @@ class StoreHost:
 
     def listen(self, group: str, host: str, port: int) -> socket.socket:
         """Return a socket that listens for the group's store. Raises ConfigError."""
-        # In most cases this binds all interfaces. A machine may resolve its own name to a loopback
-        # address, and the address by which others reach it may be on none of its interfaces.
+        # In most cases this binds all interfaces, for two reasons. A machine may resolve its own
+        # name to a loopback address. And its public address may be on none of its interfaces.
         is_address = ":" in host or host.replace(".", "").isdigit()
         bind = host if is_loopback(host) or (is_address and not port) else ""
         deadline = time.monotonic()
@@ -164,9 +164,9 @@ def _joined(host: str, port: int) -> str:
 def serve() -> None:
     """Run the process that hosts the stores, until the agent closes the socket that is its stdin.
 
-    Each message names a group and a host. It brings the socket for the group's new store, or no
-    socket to close the store. The agent has bound that socket, so the address is known from the
-    start, and connections wait until torch has loaded.
+    Each message names a group and a host. A message that carries a listening socket opens a new
+    store for the group. A message without a socket closes the group's store. The agent has bound
+    the socket, so the address is known from the start, and connections wait until torch has loaded.
     """
     # torch's type stubs do not export this name.
     from torch.distributed import TCPStore  # type: ignore[attr-defined]

@@ -4,11 +4,11 @@
     LOG_DIR/JOB_xxxx/[group_ID/]attempt_N/filtered_{stdout,stderr}.log
 
 As under torchrun, N counts the restarts after failures. Workers that start again without a failure,
-because nodes came or went, append to the same files. torchrun would begin them anew.
+because nodes came or went, append to the same files. torchrun would overwrite those files.
 
 A redirected stream goes through a pipe to the agent, which writes the file. A worker that wrote the
-file itself would end with an OSError when the disk is full. This way it only loses its log, and the
-agent warns once. A worker that writes faster than the disk waits once the pipe is full.
+file itself would end with an OSError when the disk is full. With the pipe it only loses its log,
+and the agent warns once. A worker that writes faster than the disk blocks when the pipe is full.
 
 If the console is a terminal, each worker gets a pseudo-terminal whose output the agent passes on.
 That lets the agent record the end of the output, the worker's *last words*, even without a log
@@ -56,7 +56,7 @@ def make_log_folder(settings: JobSettings, scratch: Path) -> Path | None:
     """Make the folder for this run's logs. Return None if that fails, or for `--log-dir /dev/null`.
 
     If nobody has asked for logs, the folder holds only error files, whose content is printed
-    anyway. Then it is made in `scratch`, and is removed with that.
+    anyway. The folder is then made in `scratch`, and is removed together with `scratch`.
     """
     if settings.log_dir is not None and str(settings.log_dir) == os.devnull:
         return None
@@ -85,7 +85,7 @@ def make_log_folder(settings: JobSettings, scratch: Path) -> Path | None:
 class WorkerFiles:
     """Says where one worker's output goes."""
 
-    # The worker gets these descriptors. With None it writes to the agent's own stream.
+    # The descriptors that the worker gets. With None it writes to the agent's own stream.
     stdout: int | None = None
     stderr: int | None = None
     # The worker writes the exception that ends it into this file, if there is one.
@@ -366,7 +366,7 @@ class _Stream(threading.Thread):
             file.write(b"".join(matching))
 
     def _end_of(self, line: bytes) -> bytes:
-        """Return the line's ending. A terminal keeps a carriage return, for progress bars."""
+        """Return the line's ending. On a terminal a carriage return is kept, for progress bars."""
         return b"\r" if self._is_terminal and line.endswith(b"\r") else b"\n"
 
 

@@ -65,8 +65,8 @@ def rank_environment(
         "TORCHELASTIC_RUN_ID": settings.job_id,
         "TORCHELASTIC_USE_AGENT_STORE": str(shares_store(settings)),
     }
-    # Only replica groups are told of the lighthouse. A plain world trains alone, unless the user's
-    # own environment names one.
+    # Only replica groups get the lighthouse's address. A job without replica groups trains without
+    # a lighthouse, unless the user's own environment names one.
     if start.group:
         environment = with_nccl_variables(environment)
         environment["EVERSTEP_LIGHTHOUSE"] = lighthouse
@@ -95,7 +95,8 @@ def _devices_of(settings: JobSettings, group: str) -> tuple[str, ...]:
 def place_on_node(settings: JobSettings, group: str, local_rank: int) -> int:
     """Return a worker's LOCAL_RANK. `local_rank` is its index within its group on this node.
 
-    A worker that is an automatic group by itself keeps the LOCAL_RANK that torchrun would give it.
+    If `--replica-groups auto` has made each worker a group of its own, a worker keeps the
+    LOCAL_RANK that torchrun would give it.
     """
     if settings.has_automatic_groups and len(settings.replica_groups) > 1:
         return settings.replica_groups.index(group)
@@ -105,7 +106,7 @@ def place_on_node(settings: JobSettings, group: str, local_rank: int) -> int:
 def shares_store(settings: JobSettings) -> bool:
     """Return whether an agent hosts the workers' store, instead of their rank 0.
 
-    Rank 0 hosts the store if it is the only worker, or if torch's variable turns sharing off.
+    Rank 0 hosts the store if it is the only worker, or if TORCH_DISABLE_SHARE_RDZV_TCP_STORE is 1.
     """
     is_off = settings.environment.get("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "0") == "1"
     return not is_off and settings.node.max_nodes * settings.node.local_world_size > 1

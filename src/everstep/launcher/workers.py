@@ -1,7 +1,8 @@
-"""Starts the workers of one group on this node, stops them, and reports how each has ended.
+"""Starts the workers of one replica group on this node, stops them, and reports how each has ended.
 
-A worker's end is reported twice. The thread that sees it die tells the lighthouse at once. The
-agent gets the exit status later, once the kernel has freed the worker's memory.
+A worker's end is reported twice. The thread that sees it die reports that at once to the lighthouse
+(the job's coordinating server). The agent's loop gets the exit status later, once the kernel has
+freed the worker's memory.
 
 To *fence* a worker is to kill it because the other groups have gone on without it. To *vouch* for
 a worker is to tell the lighthouse the state of its process.
@@ -83,8 +84,8 @@ class GroupWorkers:
     `fence`, `vouch` and `log_ends`. The agent's `on_gone` is called for every worker, even for one
     that could not be started.
 
-    A worker that has raised an exception is already on its way out. It gets no signal for
-    `shutdown_timeout_s`, so that it can print, flush and clean up.
+    A worker that has raised an exception is exiting already. It is left `shutdown_timeout_s`
+    without a signal, so that it can print, flush and clean up.
     """
 
     def __init__(
@@ -96,7 +97,7 @@ class GroupWorkers:
         self._start = start
         self._round = round_
         self._ranks = round_.workers
-        # This has every worker that was started, by its name, also after it has ended.
+        # Every worker that was started, by its name. Workers that have ended stay in here.
         self._workers: dict[str, _Worker] = {}
         self.logs = WorkerLogs(
             agent.settings, agent.log_folder, start.group, start.restarts, self._ranks.base_rank
@@ -130,7 +131,7 @@ class GroupWorkers:
                     # A program, such as a shell, may not pass the signal on to its children.
                     worker.process.signal_group(number)
                 else:
-                    # A script would fail if its DataLoader's processes ended before it does.
+                    # Signal only the script. It would fail if its DataLoader's workers ended first.
                     worker.process.signal(number)
                 # A stopped process would not handle the signal.
                 worker.process.signal_group(signal.SIGCONT)
@@ -156,7 +157,7 @@ class GroupWorkers:
             _later(FENCE_GRACE_S, self._kill_fenced, worker)
 
     def _kill_fenced(self, worker: _Worker) -> None:
-        """Kill a fenced worker, unless it restarts in-process.
+        """Kill a fenced worker, unless it runs an `es.restartable` function and restarts itself.
 
         A worker that is cleaning up after an exception gets `shutdown_timeout_s` first.
         """
@@ -344,7 +345,10 @@ class GroupWorkers:
         root: Failure | None,
         **progress: Any,
     ) -> None:
-        """Tell the agent. `failure` is this worker's own, and `root` is the group's first."""
+        """Report a worker's end to the agent.
+
+        `failure` is this worker's own failure, and `root` is the first failure in its group.
+        """
         detail = ""
         if root is not None:
             rank = f"rank {root.rank}: " if self._ranks.world_size > 1 else ""
@@ -402,6 +406,6 @@ def dying_status(pid: int) -> ExitStatus:
 
 
 def _progress_in(path: Path) -> dict[str, Any]:
-    """Return the fields of WorkerGone that a steps file has. It has none without a Manager."""
+    """Return WorkerGone's progress fields from a steps file, or {} if there was no Manager."""
     progress = read_progress(path)
     return progress._asdict() if progress is not None else {}

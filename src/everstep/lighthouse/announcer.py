@@ -1,7 +1,7 @@
 """`everstep lighthouse --notify`: sends the alarms of all jobs that this lighthouse serves.
 
-Unlike an agent, it can report a job whose nodes have all died. If agents name the same receiver,
-each alarm is still sent once.
+Unlike `everstep run --notify`, it can report a job whose nodes have all died. If both commands name
+the same receiver, each alarm is still sent only once.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ async def announce(settings: LighthouseSettings, jobs: Jobs, address: str) -> No
                 try:
                     _announce_job(settings, jobs, job_id, url, sender)
                 except Exception:
-                    # Nobody would see this task's error, and all other jobs would go untold.
+                    # Uncaught, the error would silently end the notifications of all jobs.
                     log.exception("--notify has met a bug in job %r", job_id)
                 await asyncio.sleep(min(ASK_S, (loop.time() - began_at) / BUILD_SHARE))
     finally:

@@ -12,16 +12,16 @@
     /api/v1/restart       POST ?job=&group=: have its agent start a group again
     /api/v1/kill          POST ?job=&group=: have its agent kill a worker of a group
     /api/v1/alarms        POST ?job=&ask=: take the notifications that are due, for an agent to send
-    /api/v1/keep          POST ?job=&group=: among rival states, keep that group's
+    /api/v1/keep          POST ?job=&group=: if groups' states have diverged, keep this group's
     /api/v1/admit-node    POST ?job=&node=: let an excluded node join again
     /api/v1/new-history   POST ?job=: give up the state that the job's members hold
     /metrics              the jobs' figures for Prometheus
     /, /jobs/NAME         the web page (lighthouse/site.py)
     /healthz              "ok" to anybody
 
-If a job token is set, /api and /metrics need the token or a key made from it (link/auth.py). A key
-to read is not enough for a POST, or for a log with &now=1. With the setting `own_user_reads`, this
-user's processes on this machine may read without a key (same_user.py).
+If a job token is set, /api and /metrics need the token or a key made from it (link/auth.py). A
+read-only key is not enough for a POST, or for a log with &now=1. With the setting `own_user_reads`,
+this user's processes on this machine may read without a key (same_user.py).
 
 In a process that has an event loop, use `Lighthouse` as an async context manager. Otherwise
 `Lighthouse.in_thread` runs it on a thread of its own.
@@ -171,7 +171,7 @@ class Lighthouse:
     ) -> AsyncIterator[Callable[[], asyncio.Protocol]]:
         """Serve under failover, without a port. Yield the protocol factory that door.py uses.
 
-        `doors` returns the HOST:PORT that lead to this lighthouse, its own agent's first.
+        `doors` returns each agent's HOST:PORT, beginning with the agent that runs this lighthouse.
         """
         self.address = doors()[0]
         new_machine = functools.partial(make_machine, address=self.address, kind=Successor)
@@ -200,8 +200,8 @@ class Lighthouse:
     ) -> web.AppRunner:
         """Put the server together.
 
-        The jobs are not told of the links that are cut at the end. For their state machines,
-        closing is a sudden end.
+        At shutdown the jobs' state machines are stopped before the links are cut, so they get no
+        LinkClosed events. They end as abruptly as in a crash.
         """
         token = self._settings.token
         closing = self._closing
@@ -238,7 +238,7 @@ class Lighthouse:
         return f"https://{address}" if self._settings.tls_cert else address
 
     async def deposed(self) -> str:
-        """Wait until another lighthouse may lead, and return why. This one then sends nothing."""
+        """Wait until this lighthouse loses the lead, and return why. It then sends nothing."""
         if self._state is not None:
             return await self._state.deposed()
         never: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -318,7 +318,7 @@ class _Pages:
         return web.Response(text=self._site.report(summary, self._jobs.streams.all_last_words(job)))
 
     async def _admit_group(self, request: web.Request) -> web.Response:
-        """Answer a request of release 0.1.0, which has nothing to do any more."""
+        """Answer /api/v1/admit, a request of release 0.1.0 that no longer has any effect."""
         self._check(request, "operate")
         return web.Response(text=f"nothing to do: {NO_CRASH_LOOPS}\n")
 
@@ -377,8 +377,8 @@ def serve(settings: LighthouseSettings, on_ready: Callable[[Lighthouse], None]) 
     `on_ready` is called when the lighthouse listens. A lighthouse that shares its state with others
     stands by until it leads, and again when it is deposed.
 
-    If the process ignores SIGTERM, it goes on doing so. A scheduler sends that signal to all
-    processes of a job, and the groups need the lighthouse in order to leave.
+    If SIGTERM is already ignored, it stays ignored. A scheduler sends that signal to all processes
+    of a job, and the groups need the lighthouse in order to leave.
     """
     ignores_sigterm = signal.getsignal(signal.SIGTERM) is signal.SIG_IGN
 
@@ -441,7 +441,7 @@ def _bound(settings: LighthouseSettings) -> socket.socket:
 
 
 class CannotListen(ConfigError):
-    """The lighthouse cannot have its address. `problem` says why, without advice on options."""
+    """The lighthouse cannot listen on its address. `problem` is the message without the remedy."""
 
     def __init__(self, problem: str, remedy: str = "") -> None:
         super().__init__(f"{problem}: {remedy}" if remedy else problem)

@@ -1,8 +1,10 @@
 """Under failover, stores a job's journal by replicating it with Raft, for one term of one leader.
 
-The *voters* are the agents that run Raft (core/failover/council.py). CouncilState is used like a
-StateDir or an EtcdState. A record counts as written when a majority of the voters holds it, so a
-leader that is cut off sends no message that depends on a new record.
+The *council* is the job's agents, and the *voters* are those that run Raft (core/failover/). A
+*record* is the job's stored state. It counts as written when a majority of the voters holds it, so
+a leader that is cut off sends no message that depends on a new record.
+
+CouncilState is used like a StateDir or an EtcdState.
 """
 
 import asyncio
@@ -37,7 +39,7 @@ class CouncilState:
         return CouncilJournal(self, entry.record, doubt)
 
     def look(self) -> None:
-        """End the writes that are committed, or that this leader can no longer commit."""
+        """Complete the writes that Raft has committed. If the lead is lost, fail all writes."""
         for index in list(self._writes):
             if not self.leads:
                 self._writes.pop(index).set_exception(_deposed())

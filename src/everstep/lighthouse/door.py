@@ -1,7 +1,7 @@
-"""An agent's port under failover. It leads to the job's lighthouse, on whichever node that runs.
+"""The *door*: under failover, a port on each node that forwards to the job's lighthouse.
 
-The agents elect a *leader*, which runs the lighthouse (core/failover/council.py). The first bytes
-of a connection decide where it goes:
+An *agent* is a node's `everstep run`. The agents elect a *leader*, which runs the lighthouse
+(core/failover/council.py). The first bytes of a connection decide where it goes:
 
     a connection between agents         to this agent's part in the election (link/letters.py)
     the operator's `force-lead`         to this agent's own pages
@@ -32,7 +32,7 @@ from everstep.net.peer_auth import tune
 FORCE_LEAD_PATH = "/api/v1/force-lead"
 # A relay sends this first. The next door then never relays again, so no loop can form.
 RELAYED = b"RELAYED "
-# A request waits this long for a leader, which is enough for an election. A link waits longer.
+# How long an HTTP request, and how long a link, waits for a leader. Both cover an election.
 HOLD_S = 3.0
 HOLD_LINK_S = 9.0
 RETRY_S = 0.1
@@ -65,7 +65,7 @@ class Door:
         # This is resolved, and replaced, whenever the destination changes.
         self._changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._visitors: dict[asyncio.Task[None], None] = {}
-        # Each relay's end towards the leader, with that leader.
+        # Maps the outgoing connection of each relay to the leader that it is connected to.
         self._relays: dict[_RelayEnd, Peer] = {}
 
     async def open(self) -> None:
@@ -198,7 +198,7 @@ class _Visitor(asyncio.Protocol):
             self.has_spoken.set_result(None)
 
     def pass_to(self, protocol: asyncio.Protocol) -> None:
-        """Let another protocol go on, as if it had had the connection from the start."""
+        """Hand the connection to another protocol, and replay to it the bytes read so far."""
         if self.transport.is_closing():
             return
         self.is_passed = True

@@ -1,10 +1,10 @@
 """Stores what lighthouses remember in etcd, and elects which of several lighthouses leads.
 
 The lighthouse that creates the key PREFIX/leader, under a lease, leads while the lease lives. The
-others stand by. The leader writes each record in a transaction that compares the revisions of this
-key and of the record. So a lighthouse that was stopped and wakes up after its lease writes nothing,
-and neither does a request that was delayed. Messages that depend on a record are sent after it is
-written, and nothing is sent once the lease is over by the host's own clock.
+others stand by. A *record* is the stored state of one job. The leader writes each record in a
+transaction that checks the revisions of the leader key and of the record. So a write fails if it
+was delayed, or if its lighthouse was paused until its lease expired. Messages that depend on a
+record are sent after it is written. Nothing is sent once the lease has expired by the local clock.
 
 This module talks to etcd's JSON gateway. It compresses the records, since by default etcd accepts
 requests up to 1.5 MB only.
@@ -42,11 +42,11 @@ from everstep.settings import addresses, spelling
 # notice that one has ended.
 LEASE_S = 2
 RENEW_S = 0.5
-# A lighthouse that stands by checks this often whether another one still leads.
+# The interval at which a standby lighthouse polls the leader key.
 LOOK_S = 0.2
 # One member of etcd has this time to answer, and then the next one is asked.
 REQUEST_S = 1.0
-# A record may have 1.5 MB, and a page must arrive within REQUEST_S.
+# The number of records read per request. Each may have 1.5 MB, and REQUEST_S must suffice for all.
 RECORDS_A_PAGE = 4
 TRIES_MAX = 5
 PORT = 2379
@@ -70,7 +70,7 @@ class WrongSetup(OSError):
 class _Reply(NamedTuple):
     status: int
     text: str
-    # The server has shown this certificate, in DER. It is empty without TLS.
+    # The server's certificate, in DER. It is empty without TLS.
     certificate: bytes
 
 
@@ -141,8 +141,9 @@ class Etcd:
     def _gateway_is_locked_out(self, member: tuple[str, int], reply: _Reply) -> bool:
         """Return whether a failed request is explained by the server's certificate.
 
-        The gateway passes each request on to its own server, as a client. An etcd that is merely in
-        trouble answers with the same status, but then its /health fails too.
+        etcd's JSON gateway forwards each request to etcd, with the server's certificate as its
+        client certificate. If that is not valid for clients, the status is 503. An unhealthy etcd
+        also answers 503, but then its /health fails too.
         """
         is_only_for_servers = (
             EXTENDED_KEY_USAGE in reply.certificate and CLIENT_AUTH not in reply.certificate
@@ -203,7 +204,7 @@ class EtcdState:
     async def lead(self, address: str) -> None:
         """Wait until this lighthouse leads. Raises ConfigError.
 
-        The lighthouses that stand by show `address` in their logs.
+        `address` is this lighthouse's own. The standby lighthouses show it in their logs.
         """
         await asyncio.wrap_future(self._executor.submit(self._win, address))
         self._keeping = self._executor.submit(self._keep)
@@ -305,7 +306,7 @@ class EtcdState:
         """Read the records of all jobs, and renew the lease after each page. Raises OSError."""
         self._records.clear()
         key = self._jobs
-        # This is the first key that sorts behind all keys with the jobs' prefix.
+        # This is the first key that sorts after all keys with the jobs' prefix.
         end = self._jobs[:-1] + chr(ord("/") + 1)
         while True:
             asked = {"key": _bytes(key), "range_end": _bytes(end), "limit": str(RECORDS_A_PAGE)}

@@ -7,9 +7,9 @@
 The header Last-Event-ID does the same as `after`. With `&follow=0` the stream ends after the events
 that are kept. The format is that of the HTML standard, "Server-sent events".
 
-A reader holds a cursor, not a queue. However slow it is, it costs the lighthouse only the write
-buffer of one connection. A reader that falls behind the oldest event that is kept gets a `resync`
-event with the present state.
+For each reader the lighthouse keeps a *cursor* (a position in the log), and no queue. So a slow
+reader costs only the write buffer of one connection. If the log has already discarded a reader's
+next event, the reader gets a `resync` event with the job's present state.
 """
 
 import asyncio
@@ -74,7 +74,7 @@ class EventStreams:
     def begin(self, job_id: str) -> Callable[[JobEvent], None]:
         """Begin a new log for a job that starts, and return the function that appends to it.
 
-        Readers of the job's earlier log go on from the present state.
+        Readers of the job's earlier log get a `resync` event, and continue in the new log.
         """
         feed = self._feeds.setdefault(job_id, Feed())
         feed.log = EventLog(job_id, secrets.token_hex(4), self._kept_max)
@@ -102,13 +102,13 @@ class EventStreams:
         return record.last_words
 
     def all_last_words(self, job_id: str) -> dict[str, str]:
-        """Return the last words of each group of a job that is served."""
+        """Return the stack traces of each group's last failure. The job must be served."""
         return {
             name: record.last_words for name, record in self._feeds[job_id].chronicle.groups.items()
         }
 
     def forget(self, job_id: str) -> None:
-        """Drop the log of a dropped job. If it has readers, `handle` does so after the last one."""
+        """Delete a dropped job's log. With readers, `handle` deletes it when the last one ends."""
         feed = self._feeds.get(job_id)
         if feed is not None and not feed.readers:
             del self._feeds[job_id]

@@ -1,10 +1,10 @@
-"""Runs an agent's part in the failover on a thread: its council, its door, and its lighthouse.
+"""Lets this node take over the lighthouse when the node that runs it fails. It runs on a thread.
 
-The *council* is the job's agents, which elect a leader with Raft. The *door* is this agent's port,
-which leads to the lighthouse on whichever node that runs (door.py).
+An *agent* is a node's `everstep run`. The *council* is the job's agents, which elect a leader with
+Raft. The *door* is this agent's port, which forwards to the leader's lighthouse (door.py).
 
-The state machine in core/failover/council.py decides. While this agent leads, a lighthouse runs
-here, which begins from the council's newest record. Each Raft term has a lighthouse of its own.
+The decisions are made in core/failover/council.py. While this agent leads, it runs a lighthouse,
+which starts from the job state that Raft has replicated. Each Raft term gets a new lighthouse.
 """
 
 import asyncio
@@ -55,19 +55,19 @@ class Standing:
     voters: tuple[Peer, ...]
     phase: JobPhase
     without_leader_s: float
-    # This tells people why nobody leads, and what to do. It is "" while somebody does, and while
-    # nothing is known of the job.
+    # A message for the operator: why there is no leader, and what to do. It is "" while there is a
+    # leader, and while nothing is known of the job.
     why_nobody_leads: str
-    # Every known address has been tried once.
+    # True once every known address has been tried.
     has_searched: bool
-    # Something answers at these addresses that is no agent of this job with failover.
+    # The addresses at which something other than a failover agent of this job answers.
     foreign: frozenset[str]
     # Why the last connection to each address has failed.
     reasons: dict[str, str]
 
 
 class FailoverNode:
-    """One agent in its job's council. Use `running`; then any thread may use the rest.
+    """One agent in its job's council. Within `with running():`, any thread may use it.
 
     `listener` is the socket of its door, and `target` leads to that door. `settings` are those of
     the lighthouse that runs here while this agent leads.
@@ -85,7 +85,7 @@ class FailoverNode:
         self._target = target
         self._settings = settings
         self._letters = Letters(target.credentials.job_id, settings.token, self._receive)
-        # These two belong to the term in which this agent leads.
+        # These two are set only while this agent leads, and are new in each Raft term.
         self._state: CouncilState | None = None
         self._lighthouse: Lighthouse | None = None
         self._is_changed = asyncio.Event()
@@ -212,7 +212,7 @@ class FailoverNode:
         if state is not None and raft.leads:
             state.look()
         elif state is not None:
-            # The state itself would not notice if this agent had left its council for another.
+            # Close it here: `state.leads` would not notice a move to another council.
             state.close()
         if not raft.leads:
             self._door.lead_to(raft.leader)

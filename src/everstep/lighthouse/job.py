@@ -37,13 +37,14 @@ from everstep.link.server import LinkServer
 from everstep.settings.config import LighthouseSettings
 
 WRITE_RETRY_S = 0.5
-# With several lighthouses, members try to connect more often. So a lighthouse that has just started
-# waits only this long for a member that the others report as gone.
+# How long a lighthouse that has just started waits for a member that the other members report as
+# gone, if there are several lighthouses. It is short, since members then reconnect more often.
 GONE_RETURN_OF_SEVERAL_S = 0.5
 _REMEDIES = dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free the disk")
-# The Unix time at which 2026 began. An epoch that is taken from the clock counts seconds from then.
+# The Unix time at which 2026 began. The epoch in a quorum id may be taken from the clock, and is
+# then the number of seconds since this time.
 FIRST_DAY = 1_767_225_600
-# A clock that is wrong by decades must leave room for later epochs.
+# The maximum of such an epoch. It leaves room for later ones even if the clock is decades ahead.
 CLOCK_EPOCH_MAX = 1 << 30
 # An event's log line is repeated only after this time, unless its fields have changed.
 LOG_REPEAT_S = 60.0
@@ -163,7 +164,7 @@ class Job(Generic[MachineT]):
     def is_forgettable(self) -> bool:
         """True if the job may be dropped from memory.
 
-        That is so if it is over, or if the journal has everything for whoever connects next.
+        It must be over, or else have no open links and a journal that is up to date.
         """
         return self.is_over or (
             self._journal is not None and not self.open_links and not self._queue

@@ -1,4 +1,8 @@
-"""The jobs of a lighthouse. A job starts with its first link, and restarts after a bug."""
+"""The jobs that a lighthouse serves: routes clients' messages and operators' requests to them.
+
+A *link* is a client's WebSocket. A job's state machine is started when its first link opens. After
+a bug it is started again from its last *record*, the state that the job's *journal* stores.
+"""
 
 import asyncio
 import concurrent.futures
@@ -52,7 +56,7 @@ class Jobs:
     """Passes the events of members' links to their jobs. It is the server's LinkListener.
 
     If `state` is None, the jobs have no journals and are kept in memory only. Under failover,
-    `doors` returns the addresses that lead to this lighthouse, its own agent's first.
+    `doors` returns the agents' addresses, beginning with the agent that runs this lighthouse.
     """
 
     def __init__(
@@ -77,7 +81,7 @@ class Jobs:
         self.rendezvous = RendezvousServer(settings, self)
         # The tasks that close dropped jobs. Such a job cannot start again until its task has ended.
         self._closing: dict[str, asyncio.Task[None]] = {}
-        # These outlive a job's crash, as the links of its agents do.
+        # A job's orders and alarms survive a crash of its state machine, as its agents' links do.
         self._orders: dict[str, Orders] = {}
         self._alarms: dict[str, Alarms] = {}
         self.streams = EventStreams(self._status_of, settings.events_kept_max)
@@ -159,8 +163,8 @@ class Jobs:
     ) -> str:
         """Do what an operator asks for, and return a sentence that says what will happen.
 
-        `name` names the group or node that the request is about. Raises LookupError if the request
-        does not apply. Raises NotDurable if the job has the request but its journal does not yet.
+        `name` is the group or node that the request is about. Raises LookupError if the request
+        does not apply, and NotDurable if it was accepted but is not in the journal in time.
         """
         job = self._jobs.get(job_id)
         if job is None:
@@ -288,7 +292,7 @@ class Jobs:
         job = Job(job_id, machine, self._server, self._crashed, publish, journal, self._executor)
         self._jobs[job_id] = job
         job.start()
-        # Agents that were connected before this start do not repeat which workers they run.
+        # Agents that are already connected do not report their workers again, so replay that.
         for message in self.rendezvous.running(job_id):
             job.receive(message)
 

@@ -2,12 +2,12 @@
 
 A *record* holds all that a restarted lighthouse needs to know of a job, and replaces earlier ones.
 
-Each record gets a new file, which takes the old one's place once it is on disk. So a crash leaves
-one of them, and it is whole. journal_formats.py defines the bytes.
+Each record is written to a new file, which atomically replaces the old one. So a crash leaves the
+old or the new record, intact. journal_formats.py defines the bytes.
 
-A file that cannot be read is set aside, and the lighthouse asks the members instead. Only the
-members can tell whether a whole file is also the newest (core/lighthouse/strangers.py); its times,
-mode and owner prove nothing. A file of a newer release stays as it is, and its job is refused.
+A damaged file is set aside, and the lighthouse asks the job's replica groups instead. Even an
+intact file may be outdated. Only the groups can tell (core/lighthouse/strangers.py); the file's
+times, mode and owner prove nothing. A newer release's file is left alone, and its job is refused.
 """
 
 import asyncio
@@ -150,9 +150,10 @@ class Journal:
         self._aside: Path | None = None
 
     def load(self) -> JournalRecord | None:
-        """Return the last record. None means a new job, unless `doubt` says otherwise.
+        """Return the last record. None means a new job, or a damaged file if `doubt` is set.
 
-        Raises ConfigError, and changes nothing.
+        Raises ConfigError if the file cannot be read, is from a newer release, or belongs to
+        another job. Nothing on disk is changed.
         """
         try:
             record = read_file(self.path.read_bytes())

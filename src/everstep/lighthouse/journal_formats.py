@@ -1,14 +1,14 @@
-"""The bytes of a journal, in every format that a release has written.
+"""Encodes and decodes a *journal*, the file from which a restarted lighthouse resumes a job.
 
-A journal begins with a line that names its format. A record is a JournalRecord in MessagePack, and
-a field that is added to it has a default, so that it needs no new format.
+A journal begins with a line that names its format. A *record* is a JournalRecord in MessagePack.
+Give a new field of JournalRecord a default, so that no new format is needed.
 
 | format | after the first line |
 |---|---|
 | 1 | frames, of which the last counts: length (4 bytes), its checksum (4), checksum (8), record |
 | 3 | checksum (8 bytes), when it was written (8), record |
 
-Format 3 is written. No release wrote format 2.
+This release reads both formats, and writes format 3. No release wrote format 2.
 """
 
 import re
@@ -94,8 +94,9 @@ def _checksum(written_at: float, payload: bytes) -> int:
 def _last_frame(body: bytes) -> bytes:
     """Return the last whole record.
 
-    A crash in the middle of an append left a torn frame at the end. It is ignored, since nothing
-    that depends on a record was sent before the record was on disk. No crash explains other damage.
+    A crash during an append may have left a torn frame at the end. That frame is ignored, since no
+    message that depends on a record was sent before the record was on disk. Damage anywhere else
+    cannot come from a crash, and raises Unreadable.
     """
     last = None
     at = 0
@@ -104,7 +105,7 @@ def _last_frame(body: bytes) -> bytes:
         if xxhash.xxh3_64_intdigest(body[at : at + 4]) & 0xFFFFFFFF != length_checksum:
             if body[at:].strip(b"\0"):
                 raise Unreadable("it is damaged: the checksum of a length is wrong")
-            # The file had grown, and its bytes had not arrived.
+            # Only zeros follow: the crash came after the file grew, before its data was written.
             break
         begin = at + _FRAME_HEADER_1.size
         at = begin + length

@@ -23,9 +23,10 @@ from aiohttp.typedefs import Middleware
 from everstep.net.peer_auth import tune
 
 BACKLOG = 4096
-# A connection that begins no request within this time is cut. Links and event streams are exempt.
+# The keep-alive timeout. A connection that begins no request is cut after twice this time at most.
+# Links (the clients' WebSockets) and event streams are exempt.
 REQUEST_S = 15.0
-# This limits one request. On a link it limits all that comes before the proof of the job token.
+# The maximum size of one request. On a link it covers all bytes until the client is authenticated.
 REQUEST_BYTES_MAX = 32 << 10
 TOO_LARGE = (
     f"a request to a lighthouse has at most {REQUEST_BYTES_MAX >> 10} kB, with its address and "
@@ -37,7 +38,7 @@ DROP_S = 5.0
 # This many descriptors are kept free for the journals and whatever else the process opens later.
 FDS_RESERVED = 64
 LOG_REPEAT_S = 60.0
-# The handlers of these paths look after their connections themselves.
+# Connections to these paths get no deadline here, since their handlers have their own timeouts.
 _LONG_LIVED = ("/link", "/api/v1/events", "/api/v1/watch")
 
 log = logging.getLogger("everstep.lighthouse")
@@ -88,7 +89,7 @@ class Connection(web.RequestHandler):
         elif self._timer is not None:
             self.refuse_as_too_large()
         elif self.transport is not None:
-            # Without a timer it is a link or an event stream, and those take no further answer.
+            # Only links and event streams have no timer. A 413 cannot be sent on those any more.
             self.transport.abort()
 
     def refuse_as_too_large(self) -> None:
@@ -116,7 +117,7 @@ class Connection(web.RequestHandler):
     def expect_request(self) -> None:
         """Give the client a new allowance of bytes, and a new deadline for its next request.
 
-        The client must also have taken the answer to its last request by then.
+        The client must also have read the response to its last request by then.
         """
         if self.is_refused:
             return
@@ -162,7 +163,7 @@ async def listen(
     """Serve the runner's app on a socket that is bound."""
     handshake_s = request_s if tls is not None else None
     # asyncio accepts up to `backlog` connections at a time, before the first of them is counted.
-    # So that number is small, and the kernel's queue is made longer afterwards.
+    # So asyncio gets a small backlog, and `listen` below enlarges only the kernel's queue.
     serving = await asyncio.get_running_loop().create_server(
         connections(runner, request_s),
         sock=listener,
@@ -212,7 +213,7 @@ def trust(request: web.Request) -> None:
 
 
 def _is_news(record: logging.LogRecord) -> bool:
-    """Keep clients that speak no HTTP, or go away in the middle, out of the server's error log."""
+    """Filter out log records about clients that send invalid HTTP, or disconnect mid-request."""
     error = record.exc_info[1] if record.exc_info else None
     return not isinstance(error, HttpProcessingError | ConnectionError)
 

@@ -1,10 +1,10 @@
-"""The jobs' figures for Prometheus, as `/metrics` serves them.
+"""The jobs' metrics for Prometheus, as `/metrics` serves them.
 
-Each figure has its job's name in the label `job_id`. The label `job` has it too, but Prometheus
-uses that one for the target that it scrapes, and renames ours to `exported_job`.
+Each metric has the job's name in the labels `job_id` and `job`. Use `job_id`: Prometheus sets `job`
+to the target that it scrapes, and renames our label to `exported_job`.
 
-A lighthouse remembers jobs and groups that have ended. Alerts would take them for missing, so they
-have no figures that describe the present.
+A lighthouse remembers jobs and groups that have ended. Metrics of the present, such as `group_up`,
+are left out for them, since alerts would report them as down.
 """
 
 from collections.abc import Iterator, Mapping

@@ -36,7 +36,7 @@ class Orders:
             self._sweep.cancel()
 
     def heard(self, link: int, news: NodeNews) -> None:
-        """Note an agent's news. If its whole group hangs and it is to blame, send it END_HUNG."""
+        """Record an agent's news. Send it END_HUNG if its group hangs because of its node."""
         now = time.monotonic()
         self.book.heard(link, news, now)
         if news.stall is None or not news.stall.is_overdue:
@@ -73,7 +73,10 @@ class Orders:
         return f"{_named(name)}: ending, and starting again; this uses up no restart"
 
     def drain_outsider(self, name: str, status: Status, grace_s: float) -> str | None:
-        """End a group that is no member, and holds no state. Return None if it is no such group."""
+        """End a group outside of the quorum, and return the answer for the operator.
+
+        Return None if the group has no connected agent, or may hold state that is not outdated.
+        """
         links = self.book.links_of(name)
         if not name or not links or name in _strangers(status):
             return None
@@ -118,9 +121,10 @@ class Orders:
             self._send(order, self.book.links_of(name))
 
     def job_ended(self, look: Callable[[], Status | None], grace_s: float) -> None:
-        """Start a timer, within the grace period, that ends groups which compute without any state.
+        """Start a timer that ends the groups which are still computing but hold no state.
 
-        Such a group cannot hear that the job is over, and its agent would wait for it for ever.
+        Such a group cannot hear that the job is over, and its agent would wait for it for ever. The
+        timer fires before the grace period ends.
         """
         self.close()
         after_s = (1 - PATIENT_SHARE) * grace_s / 2

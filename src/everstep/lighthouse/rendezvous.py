@@ -1,6 +1,7 @@
 """Serves the rendezvous of all jobs, in which nodes agree on their ranks and their store.
 
-Each (job, replica group) has one rendezvous, which starts when its first node connects.
+Each (job, replica group) has one rendezvous, which starts when its first node connects. The clients
+are *agents*, each a node's `everstep run`. A *link* is an agent's WebSocket, known by its number.
 """
 
 import asyncio
@@ -111,7 +112,7 @@ class RendezvousServer:
         for (job, _), rendezvous in list(self._open.items()):
             if job == job_id:
                 rendezvous.receive(AdmitNode(node))
-        # If all rendezvous of the job have been dropped, none of them has lifted the exclusion.
+        # Lift the exclusion here too, since the job may have no rendezvous left to do it.
         exclusions, _ = self._shared[job_id]
         exclusions.admit(node)
 

@@ -1,7 +1,7 @@
-"""Finds out whether a request comes from a process of this very user on this machine.
+"""Finds out whether a request comes from a local process of the user who runs the lighthouse.
 
-`everstep run` makes a token for its lighthouse to keep other users out. Its own user needs none to
-read the status with curl, since that user can read the token's file anyway.
+`everstep run` makes a token for its lighthouse to keep other users out. The user who started it may
+read the status with curl without the token, since that user can read the token's file anyway.
 """
 
 import ipaddress

@@ -49,7 +49,7 @@ class Site:
         self._watched: collections.Counter[str] = collections.Counter()
         # The newest summary for each of these keys, in JSON.
         self._newest: dict[str, bytes] = {}
-        # The streams wait for this future, which is resolved when the summaries are renewed.
+        # The streams wait for this future, which is resolved when the summaries are rebuilt.
         self._news: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
@@ -132,7 +132,7 @@ class Site:
         return response
 
     async def _keep_fresh(self) -> None:
-        """Renew the summaries and wake the streams, again and again while anybody watches."""
+        """Periodically rebuild the summaries and wake the streams, while any page is open."""
         took_s = 0.0
         try:
             while self._watched:

@@ -26,7 +26,7 @@ from everstep.net import peer_auth
 
 NONCE_BYTES = 16
 HANDSHAKE_BYTES_MAX = 4096
-# This limits the time from accepting a connection to sending Accepted.
+# The timeout of the handshake, from accepting a connection to sending Accepted.
 HANDSHAKE_S = 5.0
 # A "member" speaks for a replica group. A "node" is an agent that takes part in a rendezvous.
 ROLES = ("member", "node")
@@ -60,10 +60,11 @@ class Answer(msgspec.Struct, frozen=True, tag="answer"):
 
 
 class Accepted(msgspec.Struct, frozen=True, tag="accepted"):
-    """The server accepts the client, and gives its own proof. The client may now say Hello."""
+    """The server accepts the client, and gives its own proof. The client may now send Hello."""
 
     mac: str = ""
-    # With failover, the HOST:PORT addresses that lead to this lighthouse, its own agent's first.
+    # With failover, the HOST:PORT of each agent that forwards to this lighthouse. The first is the
+    # agent in which the lighthouse runs.
     doors: tuple[str, ...] = ()
 
 
@@ -164,7 +165,7 @@ def judge(token: bytes | None, asked: Challenge, answer: Answer) -> Accepted | R
 
 
 def answer(asked: Challenge, credentials: Credentials) -> Answer:
-    """Make the client's Answer. Raises LighthouseRefused for a server that it must not talk to."""
+    """Make the client's Answer. Raises LighthouseRefused if only the client has a token."""
     if credentials.token is not None and not asked.wants_token:
         raise LighthouseRefused(RefusalCode.BAD_TOKEN, _SERVER_HAS_NO_TOKEN)
     draft = Answer(
@@ -180,7 +181,7 @@ def answer(asked: Challenge, credentials: Credentials) -> Answer:
 def confirm(
     verdict: Accepted | Refused, asked: Challenge, mine: Answer, credentials: Credentials
 ) -> None:
-    """Check the server's answer and its proof. Raises LighthouseRefused."""
+    """Raise LighthouseRefused if the server has refused the client, or if its MAC is wrong."""
     if isinstance(verdict, Refused):
         raise LighthouseRefused(verdict.code, verdict.detail)
     if credentials.token is None:

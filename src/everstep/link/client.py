@@ -1,8 +1,8 @@
-"""A member's end of the link: one connection to the lighthouse, which is always reopened.
+"""The client's end of a *link*: a WebSocket to the lighthouse, reopened whenever it is lost.
 
 The link has its own thread and event loop, so that it answers while the training thread computes.
 While the link is down nothing is queued, since Hello, the first message on the next connection,
-carries the member's whole state.
+tells the lighthouse all that it needs to know about this client.
 """
 
 import asyncio
@@ -31,13 +31,13 @@ from everstep.net.peer_auth import tune
 # The pause between two tries to connect begins at the first value and doubles up to the second.
 RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 2.0
-# With several lighthouses the pause stays shorter, since a failure may be waiting to be handled by
-# the next one that leads.
+# The maximum pause with several lighthouses. It is shorter, since the next leader may have to
+# handle a failure at once.
 RETRY_MAX_OF_SEVERAL_S = 0.25
 # After a link that has lived this long, the pauses begin at RETRY_FIRST_S again.
 STABLE_S = 1.0
-# A try to connect gets at least this time, so that we learn why it fails. So the connect timeout
-# may be exceeded by up to this time.
+# The minimum timeout of one connection attempt, so that we learn why it fails. The overall connect
+# timeout may be exceeded by this much.
 LAST_DIAL_S = 1.0
 QUEUE_MESSAGES_MAX = 1024
 URLS_MAX = 16
@@ -100,7 +100,8 @@ class LinkClient(Generic[MessageT]):
         self._was_open = False
         # True once the lighthouse has refused this release's version. The link keeps trying.
         self.waits_for_upgrade = False
-        # The last message was a refusal. The handler reports it, so the link's end is not logged.
+        # True if the last message was a refusal. The handler reports that, so the disconnect that
+        # follows is not logged.
         self._is_refused = False
         # This is set when the first link is open, or when there will never be one.
         self._first = threading.Event()
@@ -118,7 +119,8 @@ class LinkClient(Generic[MessageT]):
         self._fd = -1
         # This host's address on the link that was opened last.
         self.local_host = ""
-        # Under failover, the agents' ports (*doors*) that lead to the lighthouse, as it sent them.
+        # Under failover, the addresses of the agents' ports (*doors*), which forward to the
+        # lighthouse. The lighthouse sends this list in the handshake.
         self._doors: tuple[str, ...] = ()
 
     def __enter__(self) -> "LinkClient[MessageT]":
@@ -241,7 +243,7 @@ class LinkClient(Generic[MessageT]):
                     await self._connect_once(session, None if self._was_open else say_at)
                 except LighthouseRefused as error:
                     if error.code is RefusalCode.BAD_VERSION:
-                        # An upgrade is under way. To give up would use up the job's restarts.
+                        # An upgrade is under way. Giving up would use up the job's restarts.
                         self.waits_for_upgrade = True
                         give_up_at = say_at = time.monotonic() + self._target.connect_timeout_s
                     elif not self._was_open and error.code is not RefusalCode.BUSY:
@@ -288,7 +290,7 @@ class LinkClient(Generic[MessageT]):
         self._target = dataclasses.replace(self._target, url=",".join([*urls][:URLS_MAX]))
 
     async def _connect_once(self, session: aiohttp.ClientSession, until: float | None) -> None:
-        """Open one link and serve it until it ends. Connecting should end at the time `until`."""
+        """Open one link and serve it until it ends. `until` is a soft deadline for connecting."""
         limit = CONNECT_S + auth.HANDSHAKE_S
         if until is not None:
             limit = min(limit, max(LAST_DIAL_S, until - time.monotonic()))

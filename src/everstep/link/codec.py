@@ -1,8 +1,8 @@
 """Turns messages into frames and back.
 
-A frame is one binary WebSocket message, which holds one tagged MessagePack map. If a frame does not
-decode into a message of the right direction, a RemoteProtocolError says what was wrong. The
-receiver then drops that link and nothing else.
+A frame is one binary WebSocket message, which holds one tagged MessagePack map. Decoding raises
+RemoteProtocolError unless the frame is a message that this receiver may be sent. The receiver then
+drops the connection that the frame came on, and keeps its other connections.
 """
 
 from collections.abc import Callable

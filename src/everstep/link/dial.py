@@ -19,8 +19,8 @@ from everstep.settings import addresses
 
 # One try may take this long for TCP, TLS and the WebSocket handshake.
 CONNECT_S = 5.0
-# With several lighthouses, one that does not answer a ping within half of this time has stopped,
-# and another one may lead.
+# The ping interval when there are several lighthouses. One that does not answer within half of it
+# counts as stopped, since another one may lead by then.
 PING_S = 3.0
 # After one lighthouse has answered, we wait this long for the others. An answer from a second
 # lighthouse means a wrong setup, since only one may lead.
@@ -36,14 +36,14 @@ class LinkTarget:
     """The lighthouse's address and our credentials.
 
     `url` is as `config.lighthouse_url` returns it, and may list several URLs with commas. These are
-    either lighthouses of which only one leads and answers, or agents' ports (*doors*) that all lead
+    either lighthouses of which only the leader answers, or agents' ports (*doors*) that all forward
     to the same lighthouse.
     """
 
     url: str
     credentials: auth.Credentials
     connect_timeout_s: float = 30.0
-    # The option or variable that gave the address. The error names it if nobody answers there.
+    # The option or environment variable that `url` came from, for error messages.
     named_by: str = "EVERSTEP_LIGHTHOUSE"
     tls_ca: Path | None = None
     # The file that the token is from, if it is from one.
@@ -71,7 +71,7 @@ class LinkTarget:
 
 
 def page_instead(url: str) -> str:
-    """Return what to tell somebody who got a web page from a URL that should be a lighthouse's."""
+    """Return the error message for a lighthouse URL that answers with a web page."""
     page = addresses.as_page(url)
     if page is None:
         return f"what answers at {url} is no lighthouse: check the port, and the path if it has one"
@@ -90,7 +90,7 @@ async def dial(
 ) -> aiohttp.ClientWebSocketResponse:
     """Connect to the lighthouse that leads. Both sides have proved their identity when it returns.
 
-    `on_doors` gets the addresses that lead to it under failover.
+    Under failover, `on_doors` gets the addresses of the agents that forward to this lighthouse.
 
     Raises LighthouseRefused, RemoteProtocolError, and aiohttp's and the system's errors.
     """
@@ -156,7 +156,7 @@ async def _dial(
 
 
 def _forbidden(url: str) -> str:
-    """Return the reasons for HTTP 403. aiohttp does not hand on the text of the answer."""
+    """Return the possible causes of an HTTP 403. aiohttp does not expose the response's body."""
     return (
         f"{url} answers, but forbids this connection (HTTP 403). A lighthouse without a job token "
         "does so when it is called by another name than localhost or its machine's own: give its "

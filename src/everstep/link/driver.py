@@ -1,9 +1,9 @@
 """Runs one state machine of `core/` on an event loop.
 
-The driver passes events and the time to the machine, and performs the effects that it returns. The
-machine says when it wants to be called next, and the driver keeps one timer for that (the idea is
-aioquic's). An event loop may wake slightly early, so a tick gets the later of the timer's deadline
-and the clock.
+The driver passes events and the time to the machine. The machine returns *effects*, such as
+messages to send, which the driver performs. The machine also has a next deadline, at which the
+driver's one timer calls `tick` (the idea is aioquic's). An event loop may wake slightly early, so
+the time that is passed to `tick` is never before that deadline.
 """
 
 import asyncio
@@ -58,7 +58,7 @@ class Driver(Generic[EventT]):
         self._is_closed = False
 
     def attach(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Start the timer. Call this on the loop's thread. Events may be received before it."""
+        """Start the timer. Call this on the loop's thread. `receive` may be called earlier."""
         with self._lock:
             self._loop = loop
             self._arm()
@@ -83,7 +83,7 @@ class Driver(Generic[EventT]):
             self._arm()
 
     def wake(self) -> None:
-        """Ask the machine for its next deadline again, after somebody has called it directly."""
+        """Update the timer. Call this after calling the machine directly, without the driver."""
         with self._lock:
             self._arm()
 

@@ -1,3 +1,3 @@
-"""Release 0.1.0 had this name here. Import it from `everstep`."""
+"""Keeps release 0.1.0's import path of `Subscription`. New code imports it from `everstep`."""
 
 from everstep.link.operate import Subscription as Subscription

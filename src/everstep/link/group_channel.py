@@ -7,7 +7,7 @@ group's key (net/peer_auth.py). The key consists of the job token and a secret t
 published with its address. Then they send the messages of core/member/replica_events.py in frames
 (net/frames.py). The leader serves them with net/frame_server.py.
 
-When a connection ends, the rank at its other end has ended. This is reported once.
+When a connection ends, the rank at its other end counts as dead, and the handler is told once.
 """
 
 import contextlib
@@ -32,8 +32,8 @@ FRAME_BYTES_MAX = 16 * 1024 * 1024
 PURPOSE = "replica group"
 RETRY_S = 0.05
 CLOSE_S = 5.0
-# A follower disconnects from a leader that reads nothing, or leaves a message half sent, for this
-# long. A leader that closes the channel waits this long for a follower to read.
+# The timeout of a follower's socket, for a send or for the rest of a message that has begun. It is
+# also how long a leader that closes the channel waits for a follower to read.
 STALL_S = 2.0
 # Until all followers have connected, the leader's thread checks at this interval whether to end.
 LOOK_S = 0.2
@@ -43,14 +43,14 @@ class Introduction(msgspec.Struct, frozen=True):
     """What a follower sends when it connects."""
 
     rank: int
-    # This is the agent's name for the follower's process. It is empty without an agent.
+    # The name that `everstep run` has given the follower's process, or "" without `everstep run`.
     worker: str = ""
     # This is the release of Everstep that the follower runs.
     release: str = ""
 
 
 class _ChannelThread:
-    """The thread of one end of the channel. While it runs, forked children do not keep `fds`."""
+    """The thread of one end of the channel. Until `join`, no forked child keeps its sockets."""
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None
@@ -223,7 +223,7 @@ class GroupServer:
         listener = socket.create_server((host, port), family=family, backlog=self._size)
         gate = Gate(listener, Badge(secret=self._key, purpose=PURPOSE), self._is_missing)
         server = self._server = FrameServer(gate, self, _to_leader, FRAME_BYTES_MAX)
-        # The address is read first, since the thread closes the listener when all have come.
+        # Read the address first: the thread closes the listener once all followers have connected.
         address = joined(listener.getsockname()[:2])
         self._thread.start(lambda: self._run(server), server.fds)
         return address

@@ -21,17 +21,17 @@ class KnownNodes(msgspec.Struct, frozen=True, kw_only=True):
     """Where one job was last seen. Addresses are host:port."""
 
     job_id: str
-    # The job's command names these addresses.
+    # The addresses that were given as `--rdzv-endpoint`.
     endpoints: tuple[str, ...]
     voters: tuple[str, ...] = ()
-    # The job's token is that of `local_lighthouses.own_token`.
+    # True if the job uses the token from `local_lighthouses.own_token`.
     has_own_token: bool = False
-    # The id of the job's council if the job has finished, and otherwise "".
+    # If the job has finished, the id of its council (its agents under failover). Otherwise "".
     finished_with: str = ""
 
 
 def remember(known: KnownNodes) -> None:
-    """Store this in place of what was known of the job. Raises ConfigError."""
+    """Replace the job's file with `known`. Raises ConfigError if it cannot be written."""
     path = _path(known.job_id, known.endpoints)
     local_lighthouses.write_file(path, msgspec.json.encode(known))
     for old in local_lighthouses.newest_files("*.nodes")[JOBS_MAX:]:
@@ -47,7 +47,7 @@ def recall(job_id: str, endpoints: tuple[str, ...]) -> KnownNodes:
 
 
 def last_seen_at(url: str, job_id: str) -> KnownNodes | None:
-    """Return the job of this name if it has not ended, and one of the URLs has led to it."""
+    """Return the running job of this name that was seen at one of the comma-separated URLs."""
     given = {each.removeprefix("http://") for each in url.split(",")}
     # If the folder is unusable, no agent can have written into it.
     with contextlib.suppress(ConfigError):

@@ -1,7 +1,9 @@
-"""Carries *letters*, the failover's messages (core/failover/letters.py), between a job's agents.
+"""The TCP connections between a job's agents, over which they elect who runs the lighthouse.
+
+An *agent* is a node's `everstep run`. A *letter* is one message (core/failover/letters.py).
 
 A connection begins as an HTTP request, so that a lighthouse without failover refuses it at once.
-Both ends then prove that they know the job's token and name, as in net/peer_auth.py:
+Both ends then prove that they know the job token and the job id, as in net/peer_auth.py:
 
     caller     REQUEST
     listener   SWITCHING, its nonce
@@ -79,14 +81,14 @@ class Letters:
         # For each address, the connection on which its last letter arrived, whichever side opened
         # it. Letters to that address are sent on it.
         self._routes: dict[str, _Connection] = {}
-        # These frames wait for the connections that are being made.
+        # For each address that is being connected to, the frames to send once it is connected.
         self._waiting: dict[str, collections.deque[bytes]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         # Why the last connection to each address has failed, for people.
         self.reasons: dict[str, str] = {}
-        # Something answers at these addresses that is no agent of this job with failover.
+        # The addresses at which something other than a failover agent of this job answers.
         self.foreign: set[str] = set()
-        # Other agents have reached this one at these addresses of its machine.
+        # This machine's IP addresses at which other agents have connected.
         self.own_hosts: dict[str, None] = {}
 
     def start(self) -> None:

@@ -1,6 +1,6 @@
-"""The summaries of this user's jobs on this machine: of those that run, and those that have ended.
+"""Collects the status summaries of this user's running and ended jobs on this machine.
 
-local_lighthouses.py knows where the running ones are, and keeps the web pages of the others.
+local_lighthouses.py has the addresses of running jobs, and the saved web pages of ended jobs.
 """
 
 import contextlib
@@ -24,7 +24,7 @@ from everstep.link.operate import job_status
 from everstep.settings.config import job_token
 
 ANSWER_S = 3.0
-# A kept page has the data that it shows in this element (lighthouse/site.py).
+# A saved web page holds its data, as JSON, in this element (lighthouse/site.py).
 _DATA = re.compile(r'<script type="application/json" id="report">([^<]*)</script>')
 
 Summary = dict[str, Any]
@@ -53,7 +53,7 @@ def last_ended(job_id: str | None) -> Summary:
 def how_to_name(here: LocalLighthouse, among: Sequence[LocalLighthouse]) -> str:
     """Return the options that select this job, with its script and start time in a `#` comment."""
     is_name_shared = sum(other.job_id == here.job_id for other in among) > 1
-    # The name `default` is also what is meant where no job is named.
+    # The job id `default` selects nothing, since it is the same as naming no job.
     needs_address = is_name_shared or here.job_id == "default"
     address = urlsplit(here.url).netloc if needs_address else None
     options = option_words(lighthouse=address, job=here.job_id)

@@ -1,9 +1,11 @@
 """Keeps track of the lighthouses that this user's agents run on this machine.
 
 `everstep run` gives the lighthouse that it starts a token, since otherwise every user of the
-machine could end the job. The job's other agents and `everstep status` read the token in a folder
-that only this user can open. The folder also has a file for each lighthouse, which is named after
-its port and holds its address and job, and the reports of the last jobs that ended.
+machine could end the job. The job's other agents and `everstep status` read the token from the
+folder $TMPDIR/everstep-UID, which only this user can open. The folder also holds:
+
+- an *entry* for each lighthouse: a file named after its port, with its address and its job;
+- the *reports* (saved web pages) of the last jobs that ended.
 """
 
 import contextlib
@@ -35,7 +37,7 @@ class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
     # True if the lighthouse listens on loopback only. Otherwise `url` is an agent's failover port
     # (lighthouse/door.py), and the token is one that the user gave.
     is_private: bool = True
-    # The agents of one job with failover each have an entry, with the same endpoints.
+    # Under failover each agent of a job has an entry. Equal endpoints show that they are one job.
     endpoints: tuple[str, ...] = ()
     # The absolute path of the job's token file, if the user gave one.
     token_file: str = ""
@@ -84,7 +86,7 @@ def find(url: str) -> LocalLighthouse | None:
 
 
 def token_for(url: str) -> bytes | None:
-    """Return this user's token if an agent of this user lives and has the lighthouse at `url`."""
+    """Return this user's token if one of this user's live agents runs the lighthouse at `url`."""
     try:
         here = find(url)
     except ConfigError:
@@ -166,7 +168,7 @@ def own_file(name: str) -> Path:
 
 
 def write_file(path: Path, content: bytes) -> None:
-    """Replace a file in the folder, in one step. Raises ConfigError."""
+    """Replace a file in the folder atomically. Raises ConfigError if that cannot be written."""
     _written(path, content).replace(path)
 
 

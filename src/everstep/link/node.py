@@ -1,10 +1,11 @@
-"""A node's connection to its rendezvous: blocking calls over a link that has a thread of its own.
+"""The rendezvous client of an *agent*, which is a node's `everstep run`.
 
-A *round* is one agreement of the nodes on their ranks and their store, as in torchrun.
+A *round* is one agreement of the nodes on their ranks and their store, as in torchrun. The calls
+here block. The *link*, which is the connection to the lighthouse, runs on a thread of its own.
 
 An agent calls `next_round`, which blocks until there is a round. It then runs its workers until
-`needs_new_round` is true. Nothing is polled: the lighthouse sends its news by itself, and that
-wakes up `wait_changed`.
+`needs_new_round` is true. Nothing is polled: the lighthouse pushes each change, which wakes up
+`wait_changed`.
 """
 
 import asyncio
@@ -61,7 +62,7 @@ MAY_BE_BRIEF = "waiting: for some seconds if the lighthouse has just started or 
 log = logging.getLogger("everstep.rendezvous")
 
 
-# Each replica group of a node has its own client. The cache makes them warn only once in all.
+# Each replica group of a node has its own client. The cache limits them to one warning in total.
 @functools.cache
 def _say_spare() -> None:
     log.warning(
@@ -82,7 +83,7 @@ class NodeClient:
     - `vouch(worker)` returns the state of the worker's process: a letter as in /proc, or "" if the
       process is gone.
     - `on_incident(incident)` is called for each failure in the job.
-    - `on_order(order)` gets an operator's orders, if the node's spec says how it was `launched`.
+    - `on_order(order)` gets an operator's orders, if `spec.launched` is set.
     - `show_logs()` returns the end of what the workers have written. It may block.
 
     The first four run on the link's thread, and must not block or raise. The worker that they are
@@ -138,8 +139,8 @@ class NodeClient:
     def next_round(self, open_store: Callable[[], str], restarts: int = 0) -> RoundInfo:
         """Leave the round that this node is in, and block until the next one is complete.
 
-        `restarts` says how often the group's workers were restarted after failures, as far as this
-        node knows. The returned `RoundInfo` has the count that all nodes know.
+        `restarts` is this node's count of the group's restarts after failures. The returned
+        `RoundInfo` has the count that all nodes share.
 
         If this node is to host the round's store, `open_store` is called on this thread. It must
         return the store's `host:port`.
@@ -160,7 +161,7 @@ class NodeClient:
                     assert self._machine.last is not None
                     return self._machine.last
                 if self._machine.stage is NodeStage.IDLE:
-                    # A round was complete and over before this thread woke up.
+                    # A round formed and ended again before this thread woke up.
                     self._send(self._machine.join())
                 host = self._machine.host
                 if host is not None:
@@ -297,7 +298,7 @@ class NodeClient:
             return self._changed.wait_for(lambda: is_wanted(self), timeout_s)
 
     def poke(self) -> None:
-        """Make `wait_changed` check again, because something else has changed."""
+        """Make `wait_changed` check its condition again, after a change outside of this client."""
         with self._changed:
             self._changed.notify_all()
 
@@ -324,9 +325,9 @@ class NodeClient:
     def worker_started(self, worker: str, pid: int | None = None) -> None:
         """Report that a worker runs. Any thread may call this, and it never blocks.
 
-        Without `pid`, `worker` is the name that `worker_name` makes. No name may be used twice.
-        With `pid`, `worker` is the worker's EVERSTEP_WORKER, here and in all other calls and
-        callbacks.
+        Without `pid`, pass the result of `worker_name` as `worker`. With `pid`, pass the value of
+        the worker's EVERSTEP_WORKER variable, which all other calls and callbacks then use too. No
+        name may be used twice.
         """
         name = worker if pid is None else worker_name(worker, pid)
         with self._changed:
@@ -362,7 +363,7 @@ class NodeClient:
             return bool(messages)
 
     def tell(self, news: NodeNews) -> bool:
-        """Send news for people, or drop them and return False if there is no lighthouse now.
+        """Send this node's status news. Without a lighthouse, drop it and return False.
 
         Any thread may call this, and it never blocks.
         """

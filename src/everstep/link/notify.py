@@ -1,8 +1,8 @@
 """Sends notifications: as a POST to a chat's webhook, or to the standard input of a command.
 
-Names and error texts come from scripts and their data, and must stay text. A command gets them on
-its standard input only. In a POST they are in a code block, after a first line of ours. Characters
-that a chat would read as a mention, a link or the end of that block are escaped.
+Names and error texts come from scripts and their data, so they must stay inert. A command gets
+them on its standard input only. A POST has them in a code block, below Everstep's own title line.
+Characters that a chat would read as a mention, a link or the end of that block are escaped.
 """
 
 import base64
@@ -56,11 +56,11 @@ class Notification(NamedTuple):
 
 
 class NotDelivered(Exception):
-    """The receiver has not taken a notification. The message never has its URL or its command."""
+    """A delivery has failed. The error message never shows the receiver's URL or command."""
 
     def __init__(self, why_not: str, *, may_pass: bool) -> None:
         super().__init__(why_not)
-        # Another try may succeed, and would not deliver the notification twice.
+        # True if a retry may succeed, and would not deliver the notification twice.
         self.may_pass = may_pass
 
 
@@ -90,7 +90,7 @@ class Sender:
         self._queue.put(None)
 
     def close(self) -> None:
-        """Do as `end`, and wait a little longer than one delivery may take."""
+        """Call `end`, and wait for the thread, at most slightly longer than SEND_S."""
         self.end()
         self._thread.join(SEND_S + 1.0)
         if self._thread.is_alive():
@@ -145,7 +145,7 @@ def payload(url: str, notification: Notification) -> dict[str, Any]:
 
 
 def _shortened(body: str, chars_max: int) -> str:
-    """Cut a long text before its last line, which has the page's address."""
+    """Truncate a long text, but keep its last line, which has the address of the job's page."""
     if len(body) <= chars_max:
         return body
     rest, _, last_line = body.rpartition("\n")
@@ -176,7 +176,7 @@ def _adaptive_card(notification: Notification) -> dict[str, Any]:
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
-    """A redirect would turn the POST into a GET, and send it to a host that nobody has named."""
+    """Refuses redirects, which would turn the POST into a GET to a host that nobody has named."""
 
     def redirect_request(self, *_: Any, **__: Any) -> None:
         return None

@@ -6,8 +6,8 @@
         async for event in events: ...        # in an event loop
 
 A subscription yields every event once and in order, also across reconnects. A thread of its own
-reads from the lighthouse. When the user is slow, the thread pauses and the lighthouse keeps its
-place in the log. A user who falls behind the oldest event that is kept gets a `resync` event.
+reads from the lighthouse, and pauses while the consumer is slow. If the lighthouse has discarded
+the next event meanwhile, the consumer gets a `resync` event, which holds the job's present state.
 """
 
 import asyncio
@@ -37,8 +37,8 @@ from everstep.net.peer_auth import tune
 PATH = "/api/v1/events"
 # This is aiohttp's answer to a path that it does not know.
 NO_SUCH_ROUTE = "404: Not Found"
-# Under failover, an agent's port (lighthouse/door.py) sets this header when it answers by itself,
-# because no lighthouse leads.
+# Under failover, an agent sets this header when it answers a request itself, because it has no
+# lighthouse to forward the request to (lighthouse/door.py).
 NOBODY_LEADS = "Everstep-Nobody-Leads"
 # One line must hold the `resync` event of a very large job.
 LINE_BYTES_MAX = 16 << 20
@@ -47,7 +47,7 @@ RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 2.0
 # A stream that is silent for this long is reopened. The lighthouse sends a keepalive every 10 s.
 SILENT_S = 30.0
-# A thread that waits on the queue checks this often whether it should go on waiting.
+# The interval at which a thread that is blocked on the queue checks whether to stop waiting.
 LOOK_S = 1.0
 # The connect timeout for each of several lighthouses but the last.
 NEXT_S = 1.5
@@ -64,8 +64,8 @@ def ask(target: LinkTarget, request: str, **query: str) -> str:
     - `restart` and `kill` with `group` have the group's agent restart or kill its workers. If no
       other group has the job's state, they need `force=1`.
     - `admit-node` with `node` lets that node in, although a script has excluded it.
-    - `keep` with `group` chooses among rival states the one that this group holds.
-    - `force-lead` has the node that gets it run the lighthouse, though most voters are gone.
+    - `keep` with `group` keeps that group's state, when groups hold states that have diverged.
+    - `force-lead` makes the addressed node run the lighthouse, although most voting nodes are gone.
     - `new-history` gives up the state that the job's members hold.
 
     Raises ConfigError if there is no such job, group or node, LighthouseRefused for a wrong token,
@@ -155,9 +155,9 @@ def request(
 
 
 def _check_that_a_lighthouse_answers(response: http.client.HTTPResponse, url: str) -> None:
-    """Raise ConfigError for an answer that no route of a lighthouse's API gives."""
+    """Raise ConfigError if the response cannot have come from a lighthouse's API."""
     is_web_page = response.headers.get_content_type() == "text/html"
-    # A proxy's page for an error of 500 or more says that the lighthouse is away for now.
+    # An HTML page with a 5xx status may come from a proxy whose lighthouse is temporarily down.
     is_final = response.status in (http.client.OK, http.client.NOT_FOUND)
     has_no_such_method = response.status in (
         http.client.METHOD_NOT_ALLOWED,
@@ -274,7 +274,7 @@ class Subscription:
         except queue.Empty:
             raise TimeoutError(f"no event within {timeout_s:g} s") from None
         if event is None:
-            # Put the mark of the end back, so that the next call finds it too.
+            # Put the end marker back, so that the next call finds it too.
             self._queue.put(None)
             raise self._error or StopIteration
         self._cursor = event.cursor

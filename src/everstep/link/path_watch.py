@@ -1,9 +1,9 @@
-"""Finds hosts of other members that do not answer, while a collective takes long.
+"""While a collective takes long, finds out which hosts of other replica groups are unreachable.
 
 When a network path silently drops packets, TCP notices it only after a quarter of an hour. Until
-then the members at its ends wait, and all others wait for them. The lighthouse cannot tell who is
+then the groups at its ends wait, and all others wait for them. The lighthouse cannot tell who is
 cut off, since all of them wait alike. But a live host answers a connection attempt at once,
-whatever its processes do. So a waiting member tries to connect to each peer.
+whatever its processes do. So a waiting group *probes* each peer: it tries to connect to it.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from everstep.core.types import QuorumId
 
 LOOK_INTERVAL_S = 0.5
-# A probe waits at least this long, since the kernel sends its first packet again after 1 and 3 s.
+# The minimum timeout of a probe. The kernel retransmits a SYN after 1 s and after 3 s.
 PROBE_S_MIN = 3.5
 # With more ranks than this, only the peers whose rank differs from ours by a power of two are
 # probed. They include the neighbours in a ring.

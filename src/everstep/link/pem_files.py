@@ -1,4 +1,4 @@
-"""Files of certificates and keys, which OpenSSL reads only in ASCII with line feeds."""
+"""Loads TLS certificates and keys. OpenSSL needs ASCII with line feeds, so others are converted."""
 
 import contextlib
 import os
@@ -42,7 +42,7 @@ def _for_openssl(path: str | Path) -> Iterator[str]:
     except UnicodeDecodeError:
         lines = []
     plain = "\n".join(filter(None, map(str.strip, lines))).encode()
-    # An encrypted key of the old form needs the empty line behind its headers.
+    # An old-style encrypted key ("Proc-Type:") is not converted: it needs its empty line.
     if not plain or plain == content.strip() or b"Proc-Type:" in plain:
         yield str(path)
         return

@@ -1,7 +1,7 @@
-"""A node's connection to the rendezvous that gives it a seat: the number of its replica group.
+"""Asks the lighthouse for this node's *seat*: the number of its replica group.
 
-The node keeps its seat while the connection is open, so it stays open as long as the agent runs.
-core/rendezvous/seats.py is the other side.
+A node keeps its seat only while its connection is open, so the connection lasts as long as the
+node's `everstep run`. The lighthouse's side is core/rendezvous/seats.py.
 """
 
 import logging

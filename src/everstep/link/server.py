@@ -1,9 +1,11 @@
-"""The server's end of every link. It accepts, authenticates, decodes, and sends without waiting.
+"""The lighthouse's end of its *links*, the WebSockets of its clients.
+
+It accepts and authenticates clients, decodes their messages, and sends without blocking.
 
 One event loop owns the server. Frames are written straight into each connection's transport, whose
 write buffer is the send queue. If a client reads so slowly that the buffer passes SEND_BYTES_MAX,
-it loses its link, and the others never notice. A message for many links is encoded once, including
-its WebSocket header.
+it is disconnected, so it never delays other clients. A message for many links is encoded once,
+including its WebSocket header.
 """
 
 import asyncio
@@ -156,8 +158,8 @@ class LinkServer:
             elif opening is not None:
                 self._on_proven(request)
                 await self._serve(link, websocket, opening)
-            # Read on until the other side closes. Closing over unread bytes would reset the
-            # connection, and our last frames would be lost.
+            # Read until the other side closes. Closing a socket that has unread data would reset
+            # the connection, and our last frames would be lost.
             while link.why_closed and (await websocket.receive()).type in _GOES_ON:
                 pass
         finally:
@@ -361,8 +363,8 @@ class _Link:
         self.transport.write(
             _frame(_CLOSE, struct.pack("!H", aiohttp.WSCloseCode.POLICY_VIOLATION) + text)
         )
-        # Close only our direction. Closing over unread bytes would reset the connection, and the
-        # last frames would be lost.
+        # Close only our direction. Closing a socket that has unread data would reset the
+        # connection, and the last frames would be lost.
         if self.transport.can_write_eof():
             # A peer that has died answers the frame above with a reset.
             with contextlib.suppress(OSError):

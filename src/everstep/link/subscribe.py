@@ -4,8 +4,8 @@
         for event in failures:
             print(event.member, event.cause, event.evidence)
 
-The lighthouse and the job are found by the same settings as for the Manager. The stream only
-informs. It never aborts a step: only a failure round's Notice, on a member's own link, does that.
+The lighthouse and the job are found by the same settings as for the Manager. The events are only
+information, and never abort a step. Each Manager learns of failures over its own connection.
 """
 
 import datetime
@@ -124,7 +124,10 @@ def target(
 
 
 def _local(url: str | None, job_id: str | None) -> LocalLighthouse | None:
-    """Return this user's local lighthouse at `url`, or without a `url` the only one that fits."""
+    """Return this user's local lighthouse at `url`, or else the one that serves `job_id`.
+
+    A `job_id` of None matches every job. Raises ConfigError if several lighthouses match.
+    """
     if url is not None:
         return local_lighthouses.find(url)
     found = local_lighthouses.running(job_id)

@@ -93,7 +93,10 @@ def _words(text: str) -> list[str]:
 
 
 def _is_about(section: Section, topic: str) -> bool:
-    """Say whether each word of the topic begins a word of the heading, so `port` finds `Ports`."""
+    """Return whether each word of the topic is a prefix of some word of the section's heading.
+
+    So `port` finds `Ports`.
+    """
     wanted, title = _words(topic), _words(section.title)
     return bool(wanted) and all(any(word.startswith(it) for word in title) for it in wanted)
 
@@ -113,7 +116,7 @@ def _is_row(marked: tuple[str, bool]) -> bool:
 
 
 def _as_list(table: list[str], width: int) -> Iterator[str]:
-    """Yield each row as an item with a line for each cell, since rows are wider than a terminal."""
+    """Lay a table out as a list, with one line for each cell. Its rows would not fit a terminal."""
     head, _, *rows = ([cell.strip() for cell in CELL_BORDER.split(row)[1:-1]] for row in table)
     for row in rows:
         filled = [(column, cell) for column, cell in zip(head, row, strict=False) if cell]

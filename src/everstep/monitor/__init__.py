@@ -1,6 +1,7 @@
 """The rank monitor detects hung workers. They write heartbeats, and their agent reads them.
 
-Heartbeats go into the *page*, a block of memory that a worker shares with its agent (page.py).
+The *agent* is the node's `everstep run` process. Heartbeats go into the *page*, a block of memory
+that a worker shares with its agent (page.py).
 
     in the worker    beats.py, sections.py, track.py, client.py, agent_pipe.py, error_file.py,
                      step_hook.py

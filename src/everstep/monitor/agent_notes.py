@@ -21,17 +21,17 @@ _SHOWN = "shown-"
 
 
 def ask_for_groups() -> bool:
-    """Ask the agent to start the workers again as replica groups. Return whether it was asked."""
+    """Ask the agent to restart the workers as replica groups. Return False if that fails."""
     return _write(_WANTS_GROUPS, "")
 
 
 def leave_last_line(text: str) -> bool:
-    """Have the agent print this when all workers have ended. Return whether it was asked."""
+    """Have the agent print this when all workers have ended. Return False if that fails."""
     return _write(_LAST_LINE, text)
 
 
 def note_unsaved(text: str) -> None:
-    """Record why the job's last checkpoint is missing. Pass "" once it has been written."""
+    """Record why the job's last checkpoint is missing. Pass "" once the checkpoint is written."""
     _write(_UNSAVED, text)
 
 
@@ -43,7 +43,8 @@ def note_saved(step: int) -> None:
 def was_shown_before(error: BaseException) -> bool:
     """Return whether another worker of this agent has shown this exception, at the same lines.
 
-    Only an exception before a worker's first step counts: every rank raises it, at every start.
+    This applies only before a worker's first step, where every rank tends to raise the same
+    exception at every start.
     """
     steps_file = show_once_steps_file()
     if not steps_file:
@@ -98,7 +99,7 @@ def unsaved(folder: os.PathLike[str]) -> str:
 
 
 def saved_step(folder: os.PathLike[str]) -> int | None:
-    """Return the step of the checkpoint with which the job has ended on this node, if it has."""
+    """Return the step of the job's final checkpoint, or None if no worker here has reported one."""
     text = _read(folder, _SAVED)
     return int(text) if text.isdecimal() else None
 

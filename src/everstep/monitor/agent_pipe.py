@@ -7,7 +7,7 @@ All workers of a node write into one pipe, and reader.py reads it. Each line is 
     {"pid": 12, "timeouts": {"save": 90.0}, "adds": true}    These limits join the earlier ones.
     {"pid": 12, "action": "ExcludeThisNode", "reason": "..."}
 
-No line may be longer than PIPE_BUF, since only so much goes into a pipe whole or not at all.
+No line may be longer than PIPE_BUF, since only writes up to that size are atomic.
 """
 
 import json
@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from everstep.monitor.beats import attach, warn_once
 from everstep.monitor.events import REASON_CHARS_MAX, WorkloadControlRequest
 
-# This many limits fit into PIPE_BUF, even if their names have the greatest length that is allowed.
+# This many limits fit into PIPE_BUF, even if their names have the maximum length.
 LIMITS_A_LINE = 7
 
 

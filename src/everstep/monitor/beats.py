@@ -3,16 +3,17 @@
 The *page* is memory that this process shares with its agent. A *section* is a block of the script
 in `with es.section(name):`, and has a *row* in the page. The agent detects hangs from these.
 
-Each event is one word of the page, because a word needs no lock. A signal handler cannot interrupt
-an update halfway either. CPython runs handlers only where a call begins or returns, and each of the
-fast methods calls the clock first, and only then changes the page and its own fields.
+Each event is a write of one 64-bit word, which is atomic and so needs no lock. A signal handler
+cannot interrupt an update halfway either, since CPython runs handlers only where a call begins or
+returns. The methods that run in every step call the clock first, and only then change the page and
+their own fields.
 
 Without an agent, everything goes to a page that nobody reads. The same holds in a forked child,
 such as a DataLoader worker, so that a child's activity cannot hide a hang of its parent.
 
 EVERSTEP_MONITOR names the page and a pipe to the agent, as two paths under the agent's
-/proc/PID/fd. These files have no names, so nothing is left behind however either side ends. If
-anything is wrong with them, one warning says so, and the script goes on unwatched.
+/proc/PID/fd. Both files are anonymous, so nothing is left behind, even after a crash. If anything
+is wrong with them, one warning is logged, and the script goes on unwatched.
 """
 
 import functools
@@ -38,7 +39,7 @@ from everstep.monitor.sections import SectionHandle, ThreadState, UnwatchedSecti
 from everstep.monitor.track import NO_CEILING, Publish, Track
 from everstep.settings.worker_environment import monitor_paths
 
-# This is the name of the row that stands for a thread's sections beyond NAMES_MAX.
+# Once NAMES_MAX rows are in use, a thread's further sections share one row, which has this name.
 UNWATCHED = "<not watched>"
 MAIN_THREAD = 0
 
@@ -57,7 +58,7 @@ class _AtThreadEnd:
 
 
 class Beats:
-    """The heartbeats and sections of one process. `here`, below, is the one that scripts use."""
+    """The heartbeats and sections of one process. Scripts use the global instance, `here`."""
 
     def __init__(self, on_first_use: Callable[[], object] = lambda: None) -> None:
         """The function `on_first_use` is called once, before the first heartbeat or section."""
@@ -76,7 +77,7 @@ class Beats:
         self._between_beats = Track(self.publisher(page.W_BEAT_COUNT))
         self._outside = Track(self.publisher(page.W_OUT_COUNT))
         self._last_beat_at = 0
-        # The first heartbeat ends no interval, so the count begins below 0.
+        # An interval lies between two heartbeats, so the first heartbeat must bring this to 0.
         self._intervals = -1
         # For speed, `Track.note` is called only for an interval that is longer than `_ceiling`, or
         # that ends after the time `_due`.
@@ -148,7 +149,7 @@ class Beats:
     def put_away(self, names: Collection[str]) -> None:
         """Make these closed sections look unused to the agent, until they are used again.
 
-        The time outside of sections then does not count from their last end.
+        The agent then does not measure "time outside of all sections" from when they last closed.
         """
         for number, row in enumerate(list(self._rows)):
             if row.name in names and not row.is_open:
@@ -167,8 +168,7 @@ class Beats:
     def rebind(self, words: Words) -> None:
         """Switch to the page `words`, and copy the content of the old page into it."""
         with self._lock:
-            # The magic number, the pid, the agent's safety factor and the words of the counted
-            # steps stay those of the new page.
+            # Do not overwrite the new page's magic number, pid, safety factor and step counters.
             factor = words[page.W_FACTOR]
             for part in (slice(page.W_PID + 1, page.W_STEP_PIPE), slice(page.HEADER_WORDS, None)):
                 words[part] = self.words[part]
@@ -186,7 +186,7 @@ class Beats:
 
     def _in_child(self) -> None:
         """Leave the parent's page after a fork."""
-        # Only the forking thread lives on. The copy of the lock may be held by one that does not.
+        # Only the forking thread exists in the child. Another thread may have held the old lock.
         self._lock = threading.Lock()
         self._on_first_use = None
         self.words = page.blank()
@@ -194,7 +194,10 @@ class Beats:
     # ---- the intervals that limits are learned from
 
     def observed(self) -> dict[str, Observed]:
-        """Return the intervals by section name, HEARTBEAT or OUTSIDE. Count 0 means warm-up."""
+        """Return the intervals seen so far, keyed by a section's name, HEARTBEAT or OUTSIDE.
+
+        An entry with a count of 0 has only warm-up intervals so far (track.py).
+        """
         tracks = [(HEARTBEAT, self._between_beats), (OUTSIDE, self._outside)]
         tracks += [(row.name, row.track) for row in self._rows]
         every: dict[str, Observed] = {}
@@ -202,7 +205,7 @@ class Beats:
         return every
 
     def seed(self, observed: dict[str, Observed]) -> None:
-        """Count what an earlier process saw as if this one had seen it."""
+        """Load the intervals that an earlier process measured, as if this one had measured them."""
         own_tracks = {HEARTBEAT: self._between_beats, OUTSIDE: self._outside}
         for key, intervals in observed.items():
             track = own_tracks[key] if key in own_tracks else self.section(key).track
@@ -222,8 +225,8 @@ class Beats:
 
     def _note_beat(self, number: int, interval_ns: int, now: int) -> tuple[int, int]:
         if number == 0:
-            # The first heartbeat ends no interval. `_begin` may switch to the agent's page, so the
-            # heartbeat is written again.
+            # This is the first heartbeat, so there is no interval yet. `_begin` may switch to the
+            # agent's page, so the heartbeat is written again.
             self._begin()
             self.words[W_BEAT] = now
             return NO_CEILING, 0

@@ -2,7 +2,7 @@
 
 It differs from NVIDIA's client on purpose:
 
-- It works without a monitor, and warns of that once. It never blocks or raises because of one.
+- It works without a monitor, and warns of that once. The monitor never makes it block or raise.
 - Every open section counts, not only the last one that was opened.
 - Limits are learned even if the script never asks to calculate them.
 - Calculating is not a collective. The agent compares what the ranks of its node have calculated.
@@ -63,10 +63,12 @@ class SectionTimeouts:
 class RankMonitorClient:
     """Sends a rank's heartbeats and sections to its agent, and calculates limits for them.
 
-    A calculated limit is `safety_factor` times the longest interval. The default is the agent's.
+    A calculated limit is `safety_factor` times the longest interval. By default the agent's safety
+    factor is used.
 
-    `maximum` is given this rank's longest intervals when timeouts are calculated, and returns the
-    largest of all ranks. `maximum_timeout_s` has no effect: no other rank is waited for.
+    `maximum` is an optional callback for calculating timeouts. It gets this rank's longest
+    intervals, and returns their element-wise maximum over all ranks. `maximum_timeout_s` has no
+    effect, since the client waits for no other rank.
     """
 
     def __init__(
@@ -210,7 +212,7 @@ class RankMonitorClient:
             tell_timeouts(self._timeouts)
 
     def send_workload_control_request(self, req: WorkloadControlRequest) -> bool:
-        """Send a request to the agent at once. Return False, and warn once, if none hears it."""
+        """Send a request to the agent at once. If that fails, warn once and return False."""
         is_heard = tell_request(req)
         if not is_heard:
             warn_once(

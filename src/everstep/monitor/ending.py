@@ -1,7 +1,7 @@
 """Ends a rank that hangs: takes the stacks, works out who is to blame, and sends the signals.
 
-A rank that runs a restartable function (inprocess/) is first asked to end that call. It is killed
-only if it does not.
+A rank that runs an `es.restartable` function (inprocess/) is first asked to abort the current call
+of that function. The rank is killed only if it fails to do so in time.
 """
 
 import contextlib
@@ -35,7 +35,10 @@ class _Kill(NamedTuple):
 
 
 class Ending:
-    """The ranks that are being ended. Hold the monitor's lock, except for `write_reports`."""
+    """Tracks the ranks that are being ended.
+
+    Hold the monitor's lock when calling any method but `write_reports`.
+    """
 
     def __init__(self, termination_signal: int, kill_after_s: float) -> None:
         self._signal = termination_signal
@@ -77,7 +80,10 @@ class Ending:
         return min((kill.at for kill in self._kills.values()), default=None)
 
     def tick(self, now: float) -> list[int]:
-        """Kill the ranks whose time is up. Return those that live on, having ended their call."""
+        """Kill the ranks whose time is up, unless they have aborted their restartable function.
+
+        Return the ranks that were spared for that reason.
+        """
         obeyed = []
         for rank, kill in list(self._kills.items()):
             if now < kill.at:
@@ -137,7 +143,7 @@ def _blame(hung: Hung, stacks: Mapping[int, str]) -> tuple[int | None, tuple[tup
     working = [rank for rank, waits in verdicts.items() if waits is False]
     waiting = tuple((rank, "a collective") for rank in waiters)
     if not waiters and not verdicts[hung.rank]:
-        # Nobody waits. The rank is to blame itself if there are others, and all are seen to work.
+        # Nobody waits. Blame the hung rank if there are other ranks, and all stacks are conclusive.
         are_all_known = len(stacks) > 1 and None not in verdicts.values()
         return (hung.rank if are_all_known else None), ()
     # If the hung rank's stacks tell nothing and no other rank is seen to work, the others can only

@@ -16,9 +16,9 @@ from everstep.settings.worker_environment import error_path
 def write_error(error: BaseException | None, trace: TracebackType | None) -> None:
     """Write the exception that ends the script.
 
-    It may be called again, with more of the traceback or for a later exception. The file's time
-    stays that of the first call for an exception, because the rank that failed first is the root
-    cause.
+    This may be called again, with more of the traceback or for a later exception. The file's mtime
+    is the time of the first call for this exception, because the agent compares those times to find
+    the rank that failed first, which is the root cause.
     """
     path = error_path()
     if error is None or not path or isinstance(error, KeyboardInterrupt) or not is_failure(error):
@@ -103,7 +103,7 @@ def handled_error() -> BaseException | None:
 
 
 def _said_by_argparse(trace: TracebackType | None) -> str:
-    """Return the error that argparse has printed, if it has raised this SystemExit, or else "".
+    """Return argparse's error message if argparse raised the SystemExit of `trace`, or else "".
 
     The exception has only the exit code. The text is a local variable of the innermost frame.
     """

@@ -29,7 +29,7 @@ class WorkloadAction(enum.Enum):
 
 
 class WorkloadControlRequest(msgspec.Struct, frozen=True):
-    """A script's request to its launcher, with the reason for people."""
+    """A script's request to its launcher. `description` gives the reason, for the log."""
 
     action: WorkloadAction
     description: str = ""
@@ -51,9 +51,9 @@ class RankHung(Finding, frozen=True):
     waiting: tuple[tuple[int, str], ...]
     # Stack dumps by rank: of the hung rank with its child processes, and of some other ranks.
     stacks: dict[int, str]
-    # This signal goes to the rank's process group.
+    # The signal that is sent to the rank's process group.
     signal: int
-    # People know the ranks by these names.
+    # The ranks' names for messages, such as "rank 1 of group 0".
     names: dict[int, str]
 
     @property

@@ -1,4 +1,6 @@
-"""The layout of the page of shared memory that a worker writes and its agent reads.
+"""The layout of the *page*: shared memory through which the agent watches a worker for hangs.
+
+The worker writes its heartbeats into the page, and its agent (`everstep run`) reads them.
 
     a header of 64 words | ROWS_MAX rows of 16 words | from STACKS_OFFSET on: the worker's stacks
 
@@ -21,8 +23,8 @@ import signal
 from everstep.net.memory_file import memory_file
 from everstep.settings.worker_environment import monitor_paths
 
-# The agent asks for stacks with this signal. It is a real-time signal, so that no script or
-# scheduler means anything by it. glibc keeps the first two of those for itself.
+# The agent requests a stack dump with this signal. It is a real-time signal, since scripts and
+# schedulers do not use those. glibc reserves the first two real-time signals.
 STACKS_SIGNAL = signal.SIGRTMIN + 6
 # The stacks begin at this byte of the page's file. It is a multiple of every kernel's page size.
 STACKS_OFFSET = 65536
@@ -38,20 +40,21 @@ W_ROWS = 2
 W_FLAGS = 3
 # The time of the last heartbeat.
 W_BEAT = 4
-# These are the count and the longest of the intervals between heartbeats (track.py).
+# The number of intervals between heartbeats, and the longest such interval (track.py).
 W_BEAT_COUNT = 5
 W_BEAT_LONGEST = 6
 # These are the same for the intervals outside of all sections.
 W_OUT_COUNT = 8
 W_OUT_LONGEST = 9
-# The agent writes its safety factor here, multiplied by FACTOR_UNIT.
+# The agent's safety factor (`--ft-safety-factor`), multiplied by FACTOR_UNIT.
 W_FACTOR = 13
-# The milliseconds that the worker needs to end a call of its restartable function. 0 without one.
+# How many milliseconds the worker may need to abort a call of its `es.restartable` function. It is
+# 0 if the worker runs no such function.
 W_ENDS_MS = 14
-# The agent sets this to ask for the end of that call. The worker clears it once it has ended.
+# The agent sets this to ask the worker to abort that call. The worker clears it when that is done.
 W_ASKED = 15
-# The next six words belong to step_hook.py. The first is the agent's descriptor of the pipe through
-# which it requests stack dumps. With 0, the agent does not want steps to be counted.
+# The next six words belong to step_hook.py. W_STEP_PIPE is the agent's descriptor of the pipe
+# through which it requests stack dumps. With 0, the agent does not want steps to be counted.
 W_STEP_PIPE = 58
 # The pid of the process that counts the steps, and the id of its thread that dumps the stacks.
 W_STEP_PID = 59
@@ -74,17 +77,20 @@ FLAG_OVER = 1
 R_SECTION = 0
 R_THREAD = 1
 R_FLAGS = 2
-# These are the count and the longest of the section's intervals.
+# How many durations of this section have been measured, and the longest of them (track.py).
 R_COUNT = 3
 R_LONGEST = 4
-# This is the length of the name, which fills the rest of the row.
+# The length of the section's name in bytes. The name itself begins at R_NAME.
 R_NAME_BYTES = 5
 R_NAME = 6
 ROW_WORDS = 16
 NAME_BYTES_MAX = 8 * (ROW_WORDS - R_NAME)
 
-# These are the bits of R_FLAGS. `Beats.describe` explains three of them. FLAG_WARM says that this
-# process has had its first few sections of this name, which may take much longer than the rest.
+# The bits of R_FLAGS:
+# - FLAG_WAITS: the thread waits for other ranks in this section.
+# - FLAG_MIXED: any kind of work may happen in it, so its learned limit has a higher minimum.
+# - FLAG_WARM: this process is past its first few runs of the section, which may be much slower.
+# - FLAG_JUDGED: another component enforces its timeout, so no learned limit applies.
 FLAG_WAITS = 1
 FLAG_MIXED = 2
 FLAG_WARM = 4
@@ -116,7 +122,7 @@ def blank() -> Words:
 def new_page(safety_factor: float = 0.0) -> tuple[int, Words]:
     """Make a page in the agent, and return its file and its mapping.
 
-    The file has no name, and lives as long as somebody has it open.
+    The file is anonymous, and exists as long as some process has it open.
     """
     fd = memory_file("everstep-monitor")
     os.ftruncate(fd, STACKS_OFFSET)
@@ -158,7 +164,7 @@ def read_name(words: Words, row: int) -> str:
 def show_stacks_on_request() -> None:
     """Install a handler for STACKS_SIGNAL that appends all threads' stacks to the page's file.
 
-    The agent's starter calls this before the script's first line, so that a hang in an import shows
+    launcher/script.py calls this before the script's first line, so that a hang in an import shows
     its stacks, too. In other processes beats.py calls it. Without a monitor it does nothing.
     """
     paths = monitor_paths()

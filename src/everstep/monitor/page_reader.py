@@ -20,9 +20,9 @@ class PageReader:
 
     @property
     def restarts_itself(self) -> bool:
-        """Whether the rank runs a restartable function.
+        """Whether the rank runs an `es.restartable` function, and so restarts in-process.
 
-        Such a process ends by itself when the function cannot be called again.
+        Such a process exits by itself when the function cannot be called again.
         """
         return self._words[page.W_ENDS_MS] > 0
 
@@ -114,7 +114,7 @@ def _observed(intervals: list[tuple[str, int, int]]) -> dict[str, Observed]:
 
 
 def _outside_since(open_sections: list[Section], closed_ns: dict[int, int]) -> float | None:
-    """Return since when the training thread is in no section, or None if it is in one.
+    """Return the time at which the training thread left its last section, or None if it is in one.
 
     The training thread is the main thread if that uses sections, else the first thread that did.
     """

@@ -116,7 +116,7 @@ class _Asked(StackSource, frozen=True):
 
     # Its stacks begin at this byte of the file.
     from_byte: int
-    # These threads had blocked the signal before it was sent.
+    # The threads that already blocked the signal before it was sent, and so are not in its handler.
     blocked_before: frozenset[int]
 
 

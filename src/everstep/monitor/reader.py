@@ -68,7 +68,7 @@ class Monitor:
         # Scripts write into this pipe. So do the agent's other threads, to wake the monitor's.
         self._pipe_read = -1
         self._pipe_write = -1
-        # These bytes were read from the pipe, and could not be acted on yet.
+        # Input from the pipe that must wait: an incomplete line, and lines from still unknown pids.
         self._unhandled = b""
         self._is_closed = False
         self._thread = threading.Thread(target=self._run, name="rank monitor", daemon=True)
@@ -121,9 +121,9 @@ class Monitor:
     ) -> None:
         """Begin to watch a process that was started with the `environment` of this rank.
 
-        `tell` gets the findings about the rank, on the monitor's thread and without a lock. It must
-        not block for long. If the rank hangs, its stacks go where `stderr` leads. The caller may
-        close `stderr` after this call.
+        `tell` is called with each finding about the rank, on the monitor's thread and without a
+        lock. It must not block for long. If the rank hangs, its stacks are written to a duplicate
+        of the descriptor `stderr`, so the caller may close `stderr` after this call.
         """
         with self._lock:
             if rank not in self._pages:
@@ -136,7 +136,7 @@ class Monitor:
         self._wake()
 
     def page_of(self, rank: int) -> tuple[int, Words] | None:
-        """Return the file and the mapping of the page that `environment` has made, if it has."""
+        """Return the descriptor and the mapping of the rank's page, or None if it has no page."""
         with self._lock:
             return self._pages.get(rank)
 
@@ -202,7 +202,7 @@ class Monitor:
         with self._lock:
             now = time.monotonic()
             to_tell = self._read_pipe()
-            # A rank that has ended its call as it was asked to is watched like a new process.
+            # A rank that aborted its restartable function on request is watched like a new process.
             for rank in self._ending.tick(now):
                 self._judge.watch(rank, now, now)
             views = {rank: self._ranks[rank].view() for rank in self._judge.due(now)}
@@ -270,7 +270,8 @@ def _own_writer(fd: int) -> int | None:
     """Return a new descriptor that writes to the same place as `fd`, or None if that fails."""
     with contextlib.suppress(OSError):
         if stat.S_ISFIFO(os.fstat(fd).st_mode):
-            # A pipe is opened anew, so that our writes never block while those of the worker do.
+            # Reopen a pipe, since a duplicate would share O_NONBLOCK with the worker. Our writes
+            # must never block, and the worker's must stay blocking.
             return os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         return os.dup(fd)
     return None

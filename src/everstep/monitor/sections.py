@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class SectionHandle:
-    """The context manager of one section's name on one thread. It is reused each time.
+    """The context manager for one section name on one thread. It is reused for every entry.
 
     Its word in the page is `nanoseconds << 1 | is_open`.
     """
@@ -79,17 +79,19 @@ class SectionHandle:
         thread.closed_at = now
         lasted = now - self.opened_at
         if lasted > self._ceiling or now > self._due:
-            # A signal handler may raise in this call. It comes last, so the section is closed.
+            # A signal handler may raise during this call, so the section is closed before it.
             self._ceiling, self._due = self.track.note(self._times_closed, lasted, now)
 
 
 class UnwatchedSection(SectionHandle):
     """A section for whose name the page has no room.
 
-    It has no time limit. But the agent must not count the time in it as time outside of all
-    sections, which does have a limit. So the thread has one shared row, which is open while any
-    such section is. A script may make up a new name for every step, so the thread keeps a reference
-    to this object only while it is open.
+    Such a section has no time limit. But the agent must not count the time in it as time outside of
+    all sections, which does have a limit. So all of a thread's unwatched sections share one row,
+    which shows as open while any of them is open.
+
+    A script may make up a new name for every step, so the thread keeps a reference to this object
+    only while the section is open.
     """
 
     __slots__ = ("_shared_row_start",)
@@ -115,14 +117,14 @@ class UnwatchedSection(SectionHandle):
 
 
 class ThreadState:
-    """What the sections of one thread share: whether one is open, and since when none is."""
+    """The state that one thread's sections share: how many are open, and when one last closed."""
 
     def __init__(self, number: int, outside: Track) -> None:
         """The main thread has the number 0. `outside` measures the time outside of sections."""
         self.number = number
         self.has_ended = False
         self.sections: dict[str, SectionHandle] = {}
-        # These open sections have no row of their own. They share the row that starts here.
+        # The open sections that have no row of their own, and the start of the row that they share.
         self.unwatched: set[SectionHandle] = set()
         self.unwatched_row_start: int | None = None
         # The number of open sections, and the time at which a section was last closed.
@@ -133,11 +135,11 @@ class ThreadState:
         self.ceiling = NO_CEILING
         self.due = 0
         self._outside = outside
-        # The time before the first section is no interval, so the count begins below 0.
+        # The time before the first section is not measured, so that section must bring this to 0.
         self._times_noted = -1
 
     def note_time_outside(self, now: int) -> None:
-        """Tell the track that the thread was in no section until now."""
+        """Record the gap from the end of the thread's last section until `now`."""
         self._times_noted += 1
         if self.closed_at:
             lasted = now - self.closed_at

@@ -1,7 +1,8 @@
 """Counts the optimizer steps of any script, and shows its stacks when the agent asks for them.
 
-The count goes into the *page*, the memory that is shared with the agent (page.py). Steps are not
-heartbeats, so they switch on none of the monitor's limits. step_probe.py is the agent's side.
+The count goes into the *page*, the memory that is shared with the agent (page.py). Steps do not
+count as heartbeats, so they activate none of the rank monitor's timeouts. step_probe.py is the
+agent's side.
 
 A thread dumps the stacks while it holds the GIL. A signal handler would dump them without the GIL,
 which may crash a process whose threads are running. Nothing here may ever crash a script.
@@ -30,7 +31,7 @@ OPTIMIZERS_MAX = 10_000
 def count_steps() -> None:
     """Count this process's steps from when it imports torch, if its agent wants that.
 
-    This imports no torch. It does nothing in a child of a process that counts already.
+    This does not import torch. It does nothing if a parent process is already counting steps.
     """
     paths = monitor_paths()
     if paths is None:
@@ -48,7 +49,7 @@ def count_steps() -> None:
     words[page.W_STEP_PID] = os.getpid()
     counter = _Counter(words, page_path)
     os.register_at_fork(after_in_child=counter.leave_page)
-    # This runs after the script's own exit handlers, which may upload for long.
+    # Registered first, this runs after the script's own exit handlers, which may do long uploads.
     atexit.register(counter.end)
     if not counter.register():
         sys.meta_path.insert(0, _AwaitOptimizers(counter))
@@ -72,8 +73,8 @@ class _Counter:
         if register is None:
             return False
         # torch.compile must not trace the hook. `torch.compiler.disable` would import the whole
-        # compiler in the middle of `import torch`, so this takes the lazy form that optimizers use.
-        # It is private, and cannot be in collectives/torch_private.py, which imports torch.
+        # compiler in the middle of `import torch`, so use the lazy variant that optimizers use.
+        # That name is private. It cannot go into collectives/torch_private.py, which imports torch.
         never_compiled = getattr(sys.modules["torch"], _NEVER_COMPILED, lambda hook: hook)
         register(never_compiled(lambda *arguments: self.after_step(*arguments)))
         return True
@@ -90,7 +91,7 @@ class _Counter:
         self._words[W_STEPS] = self._steps
 
     def end(self) -> None:
-        """Say that no more steps are to be expected. The interpreter may take long to end."""
+        """Tell the agent to expect no more steps, so that a slow exit is not taken for a stall."""
         self._words[W_STEP_AT] = 0
 
     def leave_page(self) -> None:

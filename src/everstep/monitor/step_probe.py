@@ -1,4 +1,7 @@
-"""Reads a worker's steps in the agent, and asks for its stacks. step_hook.py is the other side."""
+"""Lets the agent read a worker's count of optimizer steps, and request the worker's stacks.
+
+step_hook.py is the worker's side. The two share the *page*, a block of shared memory (page.py).
+"""
 
 import contextlib
 import os
@@ -29,9 +32,9 @@ class StepProbe:
         self._shown_before = 0
 
     def open(self) -> None:
-        """Tell the worker that its steps are wanted. Raises OSError."""
+        """Tell the worker to count its steps. Raises OSError."""
         self._pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        # The monitor closes its descriptor of the page when the worker ends.
+        # Keep a duplicate, since the monitor closes its own descriptor when the worker ends.
         self._page_fd = os.dup(self._page_fd)
         self._words[page.W_STEP_PIPE] = self._pipe[0]
 
@@ -43,7 +46,7 @@ class StepProbe:
         return Stepped(self._words[page.W_STEPS], self._words[page.W_STEP_AT] / 1e9)
 
     def ask(self) -> None:
-        """Ask for the stacks, and drop the earlier ones, which would add up during a long hang."""
+        """Request a stack dump. Earlier dumps are discarded, or a long hang would pile them up."""
         self._shown_before = self._words[page.W_STEP_SHOWN]
         with contextlib.suppress(OSError):
             os.ftruncate(self._page_fd, STACKS_OFFSET)
@@ -67,8 +70,8 @@ class StepProbe:
         # Somebody may have stopped the process on purpose, and the signal would continue it.
         if not thread or process(thread).state in _STOPPED:
             return ""
-        # The signal is addressed to the dumping thread. The kernel delivers it there, so the C call
-        # is not interrupted.
+        # Send the signal to the worker's "everstep-stacks" thread, so that it does not interrupt
+        # the C call on another thread.
         (stacks,) = dump_all([StackSource(thread, self._page_fd)], time.monotonic() + SIGNAL_S)
         return stacks
 

@@ -56,7 +56,7 @@ class StepsFile:
                 log.warning("the agent cannot see this process's progress: %s", error)
 
     def count(self, step: int) -> None:
-        """Note that one more step has committed, which is the job's step number `step`."""
+        """Record that this process has committed one more step. `step` is the job's step number."""
         self._steps += 1
         self._write(STEPS.pack(self._steps, step, False), 0)
 

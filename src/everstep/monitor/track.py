@@ -11,13 +11,14 @@ from collections.abc import Callable
 
 from everstep.core.hangs.limits import ENOUGH, WARM_UP, Observed, faded
 
-# `note` is due again after this time even without a long interval, to update the fading maximum.
+# `note` must be called again after this time at the latest, so that the longest interval can fade.
 WINDOW_NS = 60_000_000_000
 # Every interval is longer than this ceiling, so `note` is called for the very next one.
 NO_CEILING = -1
 
-# This writes into the page: the count, the longest interval, and whether this process has had its
-# own warm-up. Before that, the numbers can only be those of an earlier process.
+# A callback that writes three values into the memory shared with the agent: the count, the longest
+# interval, and whether this process has finished its warm-up. Until then, the count and the longest
+# interval can only come from an earlier process (see `Track.seed`).
 Publish = Callable[[int, int, bool], None]
 
 
@@ -39,7 +40,7 @@ class Track:
         self._peak_at = 0
         # The length of the longest interval after fading.
         self._longest_ns = 0
-        # The longest interval of the warm-up counts only while there are no others.
+        # The longest interval of the warm-up. It is used only until a later interval is recorded.
         self._warm_up_ns = 0
 
     def note(self, number: int, duration_ns: int, now: int) -> tuple[int, int]:
@@ -60,7 +61,7 @@ class Track:
         return ceiling, now + WINDOW_NS
 
     def seed(self, observed: Observed) -> None:
-        """Count what an earlier process saw as if this one had seen it."""
+        """Load the intervals that an earlier process measured, as if this one had measured them."""
         self._seeded_count = max(self._seeded_count, observed.count)
         self._count = max(self._count, self._seeded_count)
         self._longest_ns = max(self._longest_ns, round(observed.longest_s * 1e9))

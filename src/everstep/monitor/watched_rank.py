@@ -12,7 +12,7 @@ from everstep.monitor.processes import StackSource, process
 class Watched(Protocol):
     """A rank's process. WatchedProcess in launcher/death_watch.py implements this."""
 
-    # The monitor writes here why it ends the process.
+    # Before the monitor ends the process, it stores the reason here.
     why_ended: str
 
     @property
@@ -46,6 +46,6 @@ class WatchedRank:
         return StackSource(self.process.pid, self.page_fd)
 
     def view(self) -> View:
-        """Look at the rank in /proc and in its page."""
+        """Read the rank's current state from /proc and from its page."""
         seen = process(self.process.pid)
         return self.reader.read(seen.state, seen.cpu_s)

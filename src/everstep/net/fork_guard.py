@@ -6,7 +6,7 @@ no FIN goes out, and every peer waits for a timeout.
 
 So each owner of such descriptors registers a function that lists them, and the child replaces each
 with /dev/null. The child must not close them: its copies of C++ objects still use those numbers,
-and a free number would soon be somebody else's file.
+and a closed descriptor's number would soon be reused for another file.
 
 A thread of the parent may be inspecting a socket through a duplicate at the instant of the fork,
 and the child inherits that duplicate too. So the child replaces every descriptor that has the inode

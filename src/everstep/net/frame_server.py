@@ -121,9 +121,9 @@ class FrameServer(Generic[_MessageT]):
                 _shut_down(connection)
 
     def hang_up(self, connection: Connection, patience_s: float) -> None:
-        """Send what is queued, and then end the connection. A later `poll` tells the handler.
+        """Send what is queued, and then end the connection. A later `poll` calls `on_disconnect`.
 
-        The queue is dropped if the peer takes longer than `patience_s` for a frame.
+        If sending one frame takes longer than `patience_s`, the rest of the queue is dropped.
         """
         with self._send_lock:
             if connection not in self.connections:
@@ -135,7 +135,7 @@ class FrameServer(Generic[_MessageT]):
             _shut_down(connection)
 
     def disconnect(self, connection: Connection) -> None:
-        """Close the connection and tell the handler, unless that has been done already."""
+        """Close the connection and call `on_disconnect`, unless it is closed already."""
         with self._send_lock:
             if connection not in self.connections:
                 return

@@ -6,7 +6,9 @@ The listener uses a `Gate`, and the caller a `Call`. Their handshake has three m
     caller     the hello: length, its nonce, MAC and `about`   up to 4 kB
     listener   MAC, or zeros if it refuses                     32 bytes
 
-Both MACs cover the purpose of the connection, `about` (which quorum, which member) and both nonces.
+`about` is a label by which the caller identifies itself, such as its quorum and its member id.
+
+Both MACs cover the purpose of the connection, `about` and both nonces.
 So recorded traffic is useless on another connection, and a proof for one purpose or quorum does not
 count for another. The token is never sent. Without a token the secret is empty, which
 settings/config.py allows for loopback only.
@@ -37,9 +39,9 @@ HELLO_BYTES_MAX = 4096
 HANDSHAKE_S = 5.0
 # The maximum of pending connections, whose callers are not authenticated yet.
 UNPROVEN_MAX = 64
-# When UNPROVEN_MAX connections are pending, a new one replaces the oldest once that is this old.
-# Each replacement halves the time, down to the minimum, and a successful handshake resets it. So a
-# crowd of silent connections passes quickly. A member that was pushed out connects again.
+# When UNPROVEN_MAX connections are pending, a new one replaces the oldest once that is YIELD_S old.
+# Each replacement halves this age, down to YIELD_S_MIN, and a successful handshake resets it. So a
+# flood of silent connections is cleared quickly. A real caller that was dropped connects again.
 YIELD_S = 0.1
 YIELD_S_MIN = 0.005
 # The listener's pause when the process has no descriptors left.
@@ -71,7 +73,7 @@ class NotProven(ConnectionError):
 
 @dataclass(frozen=True, kw_only=True)
 class Badge:
-    """What an end of a connection proves.
+    """The credentials of one end of a connection.
 
     Both ends must have the same `secret` and `purpose`. Only the caller sets `about`, which tells
     the listener who calls and for what.
@@ -115,7 +117,7 @@ def unseal(secret: bytes, name: str, sealed: bytes) -> bytes:
 
 @dataclass(eq=False)
 class _Visitor:
-    """A connection whose caller has not proven itself yet."""
+    """A pending connection, whose caller is not authenticated yet."""
 
     sock: socket.socket
     since: float
@@ -194,7 +196,7 @@ class Gate:
         """Accept the connections that wait, as far as there is room for them."""
         pause_until = None
         for _ in range(UNPROVEN_MAX):
-            # If the gate is full, its oldest visitor has to give way.
+            # If UNPROVEN_MAX connections are pending, the new one replaces the oldest.
             oldest = self._oldest_visitor() if len(self._visitors) >= UNPROVEN_MAX else None
             if oldest is not None and now < oldest.since + self._yield_s:
                 pause_until = oldest.since + self._yield_s
@@ -211,7 +213,7 @@ class Gate:
                 self._dismiss(oldest)
                 self._yield_s = max(YIELD_S_MIN, self._yield_s / 2)
             self._greet(sock, now)
-        # During a pause the listener must not wake the gate's user.
+        # During a pause, waiting connections must not make `fileno()` readable.
         if (pause_until is None) != (self._paused_until is None):
             self._epoll.modify(self._listener, select.EPOLLIN if pause_until is None else 0)
         self._paused_until = pause_until
@@ -284,11 +286,11 @@ class Gate:
 
 
 class Call:
-    """A connection to a gate that is being made.
+    """The caller's side of the handshake: connects to a Gate and authenticates, without blocking.
 
     Repeat `advance` until it returns True, and wait for `events` in between. `sock` does not block,
     and the user must close it in any case. A gate that closes the connection before it has answered
-    is crowded, so the connection is then made again.
+    has too many pending connections, so the call then reconnects.
     """
 
     def __init__(self, address: tuple[str, int], badge: Badge) -> None:
@@ -301,7 +303,7 @@ class Call:
         self._target = target
         self._badge = badge
         self._tries = 0
-        # This says when to call again after the gate has hung up. It is 0 during a call.
+        # `time.monotonic()` at which to reconnect after the gate has closed the connection, or 0.
         self._again_at = 0.0
         self._connect()
 

@@ -1,7 +1,8 @@
 """A joiner's receive buffer: where the bytes of a peer's state go, and which are verified.
 
 The state consists of *regions*. A region is a block of memory that holds one or more tensors. For
-the transfer, all regions are cut into *chunks* of equal size, each with a digest.
+the transfer, the regions are cut into *chunks* of limited size, each with a *digest* (a checksum).
+A *donor* is a member that sends the state, and its *manifest* describes the state's structure.
 """
 
 import time
@@ -42,9 +43,9 @@ class FetchReport(msgspec.Struct):
     digest_errors: int = 0
     # The number of connections that failed, and were made again.
     retries: int = 0
-    # This says how many bytes each donor has sent.
+    # Maps each donor's address to the number of bytes received from it.
     bytes_from: dict[str, int] = {}
-    # For each donor that serves no more, this says why.
+    # Maps the address of each donor that was given up to the reason.
     lost: dict[str, str] = {}
 
 
@@ -75,7 +76,7 @@ class Arrival:
         self.expected = expected
         self.report = FetchReport()
         self._in_place = in_place
-        # These are the regions of this member's own state, by the tensors that lie in each.
+        # The regions of this member's own state. The key describes the tensors in the region.
         self._own: dict[TensorsOfRegion, torch.Tensor] = {}
         self._own_paths: set[str] = set()
         self._staging: Staging | None = None
@@ -166,7 +167,7 @@ class Arrival:
             self._placed.add(index)
 
     def may_have(self, index: int) -> bool:
-        """Return whether this member seems to have the chunk already, judging by a sample."""
+        """Return whether this member seems to have the chunk, judging by its first bytes."""
         assert self._manifest is not None
         sample = self._manifest.samples[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
         own = self._own_parts(index, SAMPLE_BYTES) if sample else None
@@ -216,7 +217,7 @@ class Arrival:
     def discard(self) -> None:
         """Release the memory, to which nothing may write any more.
 
-        A state that has been taken keeps its memory.
+        A state that `state()` has already returned stays valid.
         """
         self._manifest = None
         self._regions = []
@@ -263,9 +264,9 @@ class Arrival:
         return [self._regions[region][low:high] for region, low, high in self.chunks.pieces(index)]
 
     def _own_parts(self, index: int, most: int) -> list[torch.Tensor] | None:
-        """Return the first `most` bytes that this member's own state has in the place of a chunk.
+        """Return the first `most` bytes of this member's own version of a chunk.
 
-        Returns None if it has nothing with the peer's layout in some part of the chunk.
+        Return None if the chunk covers a region that this member lacks, or lays out differently.
         """
         parts = []
         for region, low, high in self.chunks.pieces(index):

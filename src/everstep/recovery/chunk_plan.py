@@ -1,9 +1,9 @@
-"""Assigns the chunks of a state to the donors. It only decides, without clock, socket or lock.
+"""Decides which donor a joiner asks for which chunks of a state. It uses no clock, I/O or lock.
 
 Every donor offers the same state, but some bytes may differ: each has its own random number
 generators, for example. So one of them, the *primary*, defines the state. A chunk from another
-donor, or one that the joiner already had, counts when the primary has the same digest for it.
-Otherwise it is fetched again.
+donor, or one that the joiner already *held*, needs a *check*: it is accepted only if the primary
+has the same digest (checksum) for it. Otherwise it is fetched again.
 
     free ──claim──> claimed ──landed, from the primary──────────────────────> done
      ^                 │ └────landed, from another──> unchecked ──the same──> done
@@ -61,7 +61,7 @@ class ChunkPlan:
         self._position = {chunk: position for position, chunk in enumerate(chunks)}
         # This is -1 until a primary is appointed.
         self.primary = -1
-        # These are the digests of the chunks that are here. A held chunk has None until its check.
+        # The digest of each chunk that the joiner has. A held chunk has None until it is checked.
         self.digests: dict[int, bytes | None] = dict.fromkeys(held)
         self._left = self._count = len(chunks)
         self._free = deque(chunk for chunk in chunks if chunk not in self.digests)
@@ -129,7 +129,7 @@ class ChunkPlan:
         self._free.appendleft(chunk)
 
     def checked(self, donor: int, chunk: int, digest: bytes, truth: bytes, now: float) -> bool:
-        """Compare the chunk's `digest` here with the donor's `truth`. Return whether it is done."""
+        """Compare our `digest` with `truth`, the primary's. Return whether the chunk is done."""
         # Another donor may have become the primary meanwhile.
         if not self._took(donor, chunk, now):
             return False
@@ -152,7 +152,7 @@ class ChunkPlan:
         return number if slowest.needed_s(now) > limit_s else None
 
     def _took(self, donor: int, chunk: int, now: float) -> bool:
-        """Take the chunk off the donor's work. Return False if it no longer belongs there."""
+        """Take the chunk off the donor's work. Return False if it was no longer assigned to it."""
         sender = self._donors[donor]
         sender.chunk_s = now - sender.since
         sender.since = now
@@ -163,7 +163,7 @@ class ChunkPlan:
 
 
 def _take_run(chunks: deque[int], most: int) -> range:
-    """Remove and return the first number and those that directly follow it."""
+    """Remove and return up to `most` consecutive chunk numbers from the front of the queue."""
     first = chunks.popleft()
     end = first + 1
     while chunks and chunks[0] == end and end - first < most:

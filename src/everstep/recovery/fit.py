@@ -17,7 +17,7 @@ SAME_KEYS_UNDER = frozenset({"model"})
 # A donor that cannot send its state sends `{REFUSAL: reason}` instead.
 REFUSAL = "everstep.refusal"
 WHY_CHARS_MAX = 2000
-# torch gives this ending to the names of modules' extra state.
+# The suffix of the state dict key under which torch stores a module's `get_extra_state()`.
 _EXTRA_STATE = "_extra_state"
 
 
@@ -42,8 +42,8 @@ def misfits(
 ) -> str:
     """Return the first few differences as a message, or "" if `theirs` fits `own`.
 
-    `theirs` is a tree with TensorNodes in the place of tensors. `where` says where it is, such as
-    "in the checkpoint". The rules are:
+    `theirs` is a state with TensorNodes in place of tensors. `where` names its source in the
+    message, for example "in the checkpoint". The rules are:
 
     - Wherever this member has a tensor, the peer's must have the same shape and dtype. Outside the
       model it may have grown, as a buffer of past samples does.
@@ -94,7 +94,7 @@ def _without_later_changes(theirs: object, own: object) -> tuple[object, object]
     """Return two modules' states without the names that training may have added or replaced.
 
     Pruning renames a weight, and a forward pass may register a mask. This member's script has not
-    got there yet. The module's wrapper compares the names again at the first forward pass.
+    run that code yet. The module's wrapper compares the names again at the first forward pass.
     """
     if not isinstance(theirs, Mapping) or not isinstance(own, Mapping):
         return theirs, own

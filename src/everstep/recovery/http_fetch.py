@@ -142,8 +142,8 @@ class Fetch:
                 raise self._fault or _worst_of(self._errors)
             return self._arrival.state()
         finally:
-            # An error holds the frames where it was raised, and they hold this object. So this
-            # object lets go of the errors and of the state.
+            # An error's traceback refers to this object. So drop the errors and the state here, or
+            # that reference cycle would keep the state's memory alive.
             self._errors = []
             self._fault = None
             self._arrival.discard()
@@ -343,7 +343,7 @@ class Fetch:
         """Pass the plan's verdict on a chunk to the arrival. The caller holds the lock."""
         if is_done:
             self._arrival.verified(chunk)
-        # Idle threads look for work by themselves. Waking them for each chunk would slow the fetch.
+        # Idle threads poll for work. Waking them for each chunk would slow the fetch.
         if self._is_complete:
             self._changed.notify_all()
 
@@ -403,7 +403,7 @@ class Fetch:
             self._changed.notify_all()
 
     def _lose(self, donor: _Donor, error: EverstepError | RemoteProtocolError) -> None:
-        """Give the donor up. End the fetch if it was the last, or if the state does not fit."""
+        """Give the donor up. End the fetch if no donor is left, or if the state does not fit."""
         with self._changed:
             # A complete state keeps its primary, even if that donor is lost now.
             if self._is_over or self._is_complete or donor.is_lost:

@@ -8,9 +8,9 @@ A joiner fetches from all donors at once (http_fetch.py), with these requests:
     GET /{id}/digests/{first}-{end}   200 for each of those chunks its xxh3_64
                                       410 (for both) the snapshot has been withdrawn
 
-Before the first request both ends prove that they know the job token (net/peer_auth.py), for one
-transfer's key. What follows is guarded against damage, but not against an attacker on the path.
-That would need TLS.
+Before the first request both ends prove that they know the job token (net/peer_auth.py), and the
+joiner names the key of the one transfer that it may read. After that, checksums (xxh3_64) protect
+the data against corruption, but not against an attacker on the path. That would need TLS.
 
 Each joiner has a thread, which mostly waits in the kernel. So a slow or dead reader costs one idle
 thread, and delays nobody. Snapshots are read in place (snapshot.py), and their digests are sent
@@ -109,7 +109,7 @@ class HttpTransport:
                 self._cut(lambda other: other == key)
 
     def lend(self, key: str, snapshot: Snapshot) -> None:
-        """Serve this snapshot beside any other, until it is withdrawn."""
+        """Serve this snapshot under `key` until it is withdrawn. Other snapshots stay available."""
         with self._changed:
             self._loans[key] = snapshot
             self._changed.notify_all()
@@ -212,7 +212,7 @@ class HttpTransport:
                 log.warning("a joiner cannot be given the live state: %s", error)
                 sock.close()
                 return
-            # The thread cannot remove this entry too early, since it needs the lock that we hold.
+            # The thread removes this entry when it ends. It cannot do so yet, as we hold the lock.
             self._joiners[sock] = key, thread
 
     def _serve(self, sock: socket.socket, key: str) -> None:
@@ -230,7 +230,7 @@ class HttpTransport:
 
 
 class _Requests(BaseHTTPRequestHandler):
-    """Answers one joiner until its connection ends. The joiner may ask for this key only."""
+    """Answers one joiner until its connection ends. It serves only the snapshot under `key`."""
 
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
@@ -295,7 +295,7 @@ class _Requests(BaseHTTPRequestHandler):
             self._vouch(snapshot, b"".join(map(snapshot.digest, chunks[at : at + DIGESTS_AT_ONCE])))
 
     def _vouch(self, snapshot: Snapshot, digests: bytes) -> None:
-        """Send the digests of chunks that have been read, unless they may have changed."""
+        """Send the digests of chunks just read. Raise instead if the snapshot has been revoked."""
         if snapshot.is_revoked:
             raise ConnectionAbortedError("withdrawn in the middle")
         self.wfile.write(digests)

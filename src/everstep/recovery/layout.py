@@ -1,8 +1,11 @@
-"""Turns a state into a manifest: which values can be sent, and which bytes of memory they cover.
+"""Prepares a state for sending: checks its values, and finds the memory that its tensors cover.
+
+The result is a *manifest*, which describes the state without the tensors' bytes (manifest.py).
 
 Tensors that share memory are sent once. For a view of a large buffer, only the bytes that it covers
 are sent. Overlapping views share memory again at the receiver, while separate views of one storage
-arrive as separate tensors. A *region* is one such run of bytes (manifest.py).
+arrive as separate tensors. A *region* is the range of bytes that one tensor covers, or several
+overlapping ones.
 """
 
 import contextlib
@@ -172,7 +175,7 @@ def _packed_key(key: object, path: str, depth: int) -> object:
     tensors: dict[str, torch.Tensor] = {}
     with contextlib.suppress(ConfigError):
         packed = _packed(key, path, depth + 1, tensors)
-        # A tensor is hashed by its address.
+        # A key must not contain a tensor: its hash is its address, which differs between processes.
         if not tensors:
             return packed
     shown = " ".join(repr(key).split())[:_KEY_CHARS_MAX]
@@ -344,7 +347,7 @@ def _region_of(tied: list[_Placed], region: int, nodes: dict[int, TensorNode]) -
     first = tied[0]
     has_gaps = first.end - first.begin > first.tensor.numel() * first.tensor.element_size()
     if len(tied) == 1 and has_gaps:
-        # Nothing else shares this view, which may be a column. So its gaps need not be sent.
+        # This view has gaps (a matrix column, say) and overlaps no other. Send only its elements.
         nodes[first.number] = contiguous_node(first.path, region, first.tensor)
         return first.tensor
     base = first.begin if len(tied) == 1 else first.begin - first.begin % _ALIGNMENT

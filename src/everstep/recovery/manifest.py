@@ -126,9 +126,9 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
 class Chunks:
     """Cuts the payload into chunks of at most `chunk_bytes`.
 
-    A region of at least a 16th of that size shares no chunk with other regions. So a joiner can
-    keep what it holds already, such as a frozen weight, although the small weights beside it
-    change.
+    A region of at least `chunk_bytes / 16` shares no chunk with other regions. So a joiner need not
+    fetch a large tensor that it already has, such as a frozen weight, even if the small weights
+    next to it in the payload have changed.
     """
 
     def __init__(self, region_bytes: Sequence[int], chunk_bytes: int) -> None:
@@ -243,7 +243,7 @@ def build(
         SET: set,
         FROZENSET: frozenset,
         DEQUE: lambda parts: deque(*parts),
-        # `bytearray` itself would take a number for the size to allocate.
+        # `memoryview` rejects an integer, which `bytearray` would treat as a size to allocate.
         BYTEARRAY: lambda data: bytearray(memoryview(data)),
         COMPLEX: lambda parts: complex(*parts),
         RANGE: lambda parts: range(*parts),
@@ -276,7 +276,8 @@ def _array(parts: tuple[str, tuple[int, ...], bytes, bool]) -> object:
 def _large_array(parts: tuple[str, tuple[int, ...], object]) -> object:
     """Return a numpy array in the memory of a tensor of bytes.
 
-    While the tensor is only a node, check its size and return None.
+    If the tree is built without data, the tensor is a TensorNode. Then check its size, and return
+    None.
     """
     dtype, shape, data = parts
     numpy = _numpy_for(dtype)

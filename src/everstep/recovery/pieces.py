@@ -28,8 +28,8 @@ from everstep.recovery.manifest import (
 from everstep.recovery.sharded import Meshes
 from everstep.recovery.snapshot import Snapshot, digest_of, memory_of
 
-# A state is cut into about this many chunks. Several must fit into a step, and each costs some work
-# in every step.
+# A state is cut into about this many chunks. They must be small enough that several are fetched
+# within one step, but not too many, since each chunk adds some work to every step.
 CHUNKS_WANTED = 512
 CHUNK_BYTES_LEAST = 64 << 10
 # A script needs tensors up to this size before it begins: counters, scales and generators' states.
@@ -37,7 +37,7 @@ SMALL_BYTES = 8 << 10
 
 
 class Role(NamedTuple):
-    """What a tensor is to the training. Tensors with lower values travel first."""
+    """A tensor's role in the training. Tensors are sent in the sort order of their roles."""
 
     # The number of the parameter that the tensor belongs to, or infinity if it belongs to no
     # parameter that an optimizer updates.
@@ -53,7 +53,7 @@ ChunkName = tuple[tuple[str, int, int], ...]
 
 
 class NotLent(StateMismatch):
-    """The donor could not lay out its state. The text says why."""
+    """The donor could not prepare its state for sending. The message gives the reason."""
 
 
 class LiveSnapshot(Snapshot):
@@ -228,9 +228,9 @@ class Pieces(Arrival):
         return tuple((self._tensors[region][0].path, low, high) for region, low, high in pieces)
 
     def is_bulk(self, index: int) -> bool:
-        """Return whether the chunk has only large tensors, which this member has a place for.
+        """Return whether the chunk has only large tensors, all written into this member's own.
 
-        Only such a chunk may be left for later.
+        Only such a *bulk* chunk may be fetched in a later step.
         """
         return all(
             self._regions[region] is self._mine[region] and len(self._regions[region]) > SMALL_BYTES
@@ -245,16 +245,17 @@ class Pieces(Arrival):
         return sorted(filter(self.is_bulk, range(self.chunk_count)), key=self._bundle_of)
 
     def lasting(self) -> set[int]:
-        """Return the chunks that have come, without those whose bundle was cut off.
+        """Return the fetched chunks whose whole bundle has arrived.
 
-        If not even one bundle fits into a step, all count. Without weight decay that is right.
+        A *bundle* is the chunks that hold the same elements of a weight and of its optimizer state.
+        If no bundle is complete, return all fetched chunks. That is correct without weight decay.
         """
         done = self.fetched | self.equal
         cut_off = {self._bundle_of(index) for index in self.wanted() if index not in done}
         return {it for it in self.fetched if self._bundle_of(it) not in cut_off} or self.fetched
 
     def _bundle_of(self, index: int) -> tuple[float, int]:
-        """Return what the chunks have in common that hold the same elements of one parameter."""
+        """Return the key of the chunk's bundle (see `lasting`): a parameter and an offset in it."""
         region, low, _ = next(self.chunks.pieces(index))
         parameter = self._role_of(region).parameter
         return parameter, index if math.isinf(parameter) else low
@@ -276,7 +277,7 @@ class Pieces(Arrival):
         if not is_new and torch.equal(own, theirs):
             return
         self.changed.add(self._regions[region].untyped_storage().data_ptr())
-        # If the script shows no module or optimizer, any large tensor may be a weight.
+        # If no module or optimizer is known, any large tensor may be a weight.
         may_be_weight = not self._roles and len(self._regions[region]) > SMALL_BYTES
         if not is_new and (may_be_weight or self._role_of(region).is_weight):
             node = self._tensors[region][0]

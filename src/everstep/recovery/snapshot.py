@@ -9,7 +9,7 @@ chunk that changed while it was read (the idea of a seqlock):
 - Whoever serves a chunk reads it, then checks `is_revoked`, and only then sends its digest.
 - A joiner accepts a chunk only with its digest.
 
-So nobody waits for anybody.
+So the owner and the readers need no lock, and never block each other.
 """
 
 import ctypes
@@ -79,7 +79,7 @@ class Snapshot:
 
     @cached_property
     def manifest_bytes(self) -> bytes:
-        """The manifest as it travels, with its samples."""
+        """The encoded manifest, with a *sample* for each chunk: the digest of its first bytes."""
         heads = [self._parts(index, SAMPLE_BYTES) for index in range(self.chunk_count)]
         if self._copies is not None:
             copied = self._copies.in_host_memory([part for head in heads for part in head])
@@ -124,9 +124,9 @@ class Snapshot:
 class SideStream:
     """Copies a GPU's tensors to the host, on a stream of its own.
 
-    The copies wait for the work that was queued when this object was made, and run beside all later
-    work. They go through pinned memory, which torch reuses once it is freed. Make the object on the
-    training thread. Any thread may use it.
+    The copies wait for the work that was queued when this object was made, and run concurrently
+    with all later work. They go through pinned memory, which torch reuses once it is freed. Make
+    the object on the training thread. Any thread may use it.
     """
 
     def __init__(self, device: torch.device) -> None:

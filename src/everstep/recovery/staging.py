@@ -36,7 +36,7 @@ class Staging:
             return None
 
     def buffers_for(self, parts: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Return host memory for each part. A part that lies on the host is its own buffer.
+        """Return a host buffer for each part. A part that is already on the host is returned as is.
 
         torch reuses pinned memory once it has been dropped and its copy has ended.
         """

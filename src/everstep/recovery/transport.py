@@ -1,5 +1,8 @@
 """The interface of every transport that carries live state from donors to a joiner.
 
+A *joiner* is a replica group that enters the running job, and a *donor* is a member that sends it
+the state. A snapshot is the donor's view of its state, and an arrival is the joiner's buffer.
+
     donor                                          joiner
     open(place) -> its address                     open(place)
     offer(snapshot, transfers)                     fetch(transfer, arrival).run() -> the state
@@ -128,7 +131,7 @@ class RecoveryTransport(Protocol):
         """Serve the snapshot to the joiners of these transfers, which all have the same key.
 
         Return at once, and serve from the transport's own threads. Nothing is reported back: a
-        joiner that is not served fails, and says so to all.
+        joiner that is not served fails, and reports that failure to all members itself.
         """
 
     def withdraw(self, key: str) -> None:

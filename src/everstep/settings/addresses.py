@@ -1,8 +1,9 @@
 """Parses hosts, ports and lighthouse URLs. Nothing here queries DNS or opens a connection.
 
-A request must never go to a host that nobody wrote. The resolver takes `29777` for 0.0.116.81 and
-`010.0.0.1` for 8.0.0.1, and it looks `None` up in the search domain. So a number alone is a port
-on this machine, and a host must be a proper name or a whole IP address.
+A request must never go to a host that the user did not mean. The system's resolver reads `29777` as
+0.0.116.81 and `010.0.0.1` as 8.0.0.1, and it looks `None` up in the search domain. So this module
+reads a bare number as a port on this machine, and accepts as a host only a proper name or a
+complete IP address.
 """
 
 import contextlib
@@ -81,7 +82,7 @@ def lighthouse_urls(text: str, default_port: int) -> list[str]:
     entries = [bare(entry) for entry in bare(text).removesuffix(",").split(",")]
     ports = [entry for entry in entries if entry.isdecimal()]
     if ports and len(ports) < len(entries):
-        # The second port of `node1:29520,29521` is hardly meant to be on this machine.
+        # In `node1:29520,29521`, the user is unlikely to mean port 29521 of this machine.
         raise Misspelled(f"write the host before {ports[0]}, too")
     return list(dict.fromkeys(_lighthouse_url(entry, default_port) for entry in entries))
 
@@ -89,7 +90,7 @@ def lighthouse_urls(text: str, default_port: int) -> list[str]:
 def as_page(url: str) -> Page | None:
     """Return the lighthouse and the job if the URL has the form of a job's web page.
 
-    The form is no proof: a proxy may serve a lighthouse under such a path.
+    A match does not prove that the URL is a web page: a proxy may serve a lighthouse at that path.
     """
     found = re.fullmatch(r"(https?://[^/,]+(?:/[^,]*)?)/jobs/([^/,]+)", url)
     return Page(found[1], unquote(found[2])) if found else None
@@ -123,7 +124,7 @@ def _lighthouse_url(text: str, default_port: int) -> str:
         raise Misspelled("give the port that the lighthouse has printed, not 0")
     if port is None and not has_scheme:
         port = default_port
-    # The name of an IPv6 address's interface, behind the %, keeps its case.
+    # An IPv6 address is not lower-cased, since an interface name after its % is case-sensitive.
     place = f"[{name}]" if ":" in name else name.lower()
     if port is not None:
         place += f":{port}"
@@ -157,7 +158,7 @@ def _ipv6(name: str) -> str:
 
 
 def _ipv4(name: str) -> str:
-    """Accept a numeric host only if the resolver would read it as its writer meant it."""
+    """Accept a numeric host only if the resolver would read it as the user meant it."""
     try:
         resolved = socket.inet_ntoa(socket.inet_aton(name))
     except OSError:

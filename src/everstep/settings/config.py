@@ -43,12 +43,12 @@ class GroupSettings:
 
     rank: int = 0
     size: int = 1
-    # The leader publishes its address in this store, which is usually torchrun's. With None it uses
-    # the store of the script's own process group.
+    # The TCPStore in which the leader publishes its address, usually torchrun's. With None the
+    # leader uses the store of the script's own process group.
     store: tuple[str, int] | None = None
     # The leader opens `store` itself.
     hosts_store: bool = False
-    # The key of the leader's address lies in this namespace.
+    # The namespace of the store key under which the leader's address is published.
     namespace: str = ""
 
     def __post_init__(self) -> None:
@@ -80,9 +80,9 @@ class ManagerSettings:
     # These are the TORCH_* variables as they were before Everstep set its own.
     nccl_environment: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
     group: GroupSettings = dataclasses.field(default_factory=GroupSettings)
-    # The agent knows this process by this token. It is empty without an agent.
+    # The id by which the agent (`everstep run`) knows this process. It is empty without an agent.
     worker: str = ""
-    # The agent reads in this file how many steps this process has committed.
+    # The file in which this process tells its agent how many steps it has committed.
     steps_file: str = ""
 
     def __post_init__(self) -> None:
@@ -217,16 +217,16 @@ class LighthouseSettings:
 # ASYNC_ERROR_HANDLING and ENABLE_MONITORING are both 0 when the process group is made. torchrun
 # sets ASYNC_ERROR_HANDLING to 1 for every job, so that value is not the user's choice.
 #
-# With more ranks than RANKS_PER_ROOT (128 by default), several ranks each make an id for NCCL.
-# Everstep passes on only the id of rank 0.
+# With more ranks than RANKS_PER_ROOT (128 by default), several ranks each create an NCCL unique id.
+# Everstep distributes only rank 0's id, so it raises that threshold.
 NCCL_VARIABLES = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
     "TORCH_NCCL_ENABLE_MONITORING": "0",
     "TORCH_NCCL_RANKS_PER_ROOT": "4096",
 }
-# The user's own values win over these. With a flight recorder torch's watchdog imports Python
-# modules on its own thread after an error. Without a timeout a communicator that never connects
-# blocks a thread for half an hour. Both problems exist up to torch 2.14.
+# The user's own values override these defaults, which avoid two problems of torch up to 2.14:
+# - With the flight recorder on, torch's watchdog thread imports Python modules after an error.
+# - Without a timeout, a communicator that never connects blocks a thread for half an hour.
 NCCL_DEFAULTS = {"TORCH_FR_BUFFER_SIZE": "0", "TORCH_NCCL_NONBLOCKING_TIMEOUT": "300"}
 
 
@@ -317,9 +317,10 @@ def manager_settings(
 
 
 def runs_along(join: str | None) -> bool:
-    """Return whether groups join by running along. Without `join`, the environment says.
+    """Return whether the join mode is "run_along". If `join` is None, EVERSTEP_JOIN sets the mode.
 
-    Raises ConfigError.
+    A joining group that *runs along* follows the job's steps without contributing to them, until it
+    has received the whole state. Raises ConfigError for an unknown mode.
     """
     name = "join" if join is not None else "EVERSTEP_JOIN"
     if join is None:
@@ -332,7 +333,10 @@ def runs_along(join: str | None) -> bool:
 def own_group(
     rank: int | None = None, size: int | None = None, environ: Mapping[str, str] | None = None
 ) -> GroupSettings:
-    """Return this process's place among the ranks that were started with it. Raises ConfigError."""
+    """Return this process's rank in its replica group, the group's size, and the group's store.
+
+    Raises ConfigError for an invalid argument or variable.
+    """
     env = os.environ if environ is None else environ
     if (rank is None) != (size is None):
         raise ConfigError(
@@ -370,7 +374,7 @@ def job_token(
 ) -> bytes | None:
     """Return the job token, or None if there is none. Raises ConfigError.
 
-    The first of these counts: `token`, `token_file`, EVERSTEP_TOKEN_FILE, EVERSTEP_TOKEN.
+    The order of precedence is: `token`, `token_file`, EVERSTEP_TOKEN_FILE, EVERSTEP_TOKEN.
     """
     env = os.environ if environ is None else environ
     if token is not None:
@@ -395,7 +399,11 @@ def token_path(token_file: str | Path | None, environ: Mapping[str, str]) -> Pat
 
 
 def read_token_file(path: Path) -> bytes:
-    """Return the token that the file has. Raises ConfigError, also if others can read the file."""
+    """Return the token in the file.
+
+    Raises ConfigError if the file is unreadable, is accessible to other users, or holds a token of
+    the wrong length.
+    """
     try:
         with path.open("rb") as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
@@ -411,7 +419,7 @@ def read_token_file(path: Path) -> bytes:
 
 
 def _token_in(content: bytes) -> bytes:
-    """Return the token without what editors and container runtimes have put around it.
+    """Return the token without the quotes, blanks or byte-order mark that tools put around it.
 
     A binary token is not decoded, and is only stripped of surrounding whitespace.
     """
@@ -427,7 +435,7 @@ def _token_in(content: bytes) -> bytes:
 
 
 def path_of(path: str | os.PathLike[str]) -> Path:
-    """Return a path as its writer meant it, with the home folder in place of `~`."""
+    """Return the path without stray quotes and blanks, and with `~` expanded."""
     return Path(spelling.path(os.fspath(path)))
 
 
@@ -453,7 +461,7 @@ def is_ipv6(host: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Say whether only this machine can reach the host, however its name is spelled."""
+    """Return whether the host is `localhost` or a loopback address, in any spelling."""
     try:
         name = addresses.host(host)
         return name == "localhost" or ipaddress.ip_address(name).is_loopback

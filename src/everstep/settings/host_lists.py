@@ -1,4 +1,4 @@
-"""Reads the names of a job's other machines from what Slurm or Kubernetes tells each of them.
+"""Derives the names of a job's other machines from Slurm's variables or Kubernetes's pod names.
 
 If the node of `--rdzv-endpoint` is dead, an agent asks these machines where the job's lighthouse
 is. The names are only hints, so a list that cannot be parsed counts as empty.

@@ -50,7 +50,8 @@ def receiver(text: str, where: str = "--notify") -> Receiver | None:
             f"{where} is a mail address: give a command that sends the mail, such as "
             "'mail -s everstep ADDRESS'"
         )
-    # Quotes around a whole command are left over from an env file, unless they quote a path.
+    # Quotes around a whole command are left over from an env file, and are removed. They stay if
+    # they quote the path of a program.
     is_quoted_once = spelling.trimmed(text).count(spelling.trimmed(text)[0]) == 2
     is_one_program = "/" in bare.partition(" ")[0]
     return Receiver(
@@ -81,5 +82,5 @@ def _share(text: str) -> float:
     return share
 
 
-# This is the kind of --notify-goodput.
+# The parser for the value of --notify-goodput.
 SHARE = spelling.Kind("a share from 0 to 1, such as 0.8 or 80%", _share)

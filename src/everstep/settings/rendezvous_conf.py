@@ -26,7 +26,7 @@ OF_TORCH = (
     "keep_alive_interval",
     "keep_alive_max_attempt",
 )
-# torch puts this `timeout` into every configuration, so this value counts as not given.
+# torch adds `timeout=900` to every configuration, so that value is treated as not given.
 TORCHRUN_TIMEOUT_S = 900
 # The first of these variables that is set gives the node's number.
 NUMBER_VARIABLES = ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "GROUP_RANK", "SLURM_NODEID")

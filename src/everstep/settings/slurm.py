@@ -1,8 +1,8 @@
 """Reads from Slurm's variables how Slurm has started this process.
 
 `srun` starts a *step* of one or more tasks, and numbers them from 0 in SLURM_PROCID. A batch script
-is no such step, but it has SLURM_PROCID=0 too. So that number tells the tasks of one step apart,
-and says nothing about other steps and jobs.
+is not such a step, but it has SLURM_PROCID=0 too. So SLURM_PROCID is unique only among the tasks of
+one step, and not across steps or jobs.
 """
 
 import dataclasses
@@ -31,12 +31,12 @@ def slurm_task(environ: Mapping[str, str]) -> SlurmTask:
     job = spelling.variable(environ, "SLURM_JOB_ID")
     node = spelling.variable(environ, "SLURMD_NODENAME")
     if not spelling.variable(environ, "SLURM_PROCID"):
-        # The shell of `salloc` is no task.
+        # This process is not a Slurm task. It may run in the shell of `salloc`, for example.
         return SlurmTask(job=job, node=node)
     is_first = count_in(environ, "SLURM_PROCID") == 0
     tasks_of_step = count_in(environ, "SLURM_STEP_NUM_TASKS")
     is_in_step = tasks_of_step > 0 or bool(spelling.variable(environ, "SLURM_STEP_ID"))
     if job and is_first and not is_in_step:
-        # Its SLURM_NTASKS counts the tasks that `srun` would start.
+        # This is the batch script. Ignore its SLURM_NTASKS, which counts what `srun` would start.
         return SlurmTask(job=job, node=node, tasks=1, is_in_batch_script=True)
     return SlurmTask(job=job, node=node, tasks=tasks_of_step or count_in(environ, "SLURM_NTASKS"))

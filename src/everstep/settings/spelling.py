@@ -43,7 +43,7 @@ UNITS = {
     1.0: ("s", "sec", "secs", "second", "seconds"),
     0.001: ("ms", "msec", "millisecond", "milliseconds"),
 }
-# A last number without a unit has the next smaller one: 1m30 is 1m30s, and 1h30 is 1h30m.
+# A final number without a unit takes the next smaller unit: 1m30 is 1m30s, and 1h30 is 1h30m.
 NEXT_SMALLER = {86400.0: 3600.0, 3600.0: 60.0, 60.0: 1.0}
 HOW_TO_WRITE_A_TIME = "write a time as 90, 0.5, 10s, 1m30s or 2h"
 
@@ -56,7 +56,7 @@ class Misspelled(ValueError):
 
 @dataclasses.dataclass(frozen=True)
 class Kind(Generic[T_co]):
-    """One kind of value, and how it is read.
+    """One type of value, such as a count or a duration, with the functions that parse it.
 
     `said` completes the sentence "it must be ...". The readers raise ValueError for what they
     cannot read. A kind without `read_list` or `read_table` takes no list or table from a file.
@@ -112,7 +112,7 @@ def name(text: str) -> str:
 
 
 def word(text: str) -> str:
-    """Return a word whose letter case does not matter, in lower case."""
+    """Return a case-insensitive word in lower case, without surrounding blanks and quotes."""
     return bare(text).lower()
 
 
@@ -241,8 +241,8 @@ def items(text: str) -> tuple[str, ...]:
 
 
 def pairs(text: str, sign: str) -> dict[str, str]:
-    """Read `NAME=VALUE,NAME=VALUE`, or the like with another sign. No name may come twice."""
-    # The comma of `timeout=0,5` is a decimal one, since what follows it is no pair.
+    """Read `NAME=VALUE,NAME=VALUE`, with `sign` in place of `=`. Names must be unique."""
+    # The comma in `timeout=0,5` is a decimal comma, since no NAME=VALUE pair follows it.
     parts = re.split(r"(?<!\d),|,(?!\d+ ?[a-z]*\s*(?:,|$))", bare(text))
     found: dict[str, str] = {}
     for part in filter(str.strip, parts):

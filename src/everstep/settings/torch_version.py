@@ -20,13 +20,13 @@ _warned: set[str] = set()
 def check_torch(torch: ModuleType) -> None:
     """Raise ConfigError if the module is not torch, or too old. Warn once if it is untested.
 
-    A newer torch is no error. Everstep uses some private names of torch
-    (collectives/torch_private.py), which a release may change, but most releases do not.
+    A newer torch only gets a warning. Everstep uses some private names of torch
+    (collectives/torch_private.py). A release may change those names, but most releases do not.
     """
     version = getattr(torch, "__version__", None)
     where = getattr(torch, "__file__", None)
     if _RELEASE.match(str(version)) is None:
-        # A folder named torch in the working directory imports, too, and is empty.
+        # A folder named torch in the working directory is imported as an empty package.
         raise ConfigError(
             f"what `import torch` found is not PyTorch: version {version}, at "
             f"{where or list(torch.__path__)}; rename it, or run from another folder"

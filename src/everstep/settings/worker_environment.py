@@ -1,9 +1,10 @@
 """Reads the environment variables that a worker needs before it has imported anything heavy.
 
-The agent sets them. config.py reads all other variables. This module imports next to nothing.
+The agent (`everstep run`) sets them. config.py reads all other variables. This module imports next
+to nothing.
 
-It also changes RANK and WORLD_SIZE for a restartable function, whose rank may be another one each
-time that it is called.
+This module also changes RANK and WORLD_SIZE for an `es.restartable` function, whose rank may differ
+from one call to the next.
 """
 
 import contextlib
@@ -53,7 +54,7 @@ def agent_folder() -> str:
 
 
 def show_once_steps_file() -> str:
-    """Return where this worker's steps are counted, if the agent wants tracebacks shown once."""
+    """Return this worker's steps file if the agent wants repeated tracebacks hidden, or else ""."""
     is_wanted = os.environ.get("EVERSTEP_SHOW_ONCE") == "1"
     return os.environ.get("EVERSTEP_STEPS_FILE", "") if is_wanted else ""
 
@@ -61,7 +62,7 @@ def show_once_steps_file() -> str:
 class Grouping(enum.Enum):
     """How the agent has divided the job's workers, as it says in EVERSTEP_GROUPING."""
 
-    # The workers are one world, which the agent may start again as replica groups.
+    # All workers form one world, as under torchrun. The agent may restart them as replica groups.
     WORLD = "world"
     # The agent has made replica groups of the nodes or of the processes.
     AUTOMATIC = "automatic"
@@ -92,8 +93,8 @@ def has_lighthouse() -> bool:
 def without_job(environ: Mapping[str, str]) -> Mapping[str, str]:
     """Return the environment without the variables of the job that this process is a worker of.
 
-    A launcher that a worker has started runs a job of its own. Outside of a worker, the environment
-    is returned as it is.
+    If a worker starts another launcher, that launcher runs a separate job, and must not inherit
+    those variables. Outside of a worker, the environment is returned unchanged.
     """
     if "TORCHELASTIC_RUN_ID" not in environ:
         return environ

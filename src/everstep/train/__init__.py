@@ -7,5 +7,5 @@ import torch
 
 from everstep.settings.torch_version import check_torch
 
-# Refuse an unfit torch with a clear message, before a module trips over a name that it lacks.
+# Refuse an unsupported torch version with a clear message, before an import fails on it.
 check_torch(torch)

@@ -46,7 +46,7 @@ SECTION = "everstep:checkpoint"
 _ALONE = "alone"
 _WRONG_FOLDER = (PermissionError, NotADirectoryError, FileExistsError, FileNotFoundError)
 
-# The scripts of users read checkpoints with torch's own `load`, in one process.
+# torch warns needlessly when a script reads a checkpoint with torch's own `load`, in one process.
 warnings.filterwarnings(
     "ignore", message="torch.distributed is disabled, unavailable or uninitialized"
 )
@@ -103,13 +103,13 @@ class Checkpointer(Checkpoints):
         self._timeout_s = timeout_s
         self._rank = 0
         self._ranks = 1
-        # A random name of this start of the group, the same on all its ranks.
+        # A random id that is new each time the group starts, and the same on all its ranks.
         self._session = ""
         self._writer: Writer | None = None
         self._said_folders: set[str] = set()
         # When the last checkpoint was due, whoever wrote it.
         self._due_at = time.monotonic()
-        # When a checkpoint became due that has not begun yet, as while the previous one is written.
+        # Since when a due checkpoint has been waiting, such as for the previous save. Else None.
         self._behind_since: float | None = None
         # The step of this process's state, or None if another group writes the checkpoints.
         self._step: int | None = None
@@ -148,7 +148,8 @@ class Checkpointer(Checkpoints):
             if is_full(error.__cause__):
                 log.warning("the storage is full: %s", error)
                 return False
-            # An outage ends, so the agent may start this group again. A wrong folder stays wrong.
+            # An outage is temporary, so StorageFailed lets `everstep run` restart this group.
+            # A restart cannot fix a wrong folder, which raises a plain ConfigError.
             kind = ConfigError if isinstance(error.__cause__, _WRONG_FOLDER) else StorageFailed
             raise kind(
                 f"checkpoints cannot be written to {self._storage.url}: {error.__cause__}. Give a "
@@ -304,7 +305,8 @@ class Checkpointer(Checkpoints):
     def save(self, state: Mapping[str, object]) -> None:
         self.is_asked_for = False
         if self._is_unsaved:
-            # Rank 0 asks for a checkpoint only when the previous save is over for all ranks.
+            # Cancelling is safe: rank 0 asks for a new checkpoint only after the previous save has
+            # completed or failed.
             if self._save is not None:
                 self._save.cancel()
             with _not_a_hang():
@@ -321,7 +323,7 @@ class Checkpointer(Checkpoints):
             self._tell_agent()
 
     def _tell_agent(self) -> None:
-        """Have `everstep run` say that the last step is saved, or fail if it is not.
+        """Tell `everstep run` whether the last step is saved. If it is not, that command fails.
 
         Nothing is raised here, since the script may still save its model after the `with` block.
         """

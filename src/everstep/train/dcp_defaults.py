@@ -1,9 +1,9 @@
 """Lets `torch.distributed.checkpoint.load` open a state that an earlier release has saved.
 
-A script hands `dcp.load` today's `state_dict()` to be filled, and torch refuses a checkpoint that
-lacks any key of it. So each key that a state gains, even its version, would lock all older
-checkpoints out. The script calls `dcp.load` itself, and a state cannot control how it is loaded.
-That leaves one way: torch's default planner is patched, with effect on Everstep's states alone.
+A script passes the current `state_dict()` to `dcp.load` to be filled, and torch refuses a
+checkpoint that lacks any of its keys. So each new key, even the version number, would make all
+older checkpoints unloadable. The script calls `dcp.load` itself, so Everstep cannot pass options.
+The only way left is to patch torch's default planner. The patch affects only Everstep's states.
 """
 
 import functools
@@ -15,7 +15,9 @@ PLANNERS = "torch.distributed.checkpoint.default_planner"
 
 
 def let_dcp_omit_keys(beside: str) -> None:
-    """Make `dcp.load` drop the keys that the checkpoint lacks, in dicts with the key `beside`.
+    """Make `dcp.load` drop the keys that the checkpoint lacks, from Everstep's own dicts only.
+
+    `beside` is the marker key by which those dicts are recognized.
 
     Nothing happens in a script that has not imported torch.distributed.checkpoint.
     """

@@ -132,7 +132,7 @@ class DistributedDataParallel(torch.nn.Module):
             self._reducer.is_syncing = before
 
     def _set_static_graph(self) -> None:
-        """Do nothing. Scripts call this on torch's class, for what works here by itself."""
+        """Do nothing. Scripts call this on torch's class, but this class does not need it."""
 
     def join(self, **_: object) -> None:
         """Raises ConfigError, as does `register_comm_hook`."""
@@ -162,7 +162,10 @@ class DistributedDataParallel(torch.nn.Module):
         self._reducer.is_used = False
 
     def _own_caches(self, own: dict[str, Any], theirs: dict[str, Any]) -> dict[str, Any]:
-        """Return the buffers that have another size here, such as a mask for longer sequences."""
+        """Return this group's buffers whose shape differs from the job's, such as a cached mask.
+
+        They are kept only while this group is still joining with `join="run_along"`.
+        """
         if not self._engine.runs_along_now:
             return {}
         buffers = dict(self.module.named_buffers()).keys() & own.keys()
@@ -213,7 +216,7 @@ class Unmanaged(torch.nn.Module):
 def _warn_of_ignored_parameters(engine: Engine, module: torch.nn.Module) -> None:
     """Warn that parameters which torch's DDP is told to ignore are averaged all the same.
 
-    A group of several ranks gets no warning. There they are parts that each rank holds alone.
+    A group of several ranks gets no warning, since such parameters are then each rank's own shards.
     """
     ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
     for name, parameter in module.named_parameters():

@@ -1,6 +1,6 @@
-"""What the options of torch's DistributedDataParallel mean here.
+"""Reads the options of torch's DistributedDataParallel that a script passes to Everstep's.
 
-Each of them either takes effect, or only tunes torch's class, or is refused with a remedy.
+An option takes effect, or is ignored because it only tunes torch's class, or raises ConfigError.
 """
 
 import dataclasses
@@ -41,9 +41,9 @@ _REMEDIES = {
 class DdpOptions:
     """The options that take effect."""
 
-    # Forward passes begin with the first group's buffers.
+    # Whether the first group's buffers are broadcast before each forward pass.
     shares_buffers: bool
-    # Whether all groups begin with the first group's parameters, and whether with its buffers.
+    # Whether the first group's parameters, and its buffers, are broadcast before the first step.
     shares_initial_parameters: bool
     shares_initial_buffers: bool
     # The tensors among the arguments of a forward pass are moved to this device.
@@ -61,7 +61,7 @@ def read_options(given: Mapping[str, Any], module: torch.nn.Module) -> DdpOption
         if given.get(name) is not None and not _means_everybody(given[name]):
             raise ConfigError(f"es.DistributedDataParallel cannot take this {name}: {remedy}")
 
-    # torch has two options for buffers. Only the older one also holds for their initial values.
+    # torch has two options for buffers. Only the older one also controls the initial broadcast.
     older = given.get("broadcast_buffers")
     newer = given.get("forward_sync_buffers")
     shares_buffers = bool(next((it for it in (newer, older) if it is not None), True))

@@ -3,9 +3,9 @@
 LocalSGD is by Stich, 2018. DiLoCo is by Douillard et al., 2023 (arXiv 2311.08105). Their streaming
 variant of 2025 (arXiv 2501.18512) averages fragments of the model while training goes on.
 
-A step of the job is one such average. Beside the weights that it trains, every group keeps the last
-weights that all have agreed on. The difference between the two is the outer optimizer's gradient,
-and is averaged as any gradient is.
+Each average counts as one step of the job. Every group has two sets of weights: its *own*, which it
+trains, and the *agreed* ones from the last average. Their difference is the outer optimizer's
+gradient, and is averaged like any other gradient.
 """
 
 import weakref
@@ -111,8 +111,8 @@ class DiLoCo:
         # The first forward pass joins the job, and takes its state over.
         begin = BeforeForward(weakref.ref(engine), self._before_forward, module)
         module.register_forward_pre_hook(begin, prepend=True)
-        # Whatever is registered by a bound method has its weights compared between the groups. The
-        # lambdas keep each group's own weights out of that.
+        # Registering a bound `state_dict` method makes the groups compare that object's weights.
+        # The lambdas prevent this, since the groups' own weights are meant to differ.
         manager.register_state_dict_fn(
             f"{name}.model", module.load_state_dict, lambda: module.state_dict()
         )

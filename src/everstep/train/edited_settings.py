@@ -1,8 +1,8 @@
 """Warns when an edit of the script's optimizer settings, such as the learning rate, has no effect.
 
 The state from a checkpoint or from another group includes the job's learning rate and schedule,
-which replace the script's. These values change while the job trains, so comparing them with the
-script's would not show an edit. So the job remembers its initial settings, and those are compared.
+which replace the script's. These values change while the job trains, so a difference from the
+script's values proves no edit. Therefore the job also stores its initial settings for comparison.
 """
 
 import logging
@@ -13,7 +13,7 @@ import torch
 
 NAMED_MAX = 4
 
-# What torch's schedulers count, or derive from other settings.
+# The attributes of torch's schedulers that are counters or derived values, and not settings.
 _PROGRESS = frozenset(
     {
         "last_epoch",
@@ -42,7 +42,7 @@ class EditedSettings:
         self._of_job: dict[str, str] = {}
 
     def note_script(self, settings: dict[str, str]) -> None:
-        """Remember what the script has made, before anything is loaded."""
+        """Remember the script's own settings. Call this before any state is loaded."""
         self._of_script = self._of_job = settings
 
     def state_dict(self) -> list[tuple[str, str]]:
@@ -52,8 +52,8 @@ class EditedSettings:
         self._of_job = dict(state)
 
     def say_unused(self, current: Mapping[str, str], *, is_from_checkpoint: bool) -> None:
-        """Warn of the script's edited settings that were overridden by `current`, as loaded."""
-        # A job of an earlier release does not know what it began with.
+        """Warn of edited settings that the loaded state overrides. `current` has its values."""
+        # A running job of an earlier release has not stored its initial settings.
         if not self._of_job and not is_from_checkpoint:
             return
         unused = [

@@ -1,8 +1,8 @@
-"""Parameters that the script gives their gradients itself, such as float32 copies of bfloat16 ones.
+"""Finds *fed* parameters: those whose `.grad` the script sets, such as float32 master weights.
 
-No wrapper averages these gradients, and none has to: the script derives them from averaged ones.
-What tells them from the parameters of a module that somebody forgot to wrap is that autograd never
-reaches them.
+Their gradients need no averaging, since the script derives them from averaged gradients. They must
+not be mistaken for the parameters of a module that somebody forgot to wrap. The difference is that
+autograd never reaches a fed parameter.
 """
 
 from collections.abc import Iterable

@@ -1,10 +1,10 @@
 """The formats of the state_dicts that scripts store, each with its version.
 
-A state says its version under the key `everstep_format`. Releases 0.1.0 and 0.2.0 wrote no such
+A state stores its version under the key `everstep_format`. Releases 0.1.0 and 0.2.0 wrote no such
 key: their formats count as 1 and 2, and differ only in which keys they have.
 
 A key that is added to a format gets a default here. The version rises when an older release
-would misread the state, and `read` then converts the older one.
+would misread the state. `read` must then convert states of the older version.
 """
 
 import copy

@@ -76,8 +76,8 @@ class Manager(FormerMethods):
     - `recovery_transport`: how live state reaches a group that joins: "http", "process_group", or
       an object of your own. All groups need the same.
     - `join` (EVERSTEP_JOIN): how a group joins a job that trains. With "run_along", the default, it
-      follows the steps, and takes the state over while the others train. With "wait" they keep
-      still until it has the state.
+      follows the steps, and takes the state over while the others train. With "wait" the others
+      pause until it has the state.
     - `compare_within`: the number of steps within which every byte of the weights is compared
       between the groups. 0 compares nothing.
     - `on_difference`: what happens when weights differ and no majority agrees. "stop" raises
@@ -172,7 +172,7 @@ class Manager(FormerMethods):
         self._engine.end(None)
 
     def leave_with_script(self) -> None:
-        """Leave the job when the script ends, well or by an error. It replaces the `with` block.
+        """Leave the job when the script exits, even by an error. It replaces the `with` block.
 
         The other groups train on in either case, as after `shutdown()`.
         """
@@ -263,9 +263,9 @@ class Manager(FormerMethods):
     def section(self, name: str) -> AbstractContextManager[None]:
         """Return a block in which this group may keep the others waiting, such as to write a file.
 
-        Outside of one, a group that all others wait for is evicted after a limit that is learned
-        from the job's steps. Under `everstep run` a section has a learned limit, too, which is at
-        least 300 s.
+        Outside of such a block, a group that all others wait for is evicted after a timeout that is
+        learned from the job's steps. Under `everstep run` the block has a learned timeout, too,
+        which is at least 300 s.
         """
         return self._engine.section(name)
 

@@ -1,4 +1,4 @@
-"""`manager.process_group`: the quorum's members as a process group, for code that wants one.
+"""`manager.process_group`: a torch ProcessGroup across the replica groups, for code that needs one.
 
 The members are the replica groups that train together. Each operation runs as an all-reduce of the
 current step (engine/journal.py). When a member fails, the operation is repeated with the remaining
@@ -146,7 +146,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         _check_count(len(outputs), members)
         longest = torch.tensor([max(part.nbytes for part in inputs)], device="cpu")
         self._engine.allreduce(longest, op="max").wait()
-        # The rows stand in the order of their receivers, and then in that of their senders.
+        # `rows` is indexed as [receiver][sender].
         rows = torch.stack([_rows_for(len(members), part, me, int(longest)) for part in inputs])
 
         def take() -> None:
@@ -274,7 +274,7 @@ def _rows_for(count: int, tensor: Tensor, own: int | None, room: int = 0) -> Ten
     """Return `count` rows of zeros, with the tensor's bytes in row `own`, if there is one.
 
     Each member fills only its own row. So a sum over the members gathers tensors of any dtype.
-    A row has `room` for at least so many bytes.
+    `room` is the minimum number of data bytes in a row.
     """
     content = (
         tensor.detach().clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)

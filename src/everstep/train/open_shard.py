@@ -1,6 +1,6 @@
-"""Reads one shard of a ShardedLoader, from the batch at which the job has left it.
+"""Reads one shard of a ShardedLoader, from the first batch that the job has not trained on.
 
-There are three ways to get to that batch. The best one that the shard's loader allows is taken:
+There are three ways to seek to that batch. The first that the shard's loader supports is used:
 
 1. Load a state that the shard's last reader has shared, and read on from there.
 2. Ask a DataLoader over a map-style dataset for the remaining indices alone.
@@ -157,7 +157,7 @@ class OpenShard:
 
 
 def _digest(batches: list[Any]) -> int:
-    """Return a number that tells batches apart, or 0 if they hold objects of the script's own."""
+    """Return a hash of the batches, or 0 if they hold objects that `pack` cannot serialize."""
     try:
         return xxhash.xxh3_64_intdigest(pack(batches))
     except ConfigError:
@@ -165,7 +165,7 @@ def _digest(batches: list[Any]) -> int:
 
 
 def pack(state: object) -> bytes:
-    """Return a loader's state as bytes. Raises ConfigError for what live state may not hold."""
+    """Return a loader's state as bytes. Raises ConfigError for a value that cannot be sent."""
     snapshot = Snapshot.lend({"loader": state})
     pieces = (piece for index in range(snapshot.chunk_count) for piece in snapshot.chunk(index))
     return msgspec.msgpack.encode((snapshot.manifest_bytes, b"".join(pieces)))

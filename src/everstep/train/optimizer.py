@@ -1,4 +1,8 @@
-"""An optimizer whose step is a step of the whole job: it commits on every member, or on none."""
+"""`es.Optimizer`: a wrapper whose `step()` updates the weights in all replica groups, or in none.
+
+The groups that train together are the *members*. They vote on each step, which then *commits* or
+*aborts*. A *joiner* is a group that enters the running job, and takes over a member's state.
+"""
 
 import dataclasses
 import sys
@@ -49,8 +53,8 @@ class Optimizer(torch.optim.Optimizer):
     `zero_grad()` aborts that step.
     """
 
-    # A fused optimizer would skip an infinite step by itself, after the vote. This makes the
-    # GradScaler skip it, as it does for other optimizers, so that all groups do.
+    # On non-finite gradients a fused optimizer would skip its update by itself, after the vote.
+    # With False the GradScaler skips `step()`, as for other optimizers, so all groups skip alike.
     _step_supports_amp_scaling = False
 
     # torch's own __init__ is not called: all state belongs to the wrapped optimizer.
@@ -155,9 +159,12 @@ class Optimizer(torch.optim.Optimizer):
         self._fed.watch(it for it in self._parameters() if not self._engine.modules.averages(it))
 
     def _loose_parameters(self) -> dict[str, torch.Tensor]:
-        """Return the parameters of no module of the job, by their numbers. They travel from here."""
+        """Return the parameters that belong to no registered module, by index in the optimizer.
+
+        No module's state includes them, so joiners get them with the optimizer's state.
+        """
         engine = self._engine
-        # A script that wraps no module registers all that it trains.
+        # A script that wraps no module registers all trained parameters itself.
         if not engine.modules.wrapped_so_far:
             return {}
         modules = engine.comparison.modules().values()
@@ -186,7 +193,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         self._engine.skip_open_step()
-        # Only the line of the call tells whether it begins an iteration or ends one.
+        # Only the caller's source line tells whether this call begins an iteration or ends one.
         caller = sys._getframe(1)
         self._engine.zero_gradients((caller.f_code, caller.f_lineno))
         self._optimizer.zero_grad(set_to_none=set_to_none)
@@ -194,7 +201,7 @@ class Optimizer(torch.optim.Optimizer):
     def _prepare(self) -> None:
         """Find the schedulers and note the settings before joining, while no other group waits."""
         schedulers = self._script_schedulers.find()
-        # A script that has loaded a checkpoint of its own no longer has its first settings.
+        # If the script has loaded a checkpoint by itself, its initial settings are overwritten.
         if self._engine.batches_committed == 0:
             self._edited.note_script(settings_of(self._optimizer, schedulers))
 
@@ -275,7 +282,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def __getattr__(self, name: str) -> Any:
         """Pass on hooks, and methods such as the `train()` of a schedule-free optimizer."""
-        # While a copy is being made it has no attributes yet, and the line below would recurse.
+        # An object that is being copied has no `_optimizer` yet, and the lookup would recurse.
         if name == "_optimizer":
             raise AttributeError(name)
         return getattr(self._optimizer, name)

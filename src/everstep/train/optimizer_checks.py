@@ -1,4 +1,4 @@
-"""Refuses the optimizers and schedulers that es.Optimizer cannot step, and says what to write."""
+"""Raises ConfigError, with a remedy, for optimizers and schedulers that es.Optimizer cannot use."""
 
 import inspect
 from collections.abc import Iterable
@@ -33,7 +33,7 @@ def check_optimizer(optimizer: Any) -> None:
 
 
 def check_schedulers(schedulers: Iterable[Any]) -> None:
-    """Raise ConfigError for one that cannot be stepped without an argument."""
+    """Raise ConfigError for a scheduler whose `step()` is missing, or needs an argument."""
     for scheduler in schedulers:
         kind = type(scheduler).__name__
         if not callable(getattr(scheduler, "step", None)):

@@ -1,4 +1,4 @@
-"""Takes an optimizer's state, and loads it without changing a bit of it.
+"""Gets an optimizer's state, and loads it back bit for bit.
 
 A ZeroRedundancyOptimizer's `state_dict()` wants the state of all ranks gathered first. Here each
 rank keeps its own part instead, as with a sharded model.
@@ -56,7 +56,7 @@ def load_exactly(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> Non
     saved = state.get("state")
     if not isinstance(saved, Mapping):
         return
-    # torch pairs the saved numbers with the parameters in this order, too.
+    # torch matches the saved parameter indices to the parameters in this order, too.
     numbers = (number for group in state.get("param_groups", ()) for number in group["params"])
     parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
     for number, parameter in zip(numbers, parameters, strict=False):

@@ -1,4 +1,4 @@
-"""The random number generators of this process, as one more part of the live state."""
+"""Adds the random number generators to the state that is checkpointed and sent to new groups."""
 
 import random
 import sys

@@ -1,4 +1,4 @@
-"""Which samples have been trained on, and which member draws which of the others.
+"""Tracks which samples have been trained on, and divides the rest among the replica groups.
 
 Samples are numbered in one endless stream of *positions*, epoch after epoch. A step cuts the
 uncommitted positions into *blocks* of one batch each. Every member (a replica group that trains)

@@ -1,4 +1,4 @@
-"""A batch sampler that follows the quorum: each sample counts once, whoever comes or dies.
+"""A batch sampler with which each sample is trained on once, even as replica groups join or die.
 
 The *quorum* is the replica groups that train together, and each is a *member*. A *position* numbers
 a sample across all epochs, a *block* is the positions of one batch, and a member's *slot* says
@@ -10,10 +10,10 @@ blocks that this member has drawn pass through these places:
 When the quorum changes, the blocks in `_ahead` may belong to another member. They are forgotten,
 but the loader will still deliver their batches. `_stale` counts those batches, which are dropped.
 
-With `global_batch_size` the number of steps must not depend on failures. So the samples that a step
-lacked are *owed*: the last steps of the epoch each take one more block, and the epoch's final step
-takes what remains. Samples that the final step lacks are owed in the next epoch. The job's last
-step commits only when no member's blocks are missing.
+With `global_batch_size` the number of steps must not depend on failures. When a step commits
+without a failed member's samples, these are *owed*. The last steps of the epoch make up for them by
+taking one more block each, and the epoch's final step takes what remains. Samples that the final
+step lacks are owed in the next epoch. The job's last step commits only if no blocks are missing.
 """
 
 import collections
@@ -144,8 +144,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._has_warned_of_steps = False
         self._has_said_validates = False
 
-        # A step has `_blocks` blocks, of which this member takes `_share`. That is 0 if there are
-        # fewer blocks than slots. The member then still gets a batch, which does not count.
+        # A step has `_blocks` blocks, of which this member takes `_share`. With fewer blocks than
+        # slots `_share` may be 0. The member then still gets a batch, which does not count.
         self._slot = 0
         self._slots = 1
         self._blocks = 1
@@ -174,7 +174,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._find_slot()
         epoch = self._job_epoch
         self._epochs = count
-        # A group that returns passes through the phases that are over.
+        # In a script of several phases, a restarted group passes the finished ones: do not warn.
         if epoch >= count > 0 and not self._has_successor:
             log.warning("nothing is left to train: the job has done its %d epochs", count)
         try:
@@ -192,7 +192,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     @property
     def _has_successor(self) -> bool:
-        """Whether the script has other sources, or is going to make further parts of the state."""
+        """Whether a later phase may follow: there are other samplers, or more state is expected."""
         return self._engine.samples.are_several or self._engine.live_state.expects_more_parts
 
     def batches(self, loader: Any, *, endless: bool = False) -> Iterator[Any]:
@@ -366,7 +366,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._forget_moved()
         epoch = min(self._job_epoch, self._epochs - 1)
         if epoch > self._epoch:
-            # This group was away within its loop over `epochs`, and the others have moved on.
+            # This group has rejoined within its loop over `epochs`, and the job is further on.
             log.warning(
                 "epoch %d ends here as epoch %d, in which the other groups are", self._epoch, epoch
             )
@@ -382,7 +382,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """Return what this rank has drawn for the step at hand, for the step's header."""
         self._reduced = len(self._used)
         if not self._used:
-            # This is the step of a second optimizer, on the batch that the first has committed.
+            # A second optimizer is stepping. The first optimizer's step has committed the batch.
             return Contribution(weight=min(self._share, 1))
         if not self._share:
             return Contribution(
@@ -612,7 +612,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         slot = groups.index(me) * shards + shard
         slots = len(groups) * shards
         if self._reduced and (slot, slots) != (self._slot, self._slots):
-            # These blocks are of a step that a GradScaler has skipped. A joiner never had any.
+            # The blocks in `_used` are from a step that a GradScaler has skipped. Drop them, since
+            # a member that has just joined has no such blocks.
             self._used.clear()
             self._reduced = 0
         self._slot = slot
@@ -654,7 +655,7 @@ def _divide_up(dividend: int, divisor: int) -> int:
 def add_source(manager: Manager, source: Any, name: str | None, kind: str) -> str:
     """Make this sampler or loader a part of the job's state, and return the name that it has there.
 
-    Without a `name`, the first of its `kind` is called so, and later ones get a number.
+    The default name is `kind`, such as "sampler". Later sources of that kind also get a number.
     """
     given: object = name
     if not isinstance(given, str | None):

@@ -1,4 +1,4 @@
-"""What a script's loop gets from its Manager: the steps to make, and whether it is the main rank."""
+"""The objects that `manager.steps(count)` and `manager.is_main` return."""
 
 import logging
 from collections.abc import Callable, Iterator

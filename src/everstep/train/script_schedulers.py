@@ -1,7 +1,7 @@
-"""The learning-rate schedulers that a script steps by itself, without naming them to Everstep.
+"""Tracks the learning-rate schedulers that a script steps itself, and never passes to Everstep.
 
-Two things must hold for them: a joiner takes over their state, and a `scheduler.step()` after an
-aborted step does not count.
+A replica group that joins the job must get their state. And a `scheduler.step()` that follows an
+aborted step must be undone.
 
 A scheduler refers to its optimizer, but the optimizer has no reference back. So the schedulers are
 found with `gc.get_referrers`; torch offers no other way.
@@ -25,7 +25,7 @@ class _Snapshot:
 
 
 class ScriptSchedulers:
-    """The schedulers of one optimizer. Those that are made after its first step stay unknown."""
+    """The schedulers of one optimizer. Those that are made after its first step are not found."""
 
     def __init__(self, *optimizers: torch.optim.Optimizer) -> None:
         """Take the optimizer and its wrapper, since a scheduler may have been given either."""
@@ -46,7 +46,7 @@ class ScriptSchedulers:
             # The state of a SequentialLR, say, contains that of the schedulers within it.
             inner = [it for outer in schedulers for it in vars(outer).get("_schedulers", ())]
             outer = [it for it in schedulers if it not in inner]
-            # The garbage collector lists objects in another order after each of its runs.
+            # Sort them, since the order of `gc.get_referrers` changes with each garbage collection.
             outer.sort(key=lambda it: type(it).__name__)
             self._found = {f"{type(it).__name__} {number}": it for number, it in enumerate(outer)}
         return self._found
@@ -91,7 +91,8 @@ class ScriptSchedulers:
 
 def _schedulers_of(optimizers: tuple[torch.optim.Optimizer, ...]) -> list[Any]:
     # An object refers to its attributes directly or by way of its __dict__. gc.get_objects() would
-    # be simpler, but it also refers to tuples that another thread is just making, which is illegal.
+    # be simpler, but its result would hold tuples that another thread is still building, and
+    # CPython allows no second reference to those.
     dictionaries = [it for it in gc.get_referrers(*optimizers) if type(it) is dict]
     schedulers = []
     for candidate in gc.get_referrers(*optimizers, *dictionaries):

@@ -16,7 +16,7 @@ NO_SHARD = -1
 
 
 class ShardQueue:
-    """Shards are named by their numbers in the script's list."""
+    """The job's progress through the shards. A shard is known by its index in the script's list."""
 
     def __init__(self, shards: int) -> None:
         self.shards = shards
@@ -35,8 +35,8 @@ class ShardQueue:
     def paths(self, slots: int) -> list[list[int]]:
         """Return for each slot the shards that it may read in the next step.
 
-        They are its own shard, and one to go on with if that ends within the step. Near the end of
-        the list a slot gets only one, or none. The last step's readers have the first slots.
+        A slot gets its current shard, and a second in case the first ends within the step. Near the
+        end of the list it gets only one, or none. The last step's readers have the first slots.
         """
         newcomers = slots - len(self.readers)
         held = [*self.readers.values()] + [NO_SHARD] * newcomers

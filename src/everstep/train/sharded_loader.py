@@ -1,4 +1,4 @@
-"""Batches from data that streams: a list of shards, each read by one replica group at a time.
+"""A loader for streaming data: a list of shards, each read by one replica group at a time.
 
 shard_queue.py says who reads which shard, and open_shard.py reads one. This file hands the batches
 to the script, and tells the other groups what this group has read. A group's *slot* is its number
@@ -83,16 +83,17 @@ class ShardedLoader(Generic[Shard]):
 
         # The next three fields are the job's state, and are equal on every member.
         self._queue = ShardQueue(len(shards))
-        # The history in which the queue's readers trained. A resume from a checkpoint changes it.
+        # The id of the run of the job that `_queue.readers` belong to. A resume from a checkpoint
+        # begins a new run (a *history*).
         self._history = ""
-        # The newest state that was shared of each begun shard's loader.
+        # For each shard in progress, the newest loader state that its reader has shared.
         self._states: dict[int, LoaderState] = {}
 
         # In the step at hand this group has this slot, and takes `_share` batches.
         self._slot = 0
         self._slots = 1
         self._share = 1
-        # It may read these shards, which are at most two. Between steps this is None.
+        # The shards, at most two, that this group may read in the step. It is None between steps.
         self._path: list[int] | None = None
         self._open: dict[int, OpenShard] = {}
         # The number of shards of the path that have ended.
@@ -256,7 +257,7 @@ class ShardedLoader(Generic[Shard]):
         """Return what this rank has drawn for the step at hand, for the step's header."""
         self._held = 0
         if self._path is None:
-            # This is the step of a second optimizer, on the batch that the first has committed.
+            # A second optimizer is stepping. The first optimizer's step has committed the batch.
             return Contribution(weight=min(sum(self._drawn), 1))
         self._reduced = [*self._drawn]
         draws = sum(self._drawn)
@@ -326,8 +327,8 @@ class ShardedLoader(Generic[Shard]):
         latest = self._latest
         self._give_back()
         if held:
-            # The script has drawn ahead. That counts for the next step if drawing anew gives the
-            # same batches.
+            # The script has prefetched batches. They count for the next step, if drawing again
+            # gives the same batches.
             self._begin()
             for _ in range(held):
                 self._draw()

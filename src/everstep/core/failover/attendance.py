@@ -1,4 +1,8 @@
-"""What a leader knows of the other agents: who answers, who is willing to vote, and who is gone."""
+"""Tracks which agents of a job answer, which are willing to vote, and which are gone.
+
+The *leader*, which is the agent that runs the lighthouse, keeps this list. The *voters* are the
+agents that elect it, and a *letter* is a message between agents (council.py).
+"""
 
 from collections.abc import Iterable
 
@@ -6,7 +10,7 @@ import msgspec
 
 from everstep.core.failover.letters import Peer
 
-# An agent that was heard within this time counts as answering. Each one asks twice a second.
+# An agent that was heard within this time counts as answering. Each polls twice a second.
 ANSWERING_S = 1.2
 # A silent agent counts as gone after this time. Until then a voter keeps its place.
 GONE_S = 5.0

@@ -1,11 +1,12 @@
-"""One agent's part in the council of its job (rules V1 to V10 of docs/protocol.md).
+"""The state machine by which a job's agents find each other, and elect who runs the lighthouse.
 
-A council is the agents that have agreed on one lighthouse. Up to five of them are voters, and run
-Raft (raft.py). The others only ask who leads. This file adds what Raft leaves to its user:
+A *council* is the agents that have agreed on one lighthouse. Up to five of them are voters, and run
+Raft (raft.py). The others only ask who leads. The rules are V1 to V10 of docs/protocol.md. This
+file adds what Raft leaves to its user:
 
     finding       A new agent asks every address that it knows, and joins the council that answers.
     founding      If none answers, the agent at the endpoint creates a council (search.py).
-    inviting      A leader keeps asking at the endpoint, and wherever a node was lost.
+    inviting      A leader keeps polling the endpoint, and the addresses of lost nodes.
     giving way    Of two councils that meet, one whose job holds no state yet is given up.
     the voters    A leader replaces voters that are gone or leaving (voters.py).
     forcing       One agent takes the lead of a council that has lost its majority for good.
@@ -41,8 +42,8 @@ from everstep.core.types import Newest, host_and_port
 # address that it knows, at half this interval.
 ASK_S = 0.5
 INVITE_S = 1.0
-# An agent forces the lead by itself only after this long without a leader. A council that has moved
-# on to other voters has invited it by then.
+# An agent forces the lead by itself only after this long without a leader. If the council lives on
+# with other voters, its leader has invited this agent by then.
 FORCE_S = 3.0
 ABSENT_MAX = 16
 HINTS_MAX = 16
@@ -57,7 +58,7 @@ class CouncilConfig:
     me: Peer
     # The addresses that every node's command names.
     endpoints: tuple[str, ...]
-    # The scheduler says that the job has nodes at these addresses.
+    # The addresses of the job's nodes, as the scheduler lists them.
     listed: tuple[str, ...] = ()
     # This node has seen the job's voters at these addresses.
     remembered: tuple[str, ...] = ()
@@ -73,7 +74,8 @@ class NoAnswer(msgspec.Struct, frozen=True):
     """No agent of this job could be reached at the address."""
 
     address: str
-    # The host has answered, so no agent of this job is there. Otherwise it may be cut off.
+    # True if the host has answered, which proves that no agent of this job is there. If False, the
+    # host may only be unreachable.
     is_certain: bool
 
 
@@ -121,7 +123,7 @@ class Council:
         self._attendance = Attendance((), now)
         # When a leader was last known.
         self.led_at = now
-        # For each voter that was heard of since then, this says whether it is proved to be dead.
+        # For each voter whose address has answered since `led_at`: whether it is proved dead.
         self._is_dead: dict[str, bool] = {}
 
     @property
@@ -134,7 +136,7 @@ class Council:
         return [v for v in self.voters if v != self.me and self._is_dead.get(v.id, True)]
 
     def is_released(self, now: float) -> bool:
-        """Say whether this agent can end without costing the others their majority."""
+        """Return whether this agent can end without costing the others their majority."""
         if self.raft.leads:
             return self.voters == (self.me,) and not self._successors(now)
         is_in_vain = self.raft.leader is None and now >= self.led_at + 2 * ASK_S
@@ -221,7 +223,7 @@ class Council:
         was_settled = self.raft.may_change_voters
         out += self._posts(self.raft.receive(sender, body, now))
         if self.raft.may_change_voters and not was_settled:
-            # The next change need not wait for the next round of questions.
+            # The next change of the voters need not wait for the next poll.
             self._ask_at = now
         return out
 
@@ -261,7 +263,7 @@ class Council:
             self._is_dead.setdefault(sender.id, False)
 
     def _gives_way_to(self, council: str, view: View) -> bool:
-        """Say whether to leave this agent's council, if it has one, for that of the view."""
+        """Return whether to leave this agent's council, if it has one, for that of the view."""
         trains = view.phase is JobPhase.TRAINS
         has_leader = view.leader is not None
         if council in ("", self._config.finished_with) or not (trains or has_leader):
@@ -298,7 +300,7 @@ class Council:
     # ---- without the lead
 
     def _ask_around(self, now: float) -> list[Post]:
-        """Ask the leader. If it has missed an answer, ask everybody who may know the next one."""
+        """Poll the leader. If it has missed a poll, ask everybody who may know a new leader."""
         leader = self.raft.leader
         if leader is not None and now < self.raft.leader_heard_at + 1.5 * ASK_S:
             self._ask_at = now + ASK_S
@@ -320,7 +322,7 @@ class Council:
             self.raft.lead_alone(1, Entry(), now)
 
     def _is_majority_dead(self, now: float) -> bool:
-        """Say whether this agent is to force the lead, since no election can ever succeed.
+        """Return whether this agent is to force the lead, since no election can ever succeed.
 
         That needs an answer from every voter's address, and proof that too few of them live.
         """

@@ -39,7 +39,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobPhase(enum.Enum):
-    """What a council's record says of its job."""
+    """The job's phase, according to the lighthouse's journal record that the council keeps."""
 
     # No group holds state yet.
     NEW = "new"
@@ -112,7 +112,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
 
 
 class NotHere(msgspec.Struct, frozen=True, tag="not_here"):
-    """The peer with this id is dead: a letter for it reached the sender, who has its address."""
+    """The peer with this id is dead: the sender now has its address, and got a letter for it."""
 
     id: str
 

@@ -1,4 +1,6 @@
-"""Raft, as one agent runs it (rules V1 to V6 of docs/protocol.md).
+"""Raft, by which a job's agents elect who runs the lighthouse, and replicate its journal record.
+
+These are rules V1 to V6 of docs/protocol.md. The *voters* are the agents that take part in Raft.
 
 It follows Ongaro and Ousterhout's paper. From Ongaro's dissertation it takes the trial election
 ("pre-vote"), the change of one voter at a time, the handover, and the leader that resigns without a
@@ -9,7 +11,7 @@ majority. Two things are simpler here:
 - Nothing is written to a disk. A process that starts again has a new id, so nobody counts on a vote
   or an entry that it has forgotten.
 
-Clocks only say when to try something. No guarantee depends on them.
+Clocks only decide when to try something. No guarantee depends on them.
 """
 
 import enum
@@ -28,7 +30,7 @@ from everstep.core.failover.letters import (
 )
 from everstep.core.messages import JournalRecord
 
-# A leader sends to its voters this often, and a candidate asks them again this often.
+# The interval of a leader's heartbeats, and of a candidate's repeated requests for votes.
 BEAT_S = 0.2
 # A voter that has heard its leader within this time refuses its vote to other candidates.
 LOYAL_S = 0.9
@@ -121,7 +123,7 @@ class Raft:
         if now < self._election_at:
             return self._ask_voters(now)
         if lateness > LATE_S and not self._has_waited_longer:
-            # The leader's letters may be waiting to be read.
+            # This process was paused, so the leader's messages may still be waiting to be read.
             self._has_waited_longer = True
             self._election_at = now + 2 * BEAT_S
             return []
@@ -283,7 +285,7 @@ class Raft:
 
     @property
     def may_change_voters(self) -> bool:
-        """Whether the last change is committed, and so is an entry of this leader's own term."""
+        """Whether the last change of voters and an entry of this leader's term are committed."""
         return self.leads and self.committed >= self._settled_at_index
 
     def change_voters(self, voters: tuple[Peer, ...], now: float) -> Out:

@@ -10,7 +10,7 @@ class Search:
     """The result of asking each address for a council. All addresses are those of other agents."""
 
     def __init__(self, addresses: Sequence[str], remembered: Collection[str]) -> None:
-        """`remembered` are those of the addresses at which this node has seen the job's voters."""
+        """`remembered` is the subset of `addresses` where this node has seen the job's voters."""
         self._remembered = remembered
         # The addresses that have neither answered nor timed out yet.
         self._open = set(addresses)

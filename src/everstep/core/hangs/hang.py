@@ -7,27 +7,27 @@ shared memory (monitor/page.py). A *look* is one poll of that page and of /proc,
 The judge asks for a look at a rank only when a deadline may have passed. `due` returns the ranks to
 look at. `receive` takes their views, judges them, and plans the next look:
 
-- An activity with a limit is due at that limit, which is its hard deadline. It is also due at a
-  share of the limit. That is its soft deadline, after which the rank is suspect.
-- An activity that may have begun since the last look is due after the shortest limit at the
-  earliest. So a rank may open 100,000 sections a second, and costs one look per shortest limit.
+- An activity with a limit, such as an open section, has two deadlines. The *hard* one is the limit
+  itself. The *soft* one is a fraction of the limit, and makes the rank suspect.
+- An activity that began after the last look cannot time out before the shortest limit has passed.
+  So even a rank that opens 100,000 sections a second costs only one look per shortest limit.
 
 These are the rules:
 
 R1  The initial limit runs from the start of the process to its first heartbeat or section. It
     covers imports, joining and loading.
-R2  Heartbeats, sections and the time outside of sections are judged independently. Each counts
-    once the rank has used it. A learned limit of heartbeats pauses in a section, which may be a
-    first long validation, and starts again after it.
+R2  Heartbeats, sections and the time outside of sections are judged independently, each from the
+    rank's first use of it. A learned heartbeat limit is suspended during a section, which may be a
+    first long validation, and restarts when the section ends.
 R3  Every open section of every thread counts, nested or not. "Outside" means that the training
     thread is in no section.
 R4  A stopped process (state T) has a limit of its own. So has an uninterruptible one (state D)
     that uses no CPU time.
-R5  A waiting rank does not hang if another rank of the node holds it up. A rank holds others up if
-    it does not wait, and has not come out of a wait since they began to wait. It is judged by its
-    own limits. If it has none, it is judged by those of the ranks that wait. When it is found to
-    hang, the time of the ranks that waited starts again.
-R6  If the monitor itself was stopped or late, every rank gets that time in addition.
+R5  A waiting rank does not count as hung if another rank of the node blocks it. A rank blocks
+    others if it is not waiting itself, and has not finished a wait since they began theirs. The
+    blocking rank is judged by its own limits or, if it has none, by those of the waiting ranks.
+    When it is found to hang, the timeouts of the waiting ranks restart.
+R6  If the monitor itself was stopped or late, all deadlines are extended by that delay.
 R7  A rank is found to hang only once. After `forget` and `watch` it is judged anew.
 """
 
@@ -48,9 +48,9 @@ LOOK_MAX_S = 10.0
 # A suspect is looked at again after this share of the shortest limit. Every rank is looked at
 # after this share of the limit for stopped processes.
 LOOK_SUSPECT = 0.1
-# A look that was asked for and did not come is asked for again after this time.
+# If `due` has returned a rank and no view of it arrives, the rank is due again after this time.
 LOOK_AGAIN_S = 1.0
-# The monitor counts as late from this delay on (R6), and remembers this many of its delays.
+# The shortest delay of the monitor that counts (R6), and the maximum of delays that are kept.
 LATENESS_MIN_S = 0.05
 PAUSES_MAX = 16
 
@@ -177,7 +177,7 @@ class Hung(Finding, frozen=True):
     """The rank has passed the hard deadline of `clock`."""
 
     clock: Clock
-    # The rank holds these ranks up. Each comes with the section in which it waits.
+    # The ranks that wait for the hung one, each with the section in which it waits.
     waiting: tuple[tuple[int, str], ...] = ()
     # If the rank has no limit of its own, `clock` belongs to this other rank, which waits for it.
     blamed_by: int | None = None
@@ -242,7 +242,7 @@ class HangJudge:
     def due(self, now: float) -> list[int]:
         """Return the ranks to look at now.
 
-        If one of them may hang, all ranks are due. Only then can it be told who waits for whom.
+        If one of them may hang, all ranks are returned, to find out which rank waits for which.
         """
         self._forgive_own_lateness(now)
         due = [rank for rank in self._not_hung() if now >= rank.look_at]
@@ -415,7 +415,7 @@ class HangJudge:
         return [rank for rank in active if _is_held_by(waiter, rank, clock)]
 
     def _has_limit(self, rank: _Rank) -> bool:
-        """Return whether a limit of the rank runs, or it is in a section with none on purpose."""
+        """Return whether the rank has a running timeout, or is in a section set to have none."""
         if self._clocks(rank):
             return True
         names = (section.name for section in rank.view.sections)

@@ -1,7 +1,7 @@
 """Learns a time limit for hangs. The agent and the lighthouse both detect hangs with such a limit.
 
 Each process reports the longest interval that it has seen of late. The limit is a safety factor
-times the longest of these reports, and never less than a floor. The two differ in their numbers:
+times the longest of these reports, and never less than a floor. The two uses differ as follows:
 
                          an agent                          the lighthouse
     its code             core/hangs/limits.py              core/lighthouse/progress.py

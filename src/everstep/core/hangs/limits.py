@@ -8,7 +8,7 @@ three sources, in this order of precedence:
 2. The user has *given* it, in the agent's settings.
 3. It is *learned*: by default five times the longest interval that a rank remembers (learning.py).
 
-A remembered interval halves after a hundred times its own length. So a single slow step is
+A remembered interval decays, with a half-life of 100 times its own length. So a single slow step is
 forgotten, while a slow phase that recurs within 200 times its length always stays within its limit.
 """
 
@@ -21,8 +21,8 @@ from everstep.core.hangs.learning import LearnedLimit
 HEARTBEAT = "<heartbeat>"
 OUTSIDE = "<outside>"
 
-# This many first intervals of each kind in a process are not learned from. They compile, fill
-# caches and make the first allocations.
+# Learning skips a process's first WARM_UP intervals of each kind. They include compilation, the
+# filling of caches and the first allocations.
 WARM_UP = 3
 # A limit is learned once one rank has seen this many intervals after its warm-up.
 ENOUGH = 16
@@ -139,7 +139,7 @@ class Limits:
                 self._learned[key] = self._learning[key]
 
     def forget(self, rank: Hashable) -> None:
-        """Drop what a process that has ended had calculated. What it has seen still counts."""
+        """Drop the calculated limits of a process that has ended, but keep its observations."""
         if self._calculated_by_rank.pop(rank, None) is not None:
             self._combine_calculated()
 
@@ -166,7 +166,7 @@ def merge(into: dict[str, Observed], more: Iterable[tuple[str, Observed]]) -> No
 
 
 def faded(longest_s: float, after_s: float) -> float:
-    """Return how long a remembered interval still counts as, `after_s` seconds later."""
+    """Return the remembered interval `longest_s` after it has decayed for `after_s` seconds."""
     if longest_s <= 0.0:
         return 0.0
     half_lives = max(after_s / (HALF_LIFE * longest_s), 0.0)

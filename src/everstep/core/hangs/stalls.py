@@ -46,7 +46,7 @@ class StallPolicy:
 
 
 class Stepped(NamedTuple):
-    """How many steps a rank has made, and when an optimizer last stepped there."""
+    """A rank's number of optimizer steps, and the time of the last one."""
 
     steps: int
     at: float
@@ -105,10 +105,11 @@ class StallJudge:
         has_stepped = self._stepped != ranks
         self._stepped = dict(ranks)
         self._quiet_s = quiet_s
-        # The limit does not fade during a stall, and one rank's steps do not prolong another's.
+        # The limit is recomputed only after a step, so that it does not decay during a stall.
+        # One rank's steps do not prolong another rank's limit.
         if has_stepped:
             self._limit_s = self._learned_limit_s(now)
-        # It takes some looks to tell whether ranks are busy, so these begin before the limit.
+        # Telling whether ranks are busy takes several looks, so `judge` starts at half the limit.
         if max(quiet_s.values(), default=0.0) < self.limit_s / 2:
             self._sights = {}
             self._still_s = 0.0
@@ -119,7 +120,7 @@ class StallJudge:
     def _learn(self, before: Stepped, after: Stepped) -> None:
         """Learn from the time between the last steps seen at two looks.
 
-        That time is an upper bound for every pause between the steps in it.
+        Several steps may lie in that time, so it is an upper bound for each pause between them.
         """
         pause_s = after.at - before.at
         if before.steps < WARM_UP:
@@ -140,7 +141,7 @@ class StallJudge:
         return max(CAUTION * policy.floor_s, policy.safety_factor * max(longest_s, self._warm_up_s))
 
     def judge(self, sights: Mapping[str, Sight]) -> Stall | None:
-        """Take what the ranks show now. Return the stall, if one has passed its limit."""
+        """Record the ranks' current stacks and I/O. Return a Stall if a rank is past the limit."""
         if any(_has_moved(self._sights.get(name), sight) for name, sight in sights.items()):
             self._still_s = 0.0
         self._sights = sights
@@ -202,7 +203,7 @@ def _places(sights: Mapping[str, Sight]) -> list[_Place]:
     """Sort the ranks by where they are. Those that most likely hold the others up come first.
 
     On a GPU a rank waits at whichever line needs a result, so the stacks cannot show that it waits.
-    Then the place with the fewest ranks is the odd one.
+    In that case the line with the fewest ranks is the suspect.
     """
     ranks_at: dict[tuple[str, bool], list[str]] = collections.defaultdict(list)
     for name, sight in sights.items():

@@ -1,6 +1,8 @@
-"""Answers a Hello, and decides whether its process may join, come back, or must start over.
+"""Decides whether a process that connects to the lighthouse may join, rejoin, or must start over.
 
-This is rule G6 of docs/protocol.md.
+Hello is a process's first message on a *link*, its connection to the lighthouse. A process without
+state becomes a *joiner*, which waits to enter the quorum. A member that reconnects keeps its place,
+unless it was evicted meanwhile. This is rule G6 of docs/protocol.md.
 """
 
 from everstep.core.lighthouse import releases
@@ -81,7 +83,7 @@ class Admission:
         if other is None or other.link is None or other.link == link:
             return self._admit(link, hello, now)
         is_same = other.hello.nonce == hello.nonce
-        # A process that the detector no longer watches was given up, and has not been heard since.
+        # If the detector no longer watches `other`, it has timed out and has been silent since.
         if not is_same and self._detector.is_watched(other.member):
             return self._contend(link, hello, other, now)
         stale = other.link
@@ -163,8 +165,8 @@ class Admission:
         """Answer a process whose replica_id is connected on another link.
 
         The other process may be alive, or it may be dead while a forked child keeps its socket
-        open. So the newcomer asks again until the other one is heard, or has been silent for long
-        enough.
+        open. So the newcomer's link is closed, and it keeps reconnecting until the other process
+        sends a message or times out.
         """
         name = other.member.replica_id
         if hello.nonce not in self._judged_at:
@@ -232,7 +234,7 @@ class Admission:
     def _shorten_wait_for(self, gone: tuple[MemberId, ...], now: float) -> None:
         """Wait only briefly for members that the newcomer reports as failed.
 
-        The lighthouse died while it handled their failure, so they are unlikely to reconnect.
+        The previous lighthouse died while handling their failure. They are unlikely to reconnect.
         """
         waited_for = self._state.may_return_until
         until = now + self._config.gone_return_timeout_s
@@ -247,7 +249,7 @@ class Admission:
         member = peer.member
         assert report.quorum_id is not None
         out: list[Effect] = []
-        # The record may have only proposed the quorum in which this member has long been training.
+        # This member may long have been training in a quorum that the journal has only as proposed.
         learned = self._changes.learn(report.quorum_id, out)
         assert state.current is not None
         if not state.is_current(member):
@@ -275,7 +277,7 @@ class Admission:
     def _hello_without_state(self, peer: Peer, now: float) -> list[Effect]:
         """Make the process a joiner.
 
-        If it is in the quorum already, tell it again what to do there.
+        If it is in the quorum already, resend the Notice or the Switch that it may have missed.
         """
         state = self._state
         member = peer.member

@@ -4,15 +4,14 @@ An agent starts the workers of its node. Its report that a worker has ended is c
 round at once.
 
 When a member is silent on an open link, the lighthouse asks its agent whether the process lives.
-The agent's answer is called vouching. A running process is not dead, however long it is silent: a
-C call may hold the GIL. Whether it is stuck is for the ProgressJudge to say. A stopped process is
-suspected at once. If the agent does not answer either, the member is judged as if it had no agent.
-When the others go on without a member for such a reason, its agent kills it, which is called
-fencing.
+The agent's answer is called *vouching*. A running process is not dead, however long it is silent: a
+C call may hold the GIL. progress.py decides whether it is stuck. A stopped process is suspected at
+once. If the agent does not answer either, the member is judged as if it had no agent. When the
+others go on without a silent or stuck member, its agent kills it, which is called *fencing*.
 
 A worker's name identifies one start of one process. A member's Hello names the workers of all its
-ranks. Reports about workers that no member has named are ignored. Only their end is remembered,
-because the Hello may still be on its way.
+ranks. Reports about a worker that no Hello has named are ignored, except that its end is
+remembered, because the Hello may still be on its way.
 
 After each failure every agent gets one line for its log. It says what happened to the failed group,
 and how the others went on.
@@ -96,12 +95,13 @@ class WorkerBook:
         # The groups that finished the job, and the links of the agents that were connected then.
         self._finishers: frozenset[str] = frozenset()
         self._finished_under: frozenset[int] = frozenset()
-        # The agents on these links came after that, while one of those was still connected.
+        # The links of agents that connected after the job's end, while an agent of
+        # `_finished_under` was still connected.
         self._came_at_the_end: dict[int, None] = Newest(KEPT_MAX)
-        # The others went on without these groups.
+        # The groups that a Grant has left out.
         self.left_out: dict[str, None] = Newest(KEPT_MAX)
-        # The job finished without these groups. The value is the nonce of the process that was told
-        # so, or "" if none has asked yet.
+        # The job finished without these groups. The value is the nonce of the group's process that
+        # was refused with JOB_FINISHED, or "" if no process has connected yet.
         self._missing: dict[str, str] = {}
         self._missing_until = 0.0
         # The agents of these members have not connected since a failover (successor.py).
@@ -137,10 +137,10 @@ class WorkerBook:
         return self.workers_of.keys().isdisjoint(self._finished_under)
 
     def is_too_late(self, group: str, nonce: str, workers: Sequence[str], now: float) -> bool:
-        """Return whether the same run starts this group again after the others finished the job.
+        """Return whether this process is a late restart within a run that has already finished.
 
-        Without an agent, nobody knows whether a process belongs to that run. The first process of a
-        group that was missing at the end is taken to belong to it. A group that has finished may
+        Without an agent, the process's run is unknown. If its group was missing at the end, the
+        first process to connect is assumed to be such a restart. A group that had finished may
         start again: its script trains twice, or it failed when it saved the model.
         """
         if not any(workers):
@@ -175,7 +175,7 @@ class WorkerBook:
     def condemn(self, workers: Iterable[str], history: str) -> list[str]:
         """Mark these workers to be killed, and return those that still live.
 
-        An agent that is absent is told when it is back.
+        An agent that is disconnected gets the order when it reconnects.
         """
         living = [worker for worker in workers if worker not in self._ended]
         for worker in living:
@@ -354,7 +354,7 @@ class Agents:
         return []
 
     def _all_live(self, peer: Peer, now: float) -> list[Effect]:
-        """Judge a silent member that lives, as if it still did what its last heartbeat said."""
+        """Judge the progress of a silent but living member, by extrapolating its last heartbeat."""
         self._detector.heard(peer.member, now)
         beat = peer.heartbeat
         silent_s = now - peer.heard_at
@@ -382,8 +382,8 @@ class Agents:
                 ]
                 if peer is None:
                     # The member has sent no Hello, and may hold newer state than the record knows.
-                    # It is killed only if it evidently hangs: its agent has connected, and it has
-                    # not.
+                    # So it is killed only if it evidently hangs: its agent has connected while the
+                    # member itself has not.
                     theirs = [worker for worker in theirs if worker in self._book.agent_of]
                 if cause is not Cause.SUPERSEDED:
                     self._note_how_others_went_on(member)
@@ -446,9 +446,9 @@ class Agents:
             self._went_on[group] = (went_on, None)
 
     def _is_awaited(self, failed: WorkersFailed) -> bool:
-        """Return whether the group failed while no lighthouse led, and this one still waits for it.
+        """Return whether this lighthouse still waits for the failed group to reconnect.
 
-        The round opens only when that wait is over.
+        The group then failed while no lighthouse ran. The round opens only when the wait is over.
         """
         current = self._state.current
         away = self._state.may_return_until

@@ -1,10 +1,10 @@
 """Finds members that reach the lighthouse but not each other, and chooses which to leave out.
 
-The evidence is a collective that failed because a peer's host does not answer. A closed connection
-proves nothing: the member that is interrupted first closes its connections, and the others only
-notice that. The first failure round about a pair of members just makes new connections. If a second
-round about that pair finds that no step has succeeded since, one of the two members is left out. It
-may come back after a pause that doubles each time (rule G3a of docs/protocol.md).
+The evidence is a *complaint*: a member reports that a collective failed because a peer's host does
+not answer. A closed connection proves nothing, since any member that is interrupted closes its
+connections. After the first complaint about a pair of members, the quorum just reconnects. If there
+is a second complaint about that pair, and no step has succeeded since, one of the two is left out.
+It may come back after a pause that doubles each time (rule G3a of docs/protocol.md).
 """
 
 import collections
@@ -67,7 +67,7 @@ class BrokenPaths:
         now: float,
         comes_first: Callable[[MemberId], int],
     ) -> dict[MemberId, str]:
-        """Return whom to leave out, and why. Call it once in a round, when the round is decided.
+        """Return whom to leave out, and why. Call it once per failure round, when deciding it.
 
         `answered` are the members that live. Of two members, the one with the higher `comes_first`
         is left out. Members without state must rank above those with state, because the last one

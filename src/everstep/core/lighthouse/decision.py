@@ -1,9 +1,10 @@
 """Decides whether a failure round is complete, and what happens to the interrupted step (rule G3).
 
-`count_round` has three answers, like etcd raft's `quorum`. `resolve` decides from the survivors'
-reports. It relies on two facts: a member votes only when its script has every result of the step,
-and it never changes its vote. So the members that have voted, and only they, can commit or abort at
-once.
+In a *failure round* the lighthouse collects a report from every member that it does not suspect.
+`count_round` returns Pending, Lost or Won, like etcd raft's `quorum`. `resolve` then decides the
+step from the survivors' reports. It relies on two facts: a member votes only when its script has
+every result of the step, and it never changes its vote. So a member can commit or abort at once
+if, and only if, it has voted.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -87,9 +88,11 @@ def _is_held_back(proposal: Quorum, survivors: Sequence[MemberId], view: RoundVi
 
     This matters when the only survivors are members that `proposal` leaves out. Its members may
     have switched to it and committed steps while their messages are still on the way (rule G3 of
-    docs/protocol.md). That cannot have happened if a survivor is a member of the proposal or did
-    not vote for it, if one of the proposal's members never had the state, or if the proposal has no
-    members.
+    docs/protocol.md). That cannot have happened in any of these cases:
+
+    - A survivor is a member of the proposal, or did not vote for it.
+    - One of the proposal's members never had the state.
+    - The proposal has no members.
     """
     members = set(proposal.member_ids)
     if not members or any(survivor in members for survivor in survivors):
@@ -131,9 +134,9 @@ def resolve(reports: Sequence[Report]) -> Resolution:
 
 
 def contradicting(reports: Sequence[Report]) -> list[Report]:
-    """Return the reports that do not fit those of most others.
+    """Return the reports that contradict most other reports.
 
-    Their senders are broken. Usually there are none.
+    Usually there are none. A member that sends such a report is faulty.
     """
     if _fit(reports):
         return []

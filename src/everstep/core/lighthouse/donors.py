@@ -1,7 +1,8 @@
-"""Names a member whose state a group can read before it joins (rule P7 of docs/protocol.md).
+"""Picks a *donor*: a member from which a group can fetch the state before it joins the quorum.
 
-The answer is only advice, and the lighthouse remembers nothing of it. The group asks again while it
-reads, so that it does not wait for a member that has stopped training.
+The answer is only advice, and the lighthouse does not store it. The group keeps asking during the
+transfer, so that it does not wait for a donor that has stopped training. This is rule P7 of
+docs/protocol.md.
 """
 
 import hashlib

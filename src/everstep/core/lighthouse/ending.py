@@ -1,14 +1,15 @@
-"""Which groups have returned after a failure, and when they have nothing left to do (rule G14).
+"""Keeps a group that was restarted after a failure from training past the job's end.
 
-Most scripts count their steps by themselves, as in `for step in range(1000)`. That count begins
-anew with the process, so a group that has returned would train on alone, past the job's end.
+A group has *returned* if it has rejoined after a failure. Most scripts count their own steps, as in
+`for step in range(1000)`. That count restarts with the process, so a returned group would go on
+training alone after the others have finished.
 
-The groups that were there before it know where the end is. Once all of those have finished their
-training, the returned group is *relieved*: it votes on no further step. Leaving in any other way
-does not count as finishing, and a group that was added on purpose is never relieved.
+The older members know where the end is. Once all of them have finished their training, the returned
+group is *relieved*: it votes on no further step. Leaving in any other way does not count as
+finishing, and a group that was added on purpose is never relieved.
 
-Returned groups come last in a quorum. So the group that logs and saves is one that reaches the end
-of its script.
+Returned groups come last in a quorum. So the first group, which logs and saves, is one that reaches
+the end of its script. This is rule G14 of docs/protocol.md.
 """
 
 from collections.abc import Iterable
@@ -62,15 +63,15 @@ class Ending:
             self.finished[member.replica_id] = member
 
     def as_joiner(self, member: Member) -> Member:
-        """Return the member as a proposal must name it."""
+        """Return `member` with `has_returned` filled in, for a proposal."""
         return msgspec.structs.replace(member, has_returned=member.id.replica_id in self.failed)
 
     def relieved_in(self, quorum: Quorum) -> tuple[MemberId, ...]:
         """Return the returned members whose older members have all finished, or are relieved.
 
         No step commits without every member, so the older ones have all finished after the same
-        step. A member stays relieved after they have left, since the Grant that tells it may get
-        lost.
+        step. A member stays relieved after the older ones have left, since the Grant that relieves
+        it may get lost.
         """
         if not self.finished and not self._relieved:
             return ()

@@ -1,8 +1,8 @@
 """Detects members or nodes that are silent or disconnected, from when they were last heard.
 
-Two ideas are from memberlist. A member is suspected before it is declared dead. And if the observer
-was itself late, because it was stopped or its loop was blocked, it first extends every deadline by
-that time.
+Two ideas are from HashiCorp's memberlist. A member is suspected before it is declared dead. And if
+the detector itself runs late, because its process was stopped or its loop was blocked, it first
+extends every deadline by that delay.
 """
 
 import heapq
@@ -90,7 +90,7 @@ class FailureDetector(Generic[MemberT]):
     def ends(self, member: MemberT, detail: str, at: float) -> None:
         """Suspect the member soon after `at`, whatever arrives on its link.
 
-        It has left, or its process has ended.
+        Call this for a member that has left, or whose process has ended.
         """
         self.watch(member, at)
         self.link_closed(member, detail, at)
@@ -127,7 +127,7 @@ class FailureDetector(Generic[MemberT]):
             if now >= deadline and is_open_and_trusted and self._ask_before_s:
                 expired.append(Doubt(member))
                 self._doubted[member] = None
-                # The answer gets its full time, however late this doubt is.
+                # The caller gets the full `ask_before_s` to ask, even if this doubt comes late.
                 self._set(member, now + self._ask_before_s)
             elif now >= deadline:
                 expired.append(self._suspicion(member))

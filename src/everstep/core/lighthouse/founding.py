@@ -39,7 +39,7 @@ class Founding:
         self._deadline: float | None = None
         self._expected = 0
         self._minimum = state.config.min_replicas
-        # The joiners were last told this reason for their wait.
+        # Why the joiners must wait, as last sent to them.
         self._said = ""
         self._say_all_at = 0.0
 
@@ -116,7 +116,7 @@ class Founding:
         )
 
     def abandon_lost_history(self) -> list[Effect]:
-        """Give up a history whose holders are all known to be dead, if somebody waits (rule G8).
+        """Give up a history if all members with its state are dead and a group waits (rule G8).
 
         Silence is not enough, because a member that cannot be reached may still be training.
         """
@@ -229,7 +229,7 @@ class Founding:
             del self._joiners[member]
         self._deadline = None
         self._said = ""
-        # These are forgotten, because the job may later begin anew with fewer groups.
+        # The group counts are reset, because the job may later begin anew with fewer groups.
         self._expected = 0
         self._minimum = state.config.min_replicas
         lineage = genesis(state.history, start_step)

@@ -14,7 +14,7 @@ from everstep.core.messages import Activity, Cause
 
 # The Manager's default `drain_grace_s`. It is used for groups of release 0.2.0, which send none.
 GRACE_S = 20.0
-# The wait takes this share of the grace. In the rest, the leavers come to their step boundary.
+# The fraction of `drain_grace_s` that leavers wait. They need the rest to reach a step boundary.
 PATIENT_SHARE = 0.8
 # The maximum number of leavers that are examined. All wait together, so a few are enough.
 ASKED_MAX = 8

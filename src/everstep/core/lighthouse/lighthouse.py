@@ -1,8 +1,9 @@
 """The lighthouse's state machine for one job (rules G1 to G14 of docs/protocol.md).
 
-It takes no part in training steps. It learns of failures, opens numbered rounds, decides them from
-the members' answers, and proposes larger or smaller quorums. It returns Persist for what must
-survive its own death, before the messages that depend on it.
+It decides which groups train together, and takes no part in training steps. After a failure it
+opens a numbered *round*, collects the members' answers, and sends the survivors a Grant with their
+new quorum. It also proposes larger or smaller quorums. State that must survive a crash of the
+lighthouse is returned as a Persist effect, ahead of the messages that depend on that state.
 
 This file receives every event, and hands most of the work on: a Hello to admission.py, rounds and
 proposals to reconfiguration.py, the first quorum to founding.py, and agents' reports to agents.py.
@@ -65,7 +66,10 @@ class StartNewHistory(msgspec.Struct, frozen=True):
 
 
 class DrainGroup(msgspec.Struct, frozen=True):
-    """The operator wants this group to leave at a step boundary, or gives it up if it is missed."""
+    """The operator wants this group to leave at a step boundary.
+
+    If the group is *missed* (absent, but it may hold state), it is given up as dead instead.
+    """
 
     replica_id: str
     # The whole job is to stop. A missed group is then not given up, because that would let the
@@ -74,7 +78,7 @@ class DrainGroup(msgspec.Struct, frozen=True):
 
 
 class KeepState(msgspec.Struct, frozen=True):
-    """The operator chooses this group's state among rivals. Ignored if it holds none."""
+    """The operator keeps this group's state, of several rival ones. Ignored if it holds none."""
 
     replica_id: str
 
@@ -84,8 +88,9 @@ Event = LinkClosed | LinkMessage | StartNewHistory | DrainGroup | KeepState
 # When the last group is drained, it waits this many times its `drain_grace_s` for another group to
 # take over the state, because that group has to start first.
 SUCCESSOR_GRACES = 3
-# A group that reads a member's state before it joins asks again within this time. If the last
-# member is to leave, that group is told to join at once, and the member waits this long for it.
+# A group that fetches a member's state before it joins repeats its AskDonor within this time. If
+# the last member is leaving, the answer makes the group join at once, and the member waits this
+# long for the group.
 READER_S = 3.0
 ENDED_MEANWHILE = Refused(RefusalCode.JOB_ENDED, "the job ended while this group was joining it")
 
@@ -187,7 +192,7 @@ class LighthouseMachine:
         return out + self._agents.fence_left_out() + self._agents.tell_failures()
 
     def _lost(self, suspicion: Suspicion[MemberId], now: float) -> list[Effect]:
-        """Act on a suspicion of the failure detector, under the firmest cause that is known."""
+        """Handle a member whose deadline has passed, using the most certain cause that is known."""
         member = suspicion.member
         is_departed = member in self._state.departed
         ended = self._agents.has_ended(member)
@@ -349,9 +354,9 @@ class LighthouseMachine:
         return self._changes.open_round((), cause, f"{peer.member}: {message.detail}{named}", now)
 
     def _diverged(self, peer: Peer, message: Diverged, now: float) -> list[Effect]:
-        """Publish that weights differ, and open a round if the sender's are the odd ones.
+        """Publish that weights differ, and open a round if the sender is the member that deviates.
 
-        That member has dropped its state. It joins again when the others have gone on.
+        In that case the sender has dropped its state. It joins again when the others have gone on.
         """
         state = self._state
         member = peer.member
@@ -365,7 +370,7 @@ class LighthouseMachine:
         return [told, *self._changes.open_round((member,), Cause.DIVERGED, message.detail, now)]
 
     def _drain_group(self, request: DrainGroup, now: float) -> list[Effect]:
-        """Ask a group to leave. If the job misses that group, give it up as dead instead."""
+        """Ask a group to leave. If it is absent and may hold state, give it up as dead instead."""
         state = self._state
         name = request.replica_id
         out: list[Effect] = []
@@ -413,8 +418,8 @@ class LighthouseMachine:
         is_last = len(state.leaving) >= len(state.current.members)
         self._changes.stays_until = now + successor_s if is_last and successor_s else None
         asked = of_member(EventKind.DRAIN_ASKED, member, quorum=state.current)
-        # The operator asks only once, so the request must outlive this process. A proposal writes
-        # the journal itself. If a round puts the proposal off, it is written here.
+        # The operator asks only once, so the request must be in the journal. `propose` writes the
+        # journal itself. If an open round delays the proposal, the journal is written here.
         return [asked, *(self._changes.propose(now) or [state.persist()])]
 
     def _goodbye(self, peer: Peer, message: Goodbye, now: float) -> list[Effect]:
@@ -429,7 +434,7 @@ class LighthouseMachine:
         self._joiners.pop(peer.member, None)
         self._detector.forget(peer.member)
         out: list[Effect] = []
-        # Any other peer has left with a proposal, and that was published when it was adopted.
+        # Any other peer was removed by a proposal, whose adoption has published MEMBER_LEFT.
         if peer.member in state.known_members or was_joiner:
             left = of_member(
                 EventKind.MEMBER_LEFT, peer.member, quorum=state.current, evidence=message.reason
@@ -501,7 +506,7 @@ class LighthouseMachine:
         out: list[Effect] = []
         members = state.current.member_ids if state.current is not None else ()
         finishers = {m.replica_id: None for m in members if self._has_finished(m)}
-        # Those that finished while others were still busy have been left out by a Grant since.
+        # Groups that finished before the others are not in `members`: a Grant has removed them.
         earlier = state.ending.finished
         self._workers.job_ended([*finishers, *earlier] if finishers else (), now)
         # A joiner from a group that has finished trains a second time. It is not sent away, and
@@ -515,7 +520,7 @@ class LighthouseMachine:
         ]
         out += self._roster.send(JOB_FINISHED if finishers else ENDED_MEANWHILE, waiting)
         for member in state.known_members:
-            # A connected member stays watched, since more may be heard of it.
+            # A connected member stays watched, since it may still send messages.
             if not self._roster.is_connected(member):
                 self._detector.forget(member)
         for member in waiting:

@@ -4,8 +4,9 @@ All parts of the lighthouse's machine share one JobState. `JobState.persist` pic
 journal stores, which is called the job's *record*.
 
 A *holder* is a member that has the training state. A group is *missed* if it may hold state outside
-of the current quorum: no new history begins until it is heard of or given up. A *branch* is the
-sequence of quorums that led to a state (core/branches.py).
+of the current quorum: training does not begin anew until that group connects or is given up. A
+*branch* is the sequence of quorums that led to a state (core/branches.py). A *suspect* is a member
+that seems to have failed, and has not been evicted yet.
 """
 
 import dataclasses
@@ -48,7 +49,7 @@ STUCK_KEPT_MAX = 1000
 INCARNATIONS_RESERVED = 1000
 CLOSED_KEPT_MAX = 16
 GONE_KEPT_MAX = 100_000
-# A stranger counts as here for this long after its Hello. It asks again within two seconds.
+# A Stranger counts as present for this long after its Hello, which it repeats within two seconds.
 HEARD_S = 6.0
 # These causes prove that no process of a member trains: its agent or the member itself said so.
 KNOWN_DEAD = (Cause.PROCESS_EXITED, Cause.LEFT)
@@ -212,15 +213,15 @@ class JobConfig:
     # The minimum interval between two proposals is this times the number of members. Groups that
     # arrive in that interval share the next proposal.
     proposal_pause_s: float = 1e-4
-    # A member that cannot reach another stays out for this long the first time.
+    # How long a member that cannot reach another is kept out the first time (broken_paths.py).
     path_pause_s: float = 10.0
     # After a restart of the lighthouse, epochs begin above this number. It is taken from the wall
     # clock, so a later start gets a higher one.
     ids_above: int = 0
     # After a restart of the lighthouse, members have this long to connect again.
     return_timeout_s: float = 10.0
-    # A member that others report as gone has only this long. It must be no less than the longest
-    # pause between a link's tries to connect.
+    # The shorter timeout for a member that others report as gone. It must be at least the longest
+    # pause between a member's tries to reconnect.
     gone_return_timeout_s: float = 2.5
 
 
@@ -234,7 +235,7 @@ class OpenRound(msgspec.Struct):
     # The round still waits for the answers of these members.
     missing: dict[MemberId, None]
     reports: dict[MemberId, Report] = {}
-    # The members were last told this reason why the round cannot be decided.
+    # Why the round cannot be decided, as last sent to the members.
     reported_why: str = ""
 
 
@@ -281,7 +282,7 @@ class JobState:
             ask_before_s=config.heartbeat_timeout_s / 2,
         )
         self.joiners: dict[MemberId, None] = {}
-        # Any record may be an old copy that somebody has put back.
+        # Any record may be out of date: somebody may have restored an old copy of the journal.
         may_be_old = record is not None or is_doubtful
         record = record or JournalRecord(
             config.job_id, config.lighthouse, epoch=0, incarnation_limit=0
@@ -289,7 +290,8 @@ class JobState:
         self._record = record
         # When the lighthouse began to serve this job, after its latest start.
         self.began_at = 0.0
-        # No history is founded while a group is missed, or while nobody knows who may hold state.
+        # No new history begins while a group is missed, or while `is_clueless` is set, which means
+        # that groups with unknown names may hold state.
         self.missed: dict[str, Missed] = {}
         # Nobody knows which groups may hold state. The record says so with an empty `forgotten`.
         self.is_clueless = is_doubtful or record.forgotten == ()
@@ -337,7 +339,7 @@ class JobState:
         self.suspects: dict[MemberId, Cause] = {}
         # For each replica_id, this is the highest incarnation that was evicted.
         self.evicted: dict[str, int] = {}
-        # These members are left out though their links answer. They may not have been told yet.
+        # Members that are left out although their links still answer. They may not know it yet.
         self.stuck: dict[MemberId, Cause] = Newest(STUCK_KEPT_MAX)
         # These members are to leave at a step boundary.
         self.leaving: dict[MemberId, None] = {m: None for m in record.leaving if self.is_current(m)}
@@ -345,7 +347,7 @@ class JobState:
         self.departed: dict[MemberId, bool] = {}
         # The last Grant left these members out, and agents.py has not dealt with them yet.
         self.left_out: dict[MemberId, Cause] = {}
-        # This tells people how the members went on after the last Grant.
+        # A text for logs on how the survivors continued after the last Grant.
         self.went_on = ""
         self.failures = 0
         # `known_members` keeps its result here, with the ids of the quorums that it was made from.
@@ -387,7 +389,7 @@ class JobState:
         return lighthouse == self.lighthouse and self.issued.has_passed(quorum_id)
 
     def holders(self) -> Iterator[Peer]:
-        """Yield the members of the current quorum that are here and hold its state."""
+        """Yield the members of the current quorum that are connected and hold its state."""
         for member in self.current.member_ids if self.current is not None else ():
             peer = self.roster.of(member)
             if peer is None or peer.link is None or member in self.suspects:
@@ -476,7 +478,7 @@ class JobState:
         self.seq = 0
 
     def take_over(self, quorum: Quorum, branch: Branch) -> None:
-        """Continue from the members' own quorum, the last of `branch`."""
+        """Replace the record's quorums by `quorum`, which members reported and ends `branch`."""
         self.forget_quorums()
         self.lighthouse = branch.lighthouse
         self.history = branch.history

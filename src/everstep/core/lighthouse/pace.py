@@ -21,7 +21,8 @@ RECENT_S = 15.0
 # The graph of the pace has at most this many points. When full, every other point is dropped,
 # and the next ones are twice as far apart.
 POINTS_MAX = 240
-# The number of points needed for the usual pace, and of slow steps averaged for the current pace.
+# The usual pace needs at least this many points of the graph. If steps are slow, the current pace
+# is the average over this many steps.
 POINTS_ENOUGH = 3
 # If steps take longer than this, too few fit into RECENT_S, so the pace comes from their durations.
 SLOW_STEP_S = 2.0
@@ -29,7 +30,7 @@ DURATIONS_MAX = 200
 
 # A member's computing time is averaged over a window of this length.
 WINDOW_S = 60.0
-# A window with fewer steps says nothing.
+# A window with fewer steps than this is ignored.
 STEPS_ENOUGH = 10
 # A group is slow if the others wait for it for at least this part of a step's time.
 SHARE = 0.1
@@ -204,7 +205,7 @@ class Stragglers:
     def heard(
         self, member: MemberId, beat: Heartbeat, quorum: Quorum | None, now: float
     ) -> list[Effect]:
-        # A new quorum begins all windows anew, so that the cost of the change makes nobody slow.
+        # A new quorum resets all windows, so that the cost of the change makes no group look slow.
         if quorum is not self._quorum:
             self._rows = {}
             self._sorted = []

@@ -5,10 +5,15 @@ wait for the others is a *laggard*. Its limit is ten times the longest time that
 lately computed between two collectives (core/hangs/learning.py). The limit counts from the moment
 when the last of the others began to wait.
 
-A member that has made few steps gets a long fixed limit, for imports, compilation and its first
-batches. So does a member that evaluates, from each forward pass in eval mode on. So does one that
-only returned groups with a count of their own wait for: it may be saving the final model. A member
-with an open section is never judged, and neither is a majority.
+A laggard gets a long fixed limit instead in three cases:
+
+- It has made few steps, and may still be importing, compiling or loading its first batches.
+- It evaluates. The limit restarts with each forward pass in eval mode.
+- All waiting groups have rejoined after a failure and count their own steps (ending.py). They may
+  be past the job's end, while the laggard saves the final model.
+
+A member in a *section* (a named part of the script) is never judged stuck. Nobody is judged stuck
+while the laggards are a majority.
 
 When a newcomer compiles for long, groups that have trained for a while go on without it. It joins
 again when it is done.
@@ -30,13 +35,13 @@ FACTOR = 10.0
 # Once a member's process has made this many steps, its times count towards the learned limit, and
 # that limit applies to it.
 STEPS_ENOUGH = 10
-# While more members than this still compute, nobody is being waited for.
+# While there are more laggards than this, none of them is judged.
 LAGGARDS_MAX = 16
 # The others wait for a newcomer's first steps this many times as long as they compute themselves,
 # and at least NEWCOMER_S.
 NEWCOMER_FACTOR = 3.0
 NEWCOMER_S = 1.0
-# Two heartbeats tell of the same activity if they place its beginning at most this far apart.
+# Two heartbeats report the same activity if its start times differ by at most this much.
 SAME_BEGINNING_S = 0.05
 
 
@@ -75,7 +80,7 @@ class ProgressJudge:
         self._quorum: Quorum | None = None
         self._laggards: dict[MemberId, _Laggard] = {}
         self._waiting: dict[MemberId, None] = {}
-        # These are those of them that cannot be waiting in a step past the job's end.
+        # The subset of `_waiting` that cannot be in a step past the job's end.
         self._waiting_in_earnest: dict[MemberId, None] = {}
         # The latest time at which any member began to wait.
         self._waited_since = 0.0
@@ -179,7 +184,7 @@ class ProgressJudge:
     ) -> Stuck | None:
         """Judge after a heartbeat whether the others wait too long for this member's first steps.
 
-        `can_go_on` says whether the others are enough to commit without it.
+        `can_go_on` returns whether enough other members remain to commit without this one.
         """
         laggard = self._laggards.get(member)
         if laggard is None or not self._learned.has_reports or len(self._laggards) > LAGGARDS_MAX:
@@ -222,7 +227,7 @@ class ProgressJudge:
 
 
 def _is_newcomer(laggard: _Laggard) -> bool:
-    """Return whether it computes its first steps. If it evaluates, the others wait on purpose."""
+    """Return whether the laggard computes its first steps. Evaluating is a deliberate delay."""
     beat = laggard.beat
     return beat.steps < STEPS_ENOUGH and beat.activity is Activity.COMPUTING and not beat.section
 

@@ -74,7 +74,7 @@ class Reconfigurer:
         # another group may come to take the state over.
         self.stays_until: float | None = None
         # Before the last members leave, they wait once for joiners that cannot be proposed yet.
-        # These are whether that wait has begun, and its deadline, which is None once it is over.
+        # The flag is set when that wait begins. Its deadline is reset to None when it ends.
         self._has_awaited_joiners = False
         self._awaits_joiners_until: float | None = None
         # The operator has asked this history to stop.
@@ -85,7 +85,7 @@ class Reconfigurer:
     def suspect(self, member: MemberId, cause: Cause, detail: str, now: float) -> list[Effect]:
         """Act on evidence that `member` has failed.
 
-        It may still be cleared until a Grant leaves it out.
+        The suspicion may still be cleared, until a Grant leaves the member out.
         """
         state = self._state
         self._joiners.pop(member, None)
@@ -209,7 +209,7 @@ class Reconfigurer:
         assert state.round is not None
         state.round.deadline = now + state.config.heartbeat_timeout_s
         out: list[Effect] = []
-        # After a restart of the lighthouse, members keep the time that they have to connect again.
+        # After a restart of the lighthouse, members still get their full timeout to reconnect.
         waiting_on = {
             m: None for m in state.round.missing if now < state.may_return_until.get(m, now)
         }
@@ -238,8 +238,8 @@ class Reconfigurer:
     def _silent_with(self, member: MemberId) -> list[MemberId]:
         """Return the other connected members if all fell silent together, and otherwise none.
 
-        Then the network has failed, theirs or ours. If `member` answers again, they may soon do so
-        too.
+        Such a silence means that the network has failed, at their end or at the lighthouse's. Now
+        that `member` answers again, the others may soon do so too.
         """
         state = self._state
         if state.current is None:
@@ -487,8 +487,8 @@ class Reconfigurer:
         new = state.proposals[quorum_id]
         state.enter(new)
         state.is_founding = False
-        # What is still wanted is proposed again under a new id, because the members that have just
-        # come in were never sent it.
+        # Any change that is still pending is proposed again under a new id, because the members
+        # that have just entered never got the earlier proposal.
         state.wanted = None
         for other in [q for q in state.proposals if q <= quorum_id]:
             del state.proposals[other]
@@ -508,7 +508,7 @@ class Reconfigurer:
                 RefusalCode.DRAINED, "the others went on without it, as was asked", member
             )
             told += self._roster.send(refusal, [member])
-        # Joiners get the state only after the record has them as members, and so as its holders.
+        # Persist first: the journal must list joiners as members before they get the state.
         out += [state.persist(), *told]
         return True
 
@@ -582,7 +582,7 @@ class Reconfigurer:
         return [Send(Proposal(wanted.id, change), links) for change, links in groups]
 
     def stop(self) -> None:
-        """Have every member leave, also one that is just being let in, and let nobody else in."""
+        """Make every member leave, including any that is just joining, and admit no new ones."""
         self._stopped_history = self._state.history
 
     @property

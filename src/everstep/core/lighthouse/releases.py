@@ -1,8 +1,8 @@
 """All workers of a job run one release of Everstep (rule G13 of docs/protocol.md).
 
 Workers of two releases might reduce, vote or copy state in different ways. So a group of another
-release than the quorum's stays a joiner that is never proposed, and is told why. Nobody is ended
-for it. The job's release is that of its members; no record has it.
+release than the quorum's keeps waiting to join, and gets a warning with the reason. No process is
+ended over this. The job's release is whichever its members run; the journal does not store it.
 """
 
 import collections

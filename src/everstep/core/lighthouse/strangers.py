@@ -41,7 +41,7 @@ class Strangers:
         self._state = state
         self._roster = state.roster
         self._changes = changes
-        # The operator started a new history while groups that were not heard of might hold state.
+        # The operator started a new history while absent groups might still have held state.
         self._is_unheard_state_given_up = False
         self._has_operator_given_up = False
         # `tidy` last ran in this quorum.
@@ -54,7 +54,7 @@ class Strangers:
     # ---- a Hello
 
     def judge(self, hello: Hello, now: float) -> Verdict:
-        """Return the refusal, or None if the process may be placed, and what else is to be done."""
+        """Return the refusal, or None if the process may be admitted, and any effects."""
         state = self._state
         branch = _branch_of(hello)
         if branch is None:
@@ -67,7 +67,7 @@ class Strangers:
         return verdict
 
     def _judge_state(self, hello: Hello, branch: Branch, now: float) -> Verdict:
-        """Judge the Hello of a process whose state stands on `branch`."""
+        """Judge the Hello of a process that has state. `branch` led to that state."""
         state = self._state
         name = hello.report.member.replica_id
         is_member = self._is_member(hello, branch)
@@ -312,7 +312,7 @@ class Strangers:
         return not heard.issuperset(quorum.member_ids)
 
     def _is_nobody_back(self, now: float) -> bool:
-        """Return whether no member of the record has said Hello, and their time for it is over."""
+        """Return whether every member in the record has missed its deadline to reconnect."""
         state = self._state
         deadlines = [state.may_return_until.get(member) for member in state.known_members]
         return all(deadline is not None and now >= deadline for deadline in deadlines)
@@ -332,7 +332,7 @@ class Strangers:
         return True
 
     def _take_over(self, branch: Branch, now: float) -> list[Effect]:
-        """Go on from the last quorum of this branch. Whoever was served before is judged anew."""
+        """Adopt the last quorum of this branch. Every connected process must say Hello again."""
         state = self._state
         config = self._state.config
         quorum = self._quorum_of(branch)
@@ -411,7 +411,7 @@ class Strangers:
     def keep(self, group: str, now: float) -> list[Effect]:
         """Keep this group's state, as the operator has chosen.
 
-        Its rivals give theirs up when they next ask.
+        The rival groups drop their state after their next Hello.
         """
         state = self._state
         if not self.can_keep(group, now):

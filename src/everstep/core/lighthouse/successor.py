@@ -2,9 +2,9 @@
 
 It gives up on absent members sooner than the plain machine (rule V8 of docs/protocol.md).
 
-A lighthouse that starts again waits long for the members of its record, since it cannot know when
-they will try to connect. With failover, every living agent connects at once. And the lighthouse has
-most likely moved because a node died, whose group all others are now waiting for.
+A plain lighthouse that restarts waits long for the members in its journal, since it cannot know
+when they will reconnect. With failover, every living agent connects at once. A long wait would also
+be costly: a failover most likely means that a node has died, and all groups now wait for that node.
 """
 
 from everstep.core.lighthouse.lighthouse import Event, LighthouseMachine, LinkMessage
@@ -19,7 +19,7 @@ class Successor(LighthouseMachine):
     def start(self, now: float) -> list[Effect]:
         out = super().start(now)
         state = self._state
-        # For each worker that no agent has named yet, this is its member.
+        # Maps each worker that no agent has reported as running yet to its member.
         self._member_of: dict[str, MemberId] = {}
         for member in state.known_members:
             workers = state.workers_of(member)

@@ -1,6 +1,7 @@
 """Tells people whom a job waits for, since when, and which command ends the wait.
 
-The groups' logs, `everstep status`, `everstep why` and the web page all show these sentences.
+A group is *missed* if it may hold the job's state but is not connected. The groups' logs,
+`everstep status`, `everstep why` and the web page all show the sentences that are built here.
 """
 
 from collections.abc import Sequence

@@ -1,1 +1,1 @@
-"""A member's side of the protocol: steps, votes, and what a failure makes of them."""
+"""A member's side of the protocol: steps, votes, and the handling of failures."""

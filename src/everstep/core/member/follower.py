@@ -2,7 +2,8 @@
 
 A follower asks its training thread for the same moves as replica.py does, except that only the
 leader casts the group's vote. It decides nothing. It reports its results to the leader (leader.py),
-and the leader's next View says what follows from them.
+and the leader answers with a View, which is a copy of the leader's state. A *batch* is one attempt
+at a step, and a *beat* is a follower's heartbeat to the leader.
 """
 
 import msgspec
@@ -77,7 +78,7 @@ class Follower(ReplicaState):
         self._began: dict[int, Beginning] = {}
         self._decided: dict[int, Outcome] = {}
         self._batches_ended = 0
-        # The lighthouse wants the group's heartbeat this often.
+        # The interval of the group's heartbeats, as the lighthouse has set it.
         self.beat_interval_s = 0.0
         # The newest quorum whose collectives this rank has aborted.
         self._severed: QuorumId | None = None
@@ -127,7 +128,7 @@ class Follower(ReplicaState):
     def beat_after_s(self) -> float:
         """The seconds between two beats.
 
-        They are at most half a heartbeat interval, so a late beat does not look like silence.
+        This is at most half a heartbeat interval, so a late beat does not look like silence.
         """
         return min(BEAT_S, self.beat_interval_s / 2) if self.beat_interval_s > 0 else BEAT_S
 
@@ -164,8 +165,8 @@ class Follower(ReplicaState):
         """Whether the leader's script has begun the batch that is next on this rank.
 
         This rank must begin it even while `next_move` asks for something else. The leader's script
-        may wait for it in a collective of the group, and until then the group cannot enter another
-        quorum.
+        may be waiting for this rank in a collective of the group, and the group cannot enter
+        another quorum until that collective has ended.
         """
         return self._batch_number in self._began
 
@@ -174,7 +175,7 @@ class Follower(ReplicaState):
         return self._began[self._batch_number]
 
     def end_batch(self) -> Outcome | None:
-        """Return how the batch has ended, or None if the leader has not said so yet."""
+        """Return how the batch has ended, or None if the leader has not sent that yet."""
         outcome = self._decided.pop(self._batch_number, None)
         if outcome is not None:
             self._began.pop(self._batch_number, None)

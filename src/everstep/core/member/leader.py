@@ -1,7 +1,8 @@
 """The state machine of the leader, which is rank 0 of a replica group of several ranks.
 
-The other ranks are its followers (follower.py). The leader applies the rules of replica.py when
-every rank has done its part:
+The other ranks are its followers (follower.py). The leader collects their reports, and applies the
+rules of replica.py for the whole group. The *barrier* is the first collective of a new quorum, and
+a Notice is the lighthouse's message that a member has failed.
 
     barrier ended, gradients reduced    counts when all ranks have reported it
     state recovered                     counts when all ranks have fetched it; then they apply it
@@ -86,12 +87,12 @@ class Leader(Replica):
     def __init__(self, config: ReplicaConfig, group_size: int, now: float) -> None:
         super().__init__(config)
         self.group_size = group_size
-        # The followers tell their addresses when they are ready to join.
+        # The addresses at which the followers serve their state come with their ReadyToJoin.
         self._lends_at += ("",) * (group_size - 1)
         # The events that the ranks have reported, by the event's type and then by rank. An event
         # that belongs to a quorum or an attempt is forgotten when that is over.
         self._reports: collections.defaultdict[type, dict[int, Any]] = collections.defaultdict(dict)
-        # The quorum and the attempt that those reports belong to.
+        # The quorum and the attempt that `_reports` belong to.
         self._quorum_id: QuorumId | None = None
         self._key: StepKey | None = None
         self._vouching = Vouching(range(1, group_size), now)

@@ -1,4 +1,4 @@
-"""The log lines of a member's machine that its user must hear of.
+"""The log records of a member's state machine that must be shown to the user.
 
 Every Log goes to the debug log, with its `event` and `fields`. For the kinds here,
 engine/presence.py also writes a sentence for the user. It knows them by their type and reads only

@@ -1,14 +1,15 @@
-"""How far a partial member has come, and what it does after a setback (rules P1 to P6).
+"""The progress and the failures of a joiner that copies the state while the others keep training.
 
 A group that returns *runs along*: it takes part in every reduction and vote, but contributes
-nothing. Meanwhile it copies the state of a *donor* piece by piece. Until its copy is verified, it
-is a *partial* member. The members with the state are the *whole* ones. The rules are in
-docs/protocol.md.
+nothing. Meanwhile it copies the state of one member, its *donor*, piece by piece. Until its copy is
+verified, it is a *partial* member. The members with the state are the *whole* ones. The rules are
+P1 to P6 of docs/protocol.md.
 
     ENTERED --> FETCHING --> CHECKING --> WHOLE
 
-After a setback it *steps aside*: it has a failure round opened, leaves the quorum in that round,
-and is *away* until its script begins another iteration. Then it joins again, or *stays out*.
+A *setback* is anything that keeps it from catching up. It then *steps aside*: it asks for a failure
+round, leaves the quorum in that round, and is *away* until its script begins another iteration.
+Then it joins again, or after too many setbacks *stays out* until it is restarted.
 """
 
 import collections
@@ -21,7 +22,7 @@ SETBACKS_MAX = 3
 COLD_STEPS = 2
 # In those steps a partial member may compute longer than the whole ones, by this fraction.
 LATE_SHARE = 0.1
-# It may always compute for this long. Joining again would cost the others about as much.
+# It is never late before it has computed this long. A rejoin would cost the others about as much.
 LATE_FLOOR_S = 0.25
 # The interval at which it checks whether it is late.
 LOOK_S = 0.01
@@ -77,14 +78,14 @@ class Setbacks:
     def needs_all_at_once(self) -> bool:
         """Whether the others must pause while this group fetches the whole state at once.
 
-        That is so once fetching it piece by piece has failed to make it equal to the donor's.
+        This is True once a fetch piece by piece has failed to make the state equal to the donor's.
         """
         return self._counts[Setback.UNSETTLED] > 0
 
     def patience_s(self, pace_s: float) -> float:
-        """Return how long a cold step may compute at a stretch, where the others take `pace_s`.
+        """Return how long a cold step may compute between collectives, if the others take `pace_s`.
 
-        The margin doubles each time, since some groups never get faster.
+        The margin doubles with each LATE setback, since some groups never get faster.
         """
         factor = 2.0 ** self._counts[Setback.LATE]
         return max(pace_s * (1 + LATE_SHARE * factor), LATE_FLOOR_S * factor)

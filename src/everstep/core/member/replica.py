@@ -207,7 +207,7 @@ class Replica(ReplicaState):
         return self._link_up() if self._is_up else []
 
     def _link_up(self) -> list[Effect]:
-        """Say Hello on the open link, if the process is ready to join (L6)."""
+        """Send Hello on the open link, if the process is ready to join (L6)."""
         self._is_up = True
         if not self._is_ready:
             return []
@@ -418,9 +418,10 @@ class Replica(ReplicaState):
         return out + self._send(self.hello())
 
     def _refused_as_stranger(self, message: Refused) -> list[Effect]:
-        """Keep the state and go on as far as possible, until the next Hello asks again.
+        """Handle a refusal by a lighthouse that does not know this member's state or quorum.
 
-        A first refusal only asks for this member's quorum. The user is warned if it is repeated.
+        The member keeps its state and goes on as far as possible, until the next Hello asks again.
+        A first refusal only asks for this member's quorum, so the user is warned only of a second.
         """
         out: list[Effect] = [_log_refusal(message)]
         if self._stranger_because == message.detail:
@@ -470,7 +471,7 @@ class Replica(ReplicaState):
     def _step_aside(self, setback: Setback, detail: str, now: float) -> list[Effect]:
         """Ask for a failure round, in which this member leaves the quorum (P5).
 
-        It aborts no collective yet. The others would take that for a failure, and their report
+        No collective is aborted yet. The others would take an abort for a failure, and their report
         would reach the lighthouse before this request.
         """
         if self.holds_state or self.is_away or self.has_left or self.quorum is None:
@@ -492,7 +493,7 @@ class Replica(ReplicaState):
         ]
 
     def _give_up_place(self) -> list[Effect]:
-        """Leave the quorum, as a member without state must. A partial one drops what it has (P4)."""
+        """Leave the quorum, as a member without state must. A partial one drops its copy (P4)."""
         out = self._leave_quorum()
         if self.is_partial:
             self._drop_state()
@@ -501,7 +502,7 @@ class Replica(ReplicaState):
 
     @property
     def _may_be_late(self) -> bool:
-        """Whether this member runs along in its cold steps, and could let the others go on (P6)."""
+        """Whether this partial member is in its first steps, and may step aside if late (P6)."""
         if not self.is_partial or self.is_away or self.has_left or not self._is_up:
             return False
         knows_pace = self.plan is not None and self.plan.pace_s > 0
@@ -592,7 +593,7 @@ class Replica(ReplicaState):
         self._has_older_state = False
         self.is_partial = self.rank in self.partial
         if self.is_partial:
-            # Steps commit with its vote from now on, though it reports no state.
+            # From now on steps commit with this partial member's vote, though it reports no state.
             self.has_dropped = True
         else:
             self._hold_state()
@@ -798,7 +799,7 @@ class Replica(ReplicaState):
             self.lineage = genesis(self.lineage.history, step)
 
     def _send(self, message: ToLighthouse) -> list[Effect]:
-        """Send it if the link is up. Nothing is queued, because the next Hello says everything."""
+        """Send the message if the link is up. Nothing is queued: the next Hello has all state."""
         return [Send(message)] if self._is_up else []
 
 

@@ -6,6 +6,9 @@ In a group of several ranks, rank 0 is the leader and the others are its followe
 leader's machine takes part in the protocol with other groups. A follower's machine keeps what the
 leader has sent last. Each follower has one ordered connection to the leader, which is never
 reopened: when it ends, the group ends. docs/protocol.md has the whole picture.
+
+A *partial* member is a joiner that *runs along*: it follows the steps without contributing, while
+it copies the state from a *donor* (partial.py).
 """
 
 import dataclasses
@@ -40,7 +43,7 @@ class ReplicaConfig:
     script: str = ""
     releases: tuple[str, ...] = ()
     drain_grace_s: float = 0.0
-    # A collective that takes longer than this has failed, even if nobody has said so.
+    # A collective that takes longer than this counts as failed, even if no failure was reported.
     collective_timeout_s: float = 300.0
 
 
@@ -107,9 +110,9 @@ class Apply(msgspec.Struct, frozen=True):
 
 
 class Compare(msgspec.Struct, frozen=True):
-    """Find out with the other members whose weights differ, and report Compared.
+    """Work out, together with the other members, whose weights differ. Then report Compared.
 
-    The vote has shown that they are not all equal.
+    The vote has shown that the members' digests are not all equal.
     """
 
     quorum: Quorum
@@ -165,7 +168,7 @@ class LinkUp(msgspec.Struct, frozen=True):
 
 
 class LinkDown(msgspec.Struct, frozen=True):
-    """The link has closed. The next Hello will say what could not be sent."""
+    """The link has closed. The next Hello makes up for whatever cannot be sent meanwhile."""
 
 
 class ReadyToJoin(msgspec.Struct, frozen=True, array_like=True, tag="ready"):
@@ -349,8 +352,8 @@ class Beginning(msgspec.Struct, frozen=True):
     batch: Batch
     members: tuple[MemberId, ...]
     member: MemberId  # this group
-    # The remaining fields are set only if the quorum has partial members. These two say for each of
-    # their ranks how far the member has come, and which rank is its donor.
+    # The remaining fields are set only if the quorum has partial members. `partial` and `donors`
+    # map each partial member's rank to its progress, and to the rank of its donor.
     partial: dict[int, Standing] = {}
     donors: dict[int, int] = {}
     quorum_id: QuorumId | None = None
@@ -445,7 +448,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     plan: RecoveryPlan | None
     refusal: Refused | None
     waiting_for: str
-    # The lighthouse wants a heartbeat this often.
+    # The interval of the group's heartbeats, as the lighthouse has set it.
     beat_interval_s: float
     partial: dict[int, Standing] = {}
     needs_all_at_once: bool = False

@@ -1,4 +1,4 @@
-"""The state of a member's machine, the questions that it answers, and its smallest changes.
+"""The fields of a member's state machine, the queries on them, and the basic state changes.
 
 The rules that react to events are in replica.py. A follower (follower.py) has this state too, and
 copies it from its leader.
@@ -8,8 +8,10 @@ in the table is our own bug: it raises LocalProtocolError and changes nothing. T
 Notice causes is no transition. The phase stays, so that Ready can report it, and until the Grant
 only the transitions of L2 and L5 happen. docs/protocol.md shows the table and the rules.
 
-The top of replica.py explains *frozen*, *barrier* and *settled*. In the comments on the fields,
-"it" is this member.
+A member is *frozen* from the lighthouse's Notice of a failure until its decision, the Grant. The
+*barrier* is the first collective of a new quorum. A member is *settled* once it has passed the
+barrier and has the state. Labels such as L2 and T1 name rules in docs/protocol.md. In the comments
+on the fields, "it" is this member.
 """
 
 import enum
@@ -62,7 +64,7 @@ from everstep.core.types import (
 
 # The lighthouse takes a member for silent after this many missed heartbeats.
 BEATS_MISSED = 4
-# A member waits for this until it is welcomed.
+# The value of `waiting_for` until the lighthouse's Welcome arrives.
 THE_LIGHTHOUSE = "the lighthouse"
 # A member keeps this many member lists, so that the lighthouse may send only differences.
 LISTS_KEPT_MAX = 16
@@ -138,19 +140,19 @@ class ReplicaState:
         # What it waits for while it has no quorum, for the log.
         self.waiting_for = THE_LIGHTHOUSE
         self._proposals: dict[QuorumId, Quorum] = {}
-        # In this many steps of this quorum, joiners had to wait for the script's next iteration.
+        # The number of steps in this quorum that joiners have waited for an iteration to begin.
         self._held_back = 0
         # The newest quorums that it has heard of, entered or only proposed. The lighthouse sends a
         # new member list as a difference from one of these.
         self._lists: dict[QuorumId, Quorum] = Newest(LISTS_KEPT_MAX)
-        # The newest quorum that it has left and severed. It can never enter that one again.
+        # The newest quorum that it has left, aborting the collectives. It can never re-enter that.
         self._left_quorum: QuorumId | None = None
 
         # -- Its step.
         # The lineage is None while it holds no state.
         self.lineage: Lineage | None = None
         self.attempt = 0
-        # The script was given this many units of this attempt. Their results are final.
+        # How many units of this attempt were handed to the script. Their results are final.
         self.units = 0
         self.phase = Phase.RUNNING
         # Whether it has voted ok in this attempt. It is None until it has voted.
@@ -190,7 +192,7 @@ class ReplicaState:
     def _init_end(self) -> None:
         """Set up the fields that say whether and how this member's part in the job ends."""
         self.wants_to_leave = False
-        # At this time it leaves, even if no step boundary has come.
+        # The deadline of a request to leave. It leaves then, even if no step boundary has come.
         self._leave_at: float | None = None
         self.has_left = False
         # The older members have finished the job, so it leaves in place of its next vote.
@@ -212,7 +214,7 @@ class ReplicaState:
         self.is_partial = False
         # The last vote has let joiners into the quorum.
         self.lets_in = False
-        # Its memory still has the state that it has dropped.
+        # Its tensors still hold the outdated values of a state that it has dropped.
         self._has_older_state = False
         # It has stepped aside, and its script has not begun another iteration since.
         self.is_away = False
@@ -233,10 +235,10 @@ class ReplicaState:
         self._recovery: RecoveryReport | None = None
         self._recovery_until = 0.0
         # The training thread sets these two without the lock: the time of the newest checkpoint,
-        # and the step and value of the last loss that the script has told.
+        # and the step and value of the last loss that the script has reported.
         self.saved_at: float | None = None
         self.loss: tuple[int, float] | None = None
-        # It sets this too, if the script's loop is a bare `range`.
+        # The training thread sets this if the script's loop is a bare `range` (own_count.py).
         self.counts_by_itself = False
 
     # ---- time and heartbeats
@@ -322,7 +324,7 @@ class ReplicaState:
 
     @property
     def waits_since(self) -> float | None:
-        """The time since when it has waited for other members in a collective, or None."""
+        """When this member began to wait for others in a collective, or None if it is not."""
         activity, since = self.stopwatch.doing
         waits_for_lighthouse = self.is_frozen or self._doubt_at is not None
         if activity is not Activity.WAITING or waits_for_lighthouse or self.quorum is None:
@@ -454,7 +456,7 @@ class ReplicaState:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the leader has begun this rank's next batch. Only a follower ever says so."""
+        """Whether the leader has begun this rank's next batch. Only on a follower is it True."""
         return False
 
     def beginning(self) -> Beginning:
@@ -492,7 +494,7 @@ class ReplicaState:
         )
 
     def hello(self) -> Hello:
-        """Return the first message on a link, which says all that this member knows of itself."""
+        """Return the first message on a link, which describes this member's whole state."""
         config = self.config
         last = self.quorum or max(self._lists.values(), key=lambda known: known.id, default=None)
         peers = last.member_ids[:PEERS_NAMED_MAX] if last is not None else ()

@@ -2,7 +2,9 @@
 
 The training thread tells the Stopwatch of each change. Heartbeats, `Manager.metrics` and the job's
 time are all read from it. From the heartbeats the lighthouse learns who is stuck and who is slow.
-Of a member's rules only one depends on it: a partial member that is late steps aside.
+Only one rule of the member depends on the Stopwatch: a joiner whose first steps are too slow leaves
+the quorum for a while (partial.py). A *section* is a named span of time, in which the member does
+not count as stuck.
 
 The training thread writes without the machine's lock, and other threads read at any time. So values
 that belong together are kept in a tuple, which is replaced in one assignment.
@@ -15,15 +17,15 @@ from everstep.core.status.ledger import Account, JobTime, Ledger
 
 # The first steps of a process compile, allocate and fill caches. They say nothing about later ones.
 STEPS_WARM_UP = 3
-# The longest time shrinks by this factor in each step. So one slow step is forgotten after some
-# hundred steps.
+# `longest_s` shrinks by this factor in each step. So one slow step is forgotten after a few hundred
+# steps.
 LONGEST_DECAY = 0.99
-# The pace is taken from this many of the last steps.
+# `pace_s` is computed from this many of the last steps.
 STEPS_RECENT = 8
 SECTION_CHARS_MAX = 64
 # The script's time is counted under this many names at most.
 SECTIONS_MAX = 8
-# If a heartbeat is this late, then nothing in this process has run meanwhile.
+# A heartbeat that is this late means that the whole process was paused.
 PAUSE_S = 1.0
 
 
@@ -58,7 +60,7 @@ class Stopwatch:
     _counted_at: float = 0.0
     # The part of its loop that the script is in: MODEL or BETWEEN.
     _part: str = MODEL
-    # The script's module tells when a forward pass begins. Without that, all counts as MODEL.
+    # Whether the script's module reports its forward passes. If not, all time counts as MODEL.
     _shows_passes: bool = False
     _is_loading: bool = False
 

@@ -23,7 +23,7 @@ from everstep.core.messages import (
 from everstep.core.recovery import merged
 from everstep.core.types import NO_ROUND, FailureRound
 
-# Until the Welcome tells the heartbeat interval, a rank is silent after this time.
+# A rank counts as silent after this time, until the lighthouse's Welcome sets a heartbeat interval.
 SILENT_AFTER_S = 0.5
 
 
@@ -39,7 +39,7 @@ class Vouching:
         self.heard_at = dict.fromkeys(ranks, now)
         self.beats: dict[int, RankBeat] = {}
         self._froze: dict[int, FailureRound] = dict.fromkeys(self.heard_at, NO_ROUND)
-        # Such a message was held back, and must be sent as soon as it may.
+        # Whether a Ready, or a Hello, was held back and must be sent as soon as that is allowed.
         self._owes_ready = False
         self._owes_hello = False
 
@@ -83,7 +83,7 @@ class Vouching:
                 return not self._is_anyone_silent(now)
             case Hello():
                 self._owes_hello = self._is_anyone_silent(now)
-                # A Hello says all that a Ready would.
+                # A Hello contains everything that a Ready would.
                 self._owes_ready = False
                 return not self._owes_hello
         return True

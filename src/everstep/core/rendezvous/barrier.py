@@ -20,7 +20,7 @@ RETURN_S = 60.0
 
 
 class Verdict(enum.Enum):
-    """What the barrier says now."""
+    """The barrier's decision: keep waiting, complete the round, or fail it."""
 
     WAIT = enum.auto()
     COMPLETE = enum.auto()
@@ -28,7 +28,7 @@ class Verdict(enum.Enum):
 
 
 class Barrier:
-    """Knows who has come and who is still to come, and says whether that is enough.
+    """Tracks which nodes have arrived and which are expected, and decides if they are enough.
 
     Nodes that come while a round is complete are `here` as well. They wait for the next one.
     """
@@ -90,7 +90,7 @@ class Barrier:
         return Verdict.COMPLETE if now >= self.last_call_at else Verdict.WAIT
 
     def next_deadline(self) -> float | None:
-        """Return when the last verdict changes if no node comes or goes."""
+        """Return the time at which `verdict` will change unless a node arrives or leaves."""
         return self.last_call_at if self.last_call_at is not None else self.fail_at
 
     def _drop_deadlines(self) -> None:

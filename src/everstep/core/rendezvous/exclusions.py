@@ -1,7 +1,7 @@
 """The machines that may not join any rendezvous of a job until an operator admits them.
 
 A machine is excluded when its agent asks for that, or when its agents are lost too often. Nothing
-of this is journalled (docs/protocol.md). Every node is told the list, and repeats it to a
+of this is journalled (docs/protocol.md). Instead every node gets the list, and sends it back to a
 lighthouse that has restarted.
 """
 
@@ -76,7 +76,7 @@ class Exclusions:
         return f"{len(recent)} failures within an hour, the last: {recent[-1].why}"
 
     def why(self, name: str) -> str:
-        """Return what the agent of an excluded machine is told, or "" if it is not excluded."""
+        """Return the error text for an excluded machine's agent, or "" if it is not excluded."""
         if name not in self._reasons:
             return ""
         return f"node {name} is excluded: {self._reasons[name]}"

@@ -41,9 +41,9 @@ from everstep.core.types import RendezvousRound
 
 Report = RankReport | ExcludeNode | WorkersFailed
 
-# A new link repeats the ends of at most this many workers.
+# The maximum number of WorkerEnded reports that are resent on a new link.
 ENDED_KEPT_MAX = 64
-# At most this many reports wait for a lighthouse that is away.
+# The maximum number of reports that are queued while the lighthouse is unreachable.
 REPORTS_KEPT_MAX = 64
 
 
@@ -64,7 +64,7 @@ class NodeMachine:
     def __init__(self, group: str, spec: NodeSpec) -> None:
         self._group = group
         self.spec = spec
-        # The lighthouse gave itself this name in its last welcome.
+        # The lighthouse's id, from the last NodeWelcome.
         self.lighthouse = ""
         # The lighthouse has welcomed this node on the link that is open.
         self.is_registered = False
@@ -79,7 +79,7 @@ class NodeMachine:
         self.health = NodeHealth.HEALTHY
         # The number of waiting nodes that the next round has room for.
         self.waiting = 0
-        # This ended the last round. It is forgotten when the node joins again, or leaves.
+        # The message that ended the last round. It is cleared when the node joins again, or leaves.
         self.dissolved: RoundDissolved | None = None
         self.closed: RendezvousClosed | None = None
         # A refusal is kept here until `take_refusal` hands it out.
@@ -87,7 +87,7 @@ class NodeMachine:
         # A node that wants to be a replica group of its own sets this before its first link.
         self.wish: SeatWish | None = None
 
-        # A new link repeats these: the workers that run, those that ended, and the excluded nodes.
+        # Resent on each new link: the running workers, the ended workers, and the excluded nodes.
         self._workers: dict[str, None] = {}
         self._ended: collections.deque[WorkerEnded] = collections.deque(maxlen=ENDED_KEPT_MAX)
         self._excluded: tuple[ExcludedNode, ...] = ()
@@ -96,7 +96,7 @@ class NodeMachine:
     # ---- the link
 
     def link_up(self) -> list[FromNode]:
-        """Return everything that a lighthouse must hear first on a new link."""
+        """Return the messages that must be sent first on a new link."""
         self.is_registered = False
         out: list[FromNode] = [self._hello(), *self._ended]
         if self._workers:
@@ -258,5 +258,5 @@ class NodeMachine:
         return [CloseRendezvous(reason, exit_code=exit_code)]
 
     def regroup(self) -> list[FromNode]:
-        """Close the world, so that all its nodes go on as replica groups."""
+        """Close the job-wide rendezvous, so that each node goes on as its own replica group."""
         return [CloseRendezvous(regroups=True)]

@@ -71,7 +71,7 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     infrastructure_rank: int | None = None
     # RankPolicy.TOPOLOGY keeps the nodes of one domain together, such as those of one switch.
     domain: str = ""
-    # This many nodes make a domain whole. With 0, it takes as many as the largest domain has.
+    # The number of nodes in a complete domain. 0 means the size of the largest domain.
     domain_size: int = 0
     # A round lasts while this many of its nodes are healthy. With 0, it lasts while all are alive.
     min_healthy: int = 0
@@ -81,17 +81,17 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     role: str = ""
     # The node has this many workers.
     local_world_size: int = 1
-    # The node runs on this machine. Machines are what is excluded, since a `node_id` may name just
-    # one process. If this is "", the `node_id` stands for the machine.
+    # The node's machine. Exclusions apply to machines, since a `node_id` may name just one process.
+    # If this is "", the `node_id` is used instead.
     machine: str = ""
     # The node may be sent to another group of the job.
     any_group: bool = False
     # This many failures within an hour exclude the node's machine. 0 sets no limit.
     failures_max: int = 0
-    # If the node finds its place taken, it may go to any group with a number below this one that
-    # has no node. Other nodes may have its number, because each job of a scheduler counts from 0.
+    # If the node's own group is full, it may move to any empty group numbered below this value.
+    # Several nodes may pick the same group, because each job of a scheduler counts from 0.
     groups_to_choose_from: int = 0
-    # `everstep run` says here how it has started the group.
+    # How `everstep run` has started the group. Other agents leave this None.
     launched: Launched | None = None
 
     @property
@@ -140,7 +140,7 @@ class SeatWish(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NodeHello(msgspec.Struct, frozen=True, kw_only=True, tag="node_hello"):
-    """A node says this first on every new link. It has all that a restarted lighthouse needs."""
+    """A node's first message on every new link. It has all that a restarted lighthouse needs."""
 
     group: str
     node: NodeSpec
@@ -155,7 +155,7 @@ class NodeHello(msgspec.Struct, frozen=True, kw_only=True, tag="node_hello"):
     # The node knows that this rendezvous is closed for good.
     is_closed: bool = False
     restarts: int = 0
-    # The last NodesExcluded named these. Only a lighthouse that has restarted since takes them.
+    # The list from the last NodesExcluded. The lighthouse uses it only if it has restarted since.
     excluded: tuple[ExcludedNode, ...] = ()
     wish: SeatWish | None = None
 
@@ -245,7 +245,7 @@ class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_fail
     restarts_max: int = 0
     # This file on `host` has what the worker wrote to stderr.
     log: str = ""
-    # This is the exception's traceback, or else the end of that file. It is cut short.
+    # The exception's traceback, or else the end of the file `log`. It is truncated.
     last_words: str = ""
 
 

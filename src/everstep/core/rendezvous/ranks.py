@@ -20,14 +20,14 @@ class RankPolicy(str, enum.Enum):
     PREVIOUS = "previous"
     # The scheduler's numbers order the nodes, in every round. There can be no spares.
     INFRASTRUCTURE = "infrastructure"
-    # The nodes of one domain stand next to each other, and whole domains come first.
+    # Nodes of one domain (such as one switch) get consecutive ranks. Complete domains come first.
     TOPOLOGY = "topology"
 
 
 def assign(nodes: "Sequence[NodeSpec]", previous: Mapping[str, int]) -> tuple[str, ...]:
     """Return the ids of at most `max_nodes` nodes, in rank order. The other nodes are spares.
 
-    `nodes` are in the order of their arrival, and the settings of the first one count. `previous`
+    `nodes` are in the order of their arrival, and the first one's settings are used. `previous`
     has the ranks of the round before.
     """
     first = nodes[0]

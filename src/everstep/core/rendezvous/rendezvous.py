@@ -1,7 +1,8 @@
 """The lighthouse's side of one rendezvous, in which the nodes of one group of a job meet.
 
 The nodes agree on who takes part, on their ranks, and on the store's address. This file tracks
-which nodes are here, have died or have come back. rounds.py has what they agree on.
+which nodes are connected, have died or have come back. rounds.py handles the agreement itself,
+which is called a *round*.
 
 Nothing is journalled. After a restart of the lighthouse, the nodes say in their NodeHello which
 rendezvous round they are in, and the round is restored from that. No new round begins until they
@@ -10,7 +11,7 @@ are all back, or until `return_timeout_s` have passed.
 A *world* is a job without replica groups, whose nodes all meet in one rendezvous, as with torchrun.
 It may be *regrouped*: its rendezvous is closed, and each node goes on as a replica group. The nodes
 stay connected here, and seats.py gives each its *seat*, the number of its group. So a node that
-comes later with the same command hears at once that there is no world to join.
+comes later with the same command learns at once that there is no world to join.
 """
 
 import itertools
@@ -81,7 +82,7 @@ class NodeMessage(msgspec.Struct, frozen=True):
 
 
 class AdmitNode(msgspec.Struct, frozen=True):
-    """The operator lets an excluded node in again. The rendezvous of every group hears of it."""
+    """The operator lets an excluded node in again. Every group's rendezvous gets this event."""
 
     node: str
 
@@ -107,18 +108,19 @@ class RendezvousMachine:
         self._rounds = Rounds(config, self._roster)
         # Only a world that was regrouped has seats.
         self._seats: Seats | None = None
-        # The keys are the nonces of processes that claim the node_id of another process. If that
-        # other process is heard after the instant that is noted here, it has proved that it lives.
+        # Maps the nonce of each process that claims a connected node's id to a time. If the
+        # connected node sends a message after that time, it is certainly alive.
         self._contenders: dict[str, float] = Newest(CONTENDERS_MAX)
         # The machine has asked for a tick at this instant, to give up a node that stays silent.
         self._wake_at = math.inf
 
-        # Until this instant, a node from before a restart can make the machine wait for the rest.
+        # If a node from before a restart of the lighthouse connects before this time, the machine
+        # waits for the other such nodes.
         self._return_window_ends_at = 0.0
         # While this is set, the machine waits for nodes from before a restart, and forms no round.
         self._return_until: float | None = None
 
-        # While the rendezvous is closed, nodes are told this.
+        # The message that nodes get while the rendezvous is closed. It is None while it is open.
         self._closed: RendezvousClosed | None = None
         # A closed rendezvous whose nodes have all gone opens again at this instant.
         self._closed_until: float | None = None
@@ -135,7 +137,7 @@ class RendezvousMachine:
         if isinstance(event, NodeMessage):
             out += self._on_message(event.link, event.message, now)
         elif isinstance(event, AdmitNode):
-            # All groups hear this. Only the first finds the node excluded, and publishes the event.
+            # Every group's machine gets this event, but `admit` succeeds only for the first one.
             if self._exclusions.admit(event.node):
                 out.append(Publish(JobEvent(kind=EventKind.NODE_ADMITTED, node=event.node)))
         else:
@@ -201,7 +203,7 @@ class RendezvousMachine:
     # ---- deadlines
 
     def _forgive_own_lateness(self, now: float) -> None:
-        """Give the nodes more time if this process was stopped, since it heard nobody meanwhile.
+        """Extend the nodes' deadlines if this process was stopped, and so could read no messages.
 
         The failure detector does the same for its own deadlines.
         """
@@ -397,7 +399,7 @@ class RendezvousMachine:
         return out + self._judge_round("its nodes are back")
 
     def _begins_new_run(self, hello: NodeHello) -> bool:
-        """Return whether a node that saw the close was started again, and no other node is left."""
+        """Return whether a node that left after the closing was restarted, and is the only node."""
         is_about_to_join = hello.is_joining or (hello.last is None and not hello.is_closed)
         saw_the_close = hello.node.node_id in self._gone_after_close
         return is_about_to_join and saw_the_close and len(self._roster.nodes) == 1
@@ -405,7 +407,7 @@ class RendezvousMachine:
     # ---- a node goes
 
     def _lose(self, lost: Suspicion[str], now: float) -> list[Effect]:
-        """Give a node up for dead. If it was only silent, it is told so when it comes back."""
+        """Treat a node as dead. If it was only silent, it learns of this when it reconnects."""
         node = self._roster.nodes.get(lost.member)
         if node is None:
             return []

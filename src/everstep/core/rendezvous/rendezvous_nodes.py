@@ -10,7 +10,7 @@ from everstep.core.rendezvous.node_messages import NodeHealth, NodeHello, NodeSp
 from everstep.core.rendezvous.ranks import RankPolicy
 from everstep.core.types import REPLICA_ID_CHARS_MAX
 
-# These limit what a node may say.
+# Upper bounds for the values in a node's messages.
 NODES_MAX = 100_000
 ROUNDS_MAX = 1 << 48
 ADDRESS_CHARS_MAX = 300
@@ -110,7 +110,7 @@ class NodeRoster:
         return tuple(link for link in links if link is not None)
 
     def flaw(self, hello: NodeHello) -> str:
-        """Return what is wrong with a new node's settings, alone or beside the others', or ""."""
+        """Return why a new node's settings are invalid or conflict with the others', or ""."""
         if len(self.nodes) >= NODES_MAX:
             return f"{NODES_MAX} nodes are here, the limit"
         return (

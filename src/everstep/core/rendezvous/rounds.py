@@ -65,7 +65,7 @@ class Rounds:
         self.stage = Stage.FORMING
         # The rendezvous is closed, so there is no next round.
         self.is_closed = False
-        # This is the `min_nodes` that the nodes gave last. It is kept when they are all lost.
+        # The nodes' latest `min_nodes`. It is kept even when all nodes are lost.
         self.wanted = 0
 
         # These describe the round that is HOSTING or COMPLETE.
@@ -78,10 +78,10 @@ class Rounds:
         self._store_address = ""
         self._workers_by_rank: dict[int, WorkerRanks | None] = {}
         self._restarts = 0
-        # The round's nodes were last told that this many nodes wait.
+        # The count in the last NodesWaiting that was sent to the round's nodes.
         self._told_waiting = 0
 
-        # No round with a higher number was ever heard of.
+        # The highest round number seen so far.
         self._highest_number = 0
         # The rounds up to this number are over for certain.
         self._over_up_to = 0
@@ -171,7 +171,7 @@ class Rounds:
             self.stage is Stage.HOSTING and round_ == self.round and self.host == node.spec.node_id
         )
         if not is_awaited:
-            # The answer belongs to a round that came to nothing.
+            # The answer belongs to a round that was abandoned.
             return []
         if not 0 < len(address) <= ADDRESS_CHARS_MAX or not address.isprintable():
             return [Close(node.link or 0, f"an address of {len(address)} characters for its store")]
@@ -223,7 +223,7 @@ class Rounds:
         return min(len(self._barrier.here), room)
 
     def lacking(self) -> int:
-        """Return how many more nodes the next round needs, beside those on their way back to it."""
+        """Return how many more nodes the next round needs, if all that are expected back return."""
         if self._roster.nodes:
             self.wanted = self._spec.min_nodes
         if self.stage is not Stage.FORMING:

@@ -1,7 +1,7 @@
 """Numbers the nodes of a job in which each node is a replica group (`--replica-groups auto`).
 
-A node's seat is the name of its group. The first seats are given when as many nodes are here as a
-first rendezvous round would need. A node keeps its seat while it lives. A node that comes later, or
+A node's *seat* is the number of its group. The first seats are assigned once enough nodes are here
+for a rendezvous round (barrier.py). A node keeps its seat while it lives. One that comes later, or
 comes back, gets a free seat, so the job has the same groups whichever machines run them. Beyond
 `max_nodes`, nodes wait as spares.
 
@@ -34,7 +34,7 @@ class Seats:
         self._taken: set[int] = set()
         # The job has begun with this many groups. It is 0 until the job begins.
         self._groups = 0
-        # Once the training is complete, every node is told this.
+        # The message that every node gets once the training is complete.
         self._end: RendezvousClosed | None = None
 
     def has(self, node_id: str) -> bool:

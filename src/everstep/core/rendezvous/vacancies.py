@@ -42,8 +42,8 @@ class Vacancies:
         """Return the group to which a node waiting in `group` should move, or None if it stays.
 
         The node belongs in the group that lacks the fewest nodes, which may be its own. Names
-        break a tie. A place counts only when it has been vacant for `after_s`, because the node
-        that was started for it comes first.
+        break a tie. A vacancy counts only once it is `after_s` old, so that the node that was
+        started for that group has time to arrive.
         """
         candidates = [
             (vacancy.lacking, name)
@@ -58,6 +58,6 @@ class Vacancies:
         to_beat = (own.lacking, group) if own is not None else (NODES_MAX, "")
         if (lacking, best) >= to_beat:
             return None
-        # A node is on its way there now, so the next one has to wait again.
+        # A node is now on its way to `best`, so no other node is sent there for another `after_s`.
         self._of_group[best] = _Vacancy(lacking, now)
         return best

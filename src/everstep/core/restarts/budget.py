@@ -1,4 +1,7 @@
-"""How often the workers of a node are started again, and after which pause: `--max-restarts`."""
+"""Decides how often the workers of a node are restarted, and after which pause: `--max-restarts`.
+
+A *start* is one life of a group's workers. To *give up* a group is to restart it no more.
+"""
 
 import dataclasses
 
@@ -47,13 +50,13 @@ class RestartBudget:
 
     `max_restarts` counts restarts without progress between them. A start has made progress if it
     ran for `progress_s`, or if one of its processes committed STEPS_OF_PROGRESS steps through
-    Everstep. Progress gives the whole budget back. All nodes of a group agree on how many restarts
+    Everstep. Progress resets the whole budget. All nodes of a group agree on how many restarts
     the group has had.
 
     Apart from that, a group is given up if `no_progress_max` starts in a row fail without passing
     the furthest step of an earlier start. Before the group's first step, only starts that raise
-    the same exception count for this. Starts that fail because the lighthouse, a peer or the
-    network was away do not.
+    the same exception count for this. A start does not count then if it failed because the
+    lighthouse, a peer or the network was unreachable.
 
     The first restart is immediate. If several starts in a row fail within `quick_s`, pauses follow
     that double each time, however large the budget is: a broken node must not spin.
@@ -67,9 +70,9 @@ class RestartBudget:
         self._forgiven: dict[str, int] = {}
         # The highest step that each group has reached in any of its starts.
         self._furthest: dict[str, int] = {}
-        # For each group, the number of starts in a row that did not pass that step.
+        # For each group, the number of starts in a row that did not pass its `_furthest` step.
         self._starts_in_vain: dict[str, int] = {}
-        # This exception ended the last start of each group that has not made a step yet.
+        # For each group that has made no step yet, the exception that ended its last start.
         self._raised: dict[str, str] = {}
         # This many starts in a row, of any group, have failed quickly.
         self._quick_failures = 0
@@ -113,7 +116,7 @@ class RestartBudget:
         return _pause(self._quick_failures, policy.pause_s, policy.pause_max_s)
 
     def forgive(self, group: str) -> None:
-        """Give the whole budget back, since an operator has looked after this group."""
+        """Reset the whole budget, since an operator has restarted this group."""
         self._forgiven = dict(self._restarts)
         self._quick_failures = 0
         self._starts_in_vain.pop(group, None)

@@ -1,5 +1,7 @@
 """Begins and ends the calls of a restartable function on all ranks together.
 
+A *call* is one run of the function. After a failure it is called again within the same processes.
+
 Every rank sends `Ready`. When all have, each gets `Begin`. If the function raises, its rank sends
 `Failed`. If a rank's connection closes, the rank is lost. Either ends the call: the other ranks get
 `End`, leave the function, and send `Ready` again. When the function has returned on every rank, all
@@ -47,7 +49,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     number: int
     # These ranks take part. They are named by the numbers that they were started with.
     ranks: tuple[int, ...]
-    # These say what ended the last call, and on which rank.
+    # Why the previous call ended, and the rank that caused it.
     why: str = ""
     culprit: int = NO_RANK
 
@@ -89,7 +91,7 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True):
     # The first call needs this many ranks. After the loss of a rank, `min_ranks` are enough.
     size: int
     min_ranks: int = 1
-    # Ranks that are missing have this long to come.
+    # The timeout for missing ranks to join.
     join_timeout_s: float = 600.0
     # A rank has this long to leave its function. Then it is late, and the others go on without it.
     end_timeout_s: float = 60.0
@@ -102,7 +104,7 @@ class Calls:
         self._terms = terms
         self._stages = dict.fromkeys(range(terms.size), _Stage.AWAY)
         self._calls_begun = 0
-        # These say what ended the current call first, and on which rank.
+        # The first failure in the current call, and the rank on which it happened.
         self._why = ""
         self._culprit = NO_RANK
         self._join_until: float | None = now + terms.join_timeout_s
@@ -134,14 +136,14 @@ class Calls:
         stage = self._stages.pop(rank, None)
         out: list[Send] = []
         if stage in (_Stage.RUNNING, _Stage.ENDING):
-            # The rank's death makes the collectives of the others fail, and they may have said so
-            # before its connection closed. The death is the true cause, so it replaces theirs.
+            # The rank's death breaks the others' collectives, and their Failed may arrive before
+            # its connection closes. The death is the true cause, so it replaces the recorded one.
             self._why = ""
             out += self._end_call(rank, "its process ended", now)
         return out + self._begin_if_all_ready(now)
 
     def late(self, now: float) -> list[int]:
-        """Return the ranks that did not leave their function in time. Close their connections."""
+        """Return the ranks that did not leave their function in time, for the caller to drop."""
         if self._end_until is None or now < self._end_until:
             return []
         self._end_until = None

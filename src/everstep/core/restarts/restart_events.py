@@ -1,9 +1,9 @@
-"""The events that the machine of restart_policy.py hears, and the actions that it returns.
+"""The events that the state machine of restart_policy.py receives, and the actions that it returns.
 
 `group` names a replica group of this node. It is "" in a job without replica groups.
 
 `start_number` counts the starts of a group's workers on this node, from 1. The machine ignores
-what it hears about an earlier start.
+events about an earlier start.
 """
 
 import enum
@@ -49,7 +49,7 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
     reached: int = 0
     # The script has left its es.Manager by itself.
     is_done: bool = False
-    # This is the cause, for people. It may be the failure of another worker.
+    # Why the worker ended, as text for logs. It may describe the failure of another worker.
     detail: str = ""
     # The cause is a mistake in the script, or in how the script was called.
     would_fail_again: bool = False
@@ -131,7 +131,7 @@ class RestartAsked(msgspec.Struct, frozen=True):
 
     group: str
     why: str
-    # Workers that run have this long to end. With None they have as long as in a drain.
+    # Running workers are killed after this timeout. With None, the timeout of a drain applies.
     within_s: float | None = None
 
 
@@ -208,7 +208,7 @@ class TellHealth(msgspec.Struct, frozen=True):
 
 
 class CloseGroup(msgspec.Struct, frozen=True):
-    """Close the group's rendezvous for all its nodes. They hear of it as `Closed`."""
+    """Close the group's rendezvous for all its nodes. Each of them gets the event `Closed`."""
 
     group: str
     reason: str
@@ -239,8 +239,8 @@ class TellFailure(msgspec.Struct, frozen=True):
     why: str
     # This says what follows, such as "restart 2 of 10".
     then: str
-    # If the failure would come again and no step was made, the job ends with this exit code,
-    # unless another group has committed a step. With 0 the job goes on.
+    # Nonzero if this group has made no step and a restart would fail again. The job then ends with
+    # this exit code, unless another group has committed a step.
     ends_with: int = 0
     is_restarted: bool = False
     is_before_first_step: bool = False

@@ -5,7 +5,7 @@ that it returns. Each group of the node is in one of these stages:
 
     JOINING    The node has asked for the next rendezvous round. No worker runs.
     RUNNING    The workers were started. Some of them may have ended since.
-    STOPPING   The workers were told to end. What follows their end is decided already.
+    STOPPING   The workers were signalled to end. What happens afterwards is decided already.
     PAUSING    No worker runs. The node asks for the next rendezvous round after a pause.
     FINISHED   All workers of this node have ended cleanly, and other nodes are still at work.
     ENDED      The group has ended on this node, with an exit code. Only an operator revives it.
@@ -82,7 +82,7 @@ class RestartPolicyName(str, enum.Enum):
     # All workers of the world start again, as under torchrun.
     ANY_FAILED = "any-failed"
     # All start again, but only when fewer than the minimum of nodes have all their workers
-    # running. The lighthouse says so by ending the rendezvous round.
+    # running. The lighthouse signals that by ending the rendezvous round.
     MIN_HEALTHY = "min-healthy"
     # The workers of the failed replica group start again, on all its nodes. The others never stop.
     GROUP = "group"
@@ -149,8 +149,8 @@ class _Group(msgspec.Struct):
     reached: int = 0
     is_killed: bool = False
 
-    # This is the number of the first start that has trained, or 0. A start has trained if it has
-    # committed a step. If its script counts no steps, it has trained if it has run for long.
+    # The number of the first start that has trained, or 0. A start has trained if it has committed
+    # a step or, if its script counts no steps, has run for at least the budget's `quick_s`.
     first_trained_in: int = 0
     # This is the cause of the last failure that MIN_HEALTHY has let pass without a restart.
     tolerated_failure: str = ""

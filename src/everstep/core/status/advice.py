@@ -1,7 +1,7 @@
 """Advice for the operator, with gaps in its commands for options such as `--lighthouse`.
 
 Only the web page or the terminal that shows the advice knows how its reader reaches the lighthouse.
-So advice is a tuple of pieces, and whoever shows it joins the pieces with those options.
+So advice is a tuple of strings, and the code that shows it inserts those options between them.
 """
 
 from collections.abc import Sequence
@@ -22,7 +22,7 @@ def advice(*parts: str | Sequence[str]) -> Advice:
 
 
 def as_entries(pieces: Advice) -> dict[str, object]:
-    """Return the advice as a group's row in the summary has it."""
+    """Return the advice as entries for a group's row in the job's summary."""
     return {
         "next": option_words(lighthouse="HOST:PORT").join(pieces),
         "next_around_lighthouse": pieces if len(pieces) > 1 else None,
@@ -30,7 +30,7 @@ def as_entries(pieces: Advice) -> dict[str, object]:
 
 
 def restart_command(job_id: str, group: str) -> Advice:
-    """Return the command that restarts this group, which is "" in a job without replica groups."""
+    """Return the command that restarts `group`. In a job without replica groups, `group` is ""."""
     if group.startswith("-"):
         return f"{everstep_command('restart', job=job_id)} ", f" {shell_command('--', group)}"
     return f"{everstep_command('restart', *filter(None, [group]), job=job_id)} ", ""

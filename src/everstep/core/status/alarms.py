@@ -22,7 +22,7 @@ from everstep.core.types import Newest
 HOUR_S = 3600.0
 # A job that stands still, or a failed group that nobody restarts, is reported after this time.
 STANDS_S = 60.0
-# A job that starts, validates, compiles or uploads may do without steps for this long.
+# A job that starts, validates, compiles or uploads is reported only after this long without a step.
 BUSY_S = 1800.0
 # Goodput and speed are judged over the last hour, once the samples cover at least this long.
 JUDGED_S = 600.0
@@ -86,12 +86,12 @@ class _Sample(NamedTuple):
     training_s: float | None
     # The total number of steps, including those that a restart has lost.
     steps: int
-    # This is the share of its groups that train now.
+    # The fraction of the job's groups that are training.
     share: float
 
 
 class _Receiver:
-    """What one receiver has been told, and who asks for it."""
+    """The alarms that were handed out for one receiver, and the agents that poll for it."""
 
     def __init__(self) -> None:
         self.told_at: dict[AlarmCause, float] = {}
@@ -113,7 +113,7 @@ class Alarms:
         self._steps = 0
 
     def answer(self, ask: Ask, summary: Summary) -> Answer:
-        """Return the alarms that are due for this receiver. They count as told from now on."""
+        """Return the alarms that are due for this receiver, and mark them as sent."""
         at = summary["at"]
         self._observe(summary)
         receiver = self._receivers.get(ask.receiver)
@@ -140,7 +140,7 @@ class Alarms:
     def _observe(self, summary: Summary) -> None:
         at = summary["at"]
         if summary["started_at"] != self._started_at:
-            # The same job was started again, and the time in between is nobody's loss.
+            # The same job was started again. The time between the runs does not count as lost.
             self._started_at = summary["started_at"]
             self._stands_since = None
             self._samples.clear()
@@ -167,7 +167,7 @@ class Alarms:
     def _raised(self, ask: Ask, summary: Summary) -> list[tuple[Alarm, list[tuple[str, float]]]]:
         """Return each alarm whose cause holds, with the one-time events that it is about.
 
-        An alarm without any is about a condition, and comes again each hour while that lasts.
+        An alarm without such events is about a lasting condition, and repeats every hour.
         """
         ending = summary["ending"]
         if ending is not None or (ask.is_last and summary["state"] == "finished"):
@@ -235,7 +235,7 @@ def _how_resumed(step: int | None) -> str:
 
 
 def _turn(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
-    """Return the asker's place among those that are likely to outlive the lighthouse."""
+    """Return the asker's index among the askers that are likely to outlive the lighthouse."""
     asked_at = receiver.asked_at
     for asker in [it for it, last_at in asked_at.items() if at > last_at + 5 * again_s]:
         del asked_at[asker]

@@ -1,4 +1,4 @@
-"""Where each group's time went, over all of its processes that this lighthouse has heard of.
+"""Adds up how each group has spent its time, over all its processes that this lighthouse has seen.
 
 A process reports its own time in its heartbeats (ledger.py). The rest of the group's wall time
 passed without a process, and counts as absent.
@@ -21,7 +21,7 @@ class _Group:
     # The nonce names the process that has reported `current`.
     nonce: str
     current: Spent
-    # The milliseconds of the processes before that one, in the order of Account.
+    # The total milliseconds of the group's earlier processes, in the order of Account.
     earlier_ms: tuple[int, ...] = (0,) * len(Account)
 
     @property
@@ -50,7 +50,7 @@ class Books:
         group.heard_at = now
 
     def status(self) -> dict[str, dict[str, float]]:
-        """Return each group's seconds until it was last heard of. `wall_s` is their sum."""
+        """Return each group's seconds by account, up to its last heartbeat. `wall_s` is the sum."""
         return {name: _seconds(group) for name, group in self._groups.items()}
 
 

@@ -1,8 +1,8 @@
 """Follows a job's events, and keeps what became of each group.
 
 The web page and the commands `status`, `top` and `why` show this. The events do not tell
-everything: after a start of the lighthouse, no event says again who is a member. So whoever shows a
-chronicle first calls `agree` with the state of the lighthouse's machine.
+everything: after a restart of the lighthouse, no event lists the existing members. So call
+`Chronicle.agree` with the lighthouse's current state before showing a chronicle.
 """
 
 import collections
@@ -140,7 +140,7 @@ class Chronicle:
         self.incidents: collections.deque[Incident] = collections.deque(maxlen=INCIDENTS_MAX)
         # These are the incidents of the groups that are not back yet.
         self._open: dict[str, Incident] = {}
-        # The time of the first event. Only an earlier lighthouse knew what happened before it.
+        # The time of the first event. This lighthouse knows nothing of earlier incidents.
         self.began_at = 0.0
         self.resumed: Resumed | None = None
         # Every group with the state has died, and no new history has begun yet.

@@ -1,4 +1,4 @@
-"""Says how bad things are with a job, when it will be done, or how it has ended.
+"""Works out whether a job is degraded, when it will be done, or how it has ended.
 
 summary.py adds these figures to the summary. `state` keeps the values that programs rely on: a job
 that is slow or lacks groups is still "training", and only `headline` calls it degraded.
@@ -18,7 +18,7 @@ NAMED_SHARE = 0.9
 LAST_STEP_MAX = 10**9
 STEPPING = ("training", "running")
 
-# This is a summary so far, one of the `jobs` in /api/v1/status, or a part of one.
+# Plain JSON values: an unfinished summary, one of the `jobs` in /api/v1/status, or a part of one.
 Job = Mapping[str, Any]
 
 
@@ -73,7 +73,7 @@ def _ending(shown: Job, job: Job, states: Collection[GroupState]) -> dict[str, s
         return {"outcome": "stopped", "why": f"an operator has stopped it{stall}"}
     name = agents.get("ended_last")
     if name is None:
-        # No agent has told of the end, so the members' own word counts.
+        # No agent has reported an end, so only the members' reports can show one.
         return {"outcome": "finished", "why": ""} if shown["state"] == "finished" else None
     last = agents["groups"][name]
     if last["exit_code"] == CODE_DRAINED:

@@ -2,8 +2,8 @@
 
 A reader gets every event once and in order. Its cursor names the stream, and the number of the last
 event that it has. The log cannot continue a cursor if the reader fell too far behind, or if the
-lighthouse restarted. The reader is then told so and gets the current state, so that there is never
-a silent gap. Events are only information: nothing but a round's Notice freezes a member.
+lighthouse restarted. The reader then gets a RESYNC event with the current state, so there is never
+a silent gap. Events only inform, and do not control members: only a Notice message freezes one.
 """
 
 import collections
@@ -145,7 +145,7 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     culprit: str = ""
     # These ranks wait for the culprit.
     waiting: tuple[str, ...] = ()
-    # The rank's stacks, or in GROUP_FAILED the worker's last words. Long texts are cut.
+    # The rank's stacks, or in GROUP_FAILED the worker's traceback or end of stderr. May be cut.
     stacks: str = ""
     # The fields from here to `outcome` describe a recovery. These donors still serve it.
     donors: tuple[str, ...] = ()

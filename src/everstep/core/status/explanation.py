@@ -58,7 +58,7 @@ def _figures(summary: Summary) -> list[str]:
 
 
 def _goodput(summary: Summary) -> str:
-    """Give the goodput with the times behind it. In a young job a few seconds weigh much."""
+    """Format the goodput with absolute times, as a few lost seconds weigh much in a young job."""
     lost = [
         f"{why} {100 * part:.1f}%"
         for why, part in summary["lost"].items()
@@ -135,7 +135,7 @@ def title(summary: Summary) -> str:
 
 
 def one_line(text: str) -> str:
-    """Replace what is not printable, so that no name or error text passes for a line of ours."""
+    """Replace unprintable characters, so that no name or error text can fake a line of output."""
     return "".join(char if char.isprintable() else " " for char in text)
 
 

@@ -128,9 +128,9 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     def taken_over(self, spent: Spent, at: float) -> "JobTime":
         """Return the job's time for a member that loads it at `at`. `spent` is its own ledger.
 
-        If the member was alive at `until` already, then it has the state from a peer. That peer has
-        waited for it since, so the gap from `until` to `at` counts as disturbed. Otherwise the gap
-        is a restart.
+        If the member's process already ran at `until`, it got the state from a peer, which has been
+        waiting since. The gap from `until` to `at` then counts as disturbed. Otherwise the gap
+        counts as a restart of the whole job.
         """
         gap_s = at - self.until
         if not self.began_at or not 0 < gap_s < spent.total_ms / 1e3:

@@ -1,7 +1,8 @@
 """Keeps what the agents of one job have reported for its status (node_news.py).
 
-That is the script and its command, the steps and stalls of scripts without a Manager, and how each
-group has ended. The book also knows which links lead to a group's agents, for an operator's orders.
+Agents report the script and its command, the steps and stalls of scripts without a Manager, and how
+each group has ended. NodeBook also tracks the links to each group's agents, to route an operator's
+orders.
 """
 
 import collections
@@ -57,14 +58,15 @@ class NodeBook:
         # What the first agent of the job's current run has launched.
         self._first: Launched | None = None
         self._newest_start = 0.0
-        # The group whose end the last agent to leave reported. It is None if that agent was lost.
+        # The group that the last departing agent reported as ended, or None if that agent was lost.
         self._ended_last: str | None = None
         # The operator has stopped the current run.
         self.is_stopped = False
         # This says where the run stood still when it was stopped, or when a group of it ended.
         self.last_stall = ""
 
-        # The pace is that of one group. It goes on over restarts, where each start counts from 0.
+        # The pace is measured on one group. Each restart counts its steps from 0, so the steps of
+        # earlier starts are added.
         self._pace = Pace()
         self._paced_group: str | None = None
         self._round = ""
@@ -80,7 +82,8 @@ class NodeBook:
             script=spec.launched.script[:TEXT_CHARS_MAX],
             command=tuple(piece[:COMMAND_CHARS_MAX] for piece in spec.launched.command),
         )
-        # An agent that has only lost its link for a while began before the newest known one.
+        # A new run begins with an agent that started later than all known ones, while no other is
+        # connected. An agent that merely reconnects has an earlier start time.
         if self._first is None or (not self._nodes and launched.started_at > self._newest_start):
             self._begin_run(launched)
         if not self.is_stopped:
@@ -116,7 +119,7 @@ class NodeBook:
             return
         if group.ended is None:
             self.last_stall = self._stall_at_end(group) or self.last_stall
-        # The first node that fails knows why. The others only repeat that it has.
+        # Keep the first failed node's reason. The other nodes only report that this node failed.
         if group.ended is None or group.ended.exit_code == CODE_OK:
             group.ended = NodeNews(exit_code=news.exit_code, why=news.why[:TEXT_CHARS_MAX])
         group.ended_on[node.spec.node_id] = None
@@ -246,7 +249,7 @@ class NodeBook:
 
 
 def _most_to_blame(stalls: dict[int, Stall]) -> int:
-    """Return the link of a busy node, or else of the one with ranks at the job's rarest line."""
+    """Return the link of a busy node, or else of the node at the line with the fewest ranks."""
     ranks_at: collections.Counter[str] = collections.Counter()
     for stall in stalls.values():
         ranks_at[stall.line] += stall.ranks

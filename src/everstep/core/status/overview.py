@@ -57,7 +57,7 @@ class RecoveryBook:
         return out
 
     def gone(self, member: MemberId, why: str) -> list[Effect]:
-        """Mark the member's recovery as cut short if it is under way, since no more will be heard.
+        """Mark the member's recovery as cut short if it is under way, since no report will follow.
 
         A member without state leaves its quorum when its link closes, so that ends its recovery
         too.

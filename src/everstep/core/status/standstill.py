@@ -1,7 +1,7 @@
 """Says where a job or a group stands still, and whether that may be on purpose.
 
-Members name their line of the script in heartbeats. For a script without a Manager, the agents do
-(node_book.py).
+Members report their current line of the script in heartbeats. For a script without a Manager, the
+agents report it (node_book.py).
 """
 
 from collections.abc import Mapping
@@ -13,7 +13,7 @@ from everstep.core.status.chronicle import GroupRecord, GroupState
 
 # A group that makes no progress for this long in its first steps is shown as hanging.
 FIRST_STEPS_S = 5.0
-# Ranks that are busy without a step make the job a stalled one only after this time.
+# If ranks make no step but are busy (moving or doing I/O), the job is stalled only after this time.
 BUSY_S = 300.0
 
 # This is one of the `jobs` in /api/v1/status, or a row of it.

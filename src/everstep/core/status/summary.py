@@ -1,4 +1,4 @@
-"""Answers what a person asks of a job, in the order in which they ask it.
+"""Builds the summary of a job from its raw status and events, to answer an operator's questions.
 
 Does it train, how fast, who is missing, why, and what happens next? The web page and the commands
 `everstep status`, `top` and `why` show this summary and nothing else, so they never disagree.
@@ -20,8 +20,8 @@ from everstep.core.types import natural_key
 
 INCIDENTS_MAX = 30
 TIMELINE_MAX = 30
-# A job is stalled if it has made no step for STALLED_S, and for STALLED_FACTOR times its usual
-# step.
+# A job is stalled if the time since its last step exceeds both STALLED_S and STALLED_FACTOR times
+# the usual duration of a step.
 STALLED_S = 10.0
 STALLED_FACTOR = 10.0
 DEAD = (GroupState.FAILED, GroupState.RESTARTING)
@@ -125,7 +125,7 @@ def _told_by_agents(job: Job, name: str) -> Job:
 
 
 def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
-    """Return the records, but not the nameless one if its nodes have become replica groups."""
+    """Return the groups' records, without that of group "" if its nodes became replica groups."""
     records = list(chronicle.groups.values())
     if len(records) == 1:
         return records

@@ -3,10 +3,10 @@
 | file | subject |
 |---|---|
 | storage.py | calls to a disk or an object store, which are tried again when they fail |
-| files.py | the names and contents of the files that stand beside torch's |
+| files.py | the names of a checkpoint's files, and the contents of those that Everstep adds |
 | dcp_format.py | torch.distributed.checkpoint's format |
-| tree.py | a state as a tree and its tensors, and back |
-| ownership.py | which history may write and delete in a folder |
+| tree.py | splits a state into its tensors and a tree of the rest, and rebuilds it |
+| ownership.py | which job may write and delete in a folder that several jobs use |
 | saving.py | how the ranks of a group write one checkpoint |
 | background.py, time_limit.py | the threads that run a save, and its timeout |
 | reading.py, resuming.py | how one checkpoint is read and checked; which one a job begins with |

@@ -1,4 +1,4 @@
-"""A save while training goes on: what the log says when it is late, fails, or is given up."""
+"""Runs one save while training goes on, and logs when it is late, fails, or times out."""
 
 import logging
 import time

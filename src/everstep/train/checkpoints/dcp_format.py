@@ -90,7 +90,8 @@ class PartWriter:
         self._on_progress = on_progress
         self._size = 0
         self._digest = xxhash.xxh3_64()
-        # torch writes a tensor in dozens of small pieces, and each call to a storage may fail.
+        # torch writes a tensor in dozens of small pieces. They are buffered here, since each call
+        # to a storage may fail.
         self._small_pieces = bytearray()
         self._error: Exception | None = None
 
@@ -222,7 +223,7 @@ def parse_part(data: bytes) -> Any:
 
 
 class Filling:
-    """Lists in `needs` the parts that these tensors need, and copies each part into its tensor."""
+    """Fills tensors from a checkpoint. `needs` lists the parts to read; pass each to `fill`."""
 
     def __init__(self, tensors: dict[str, Any], metadata: Metadata) -> None:
         self._planner = DefaultLoadPlanner(flatten_state_dict=False, flatten_sharded_tensors=False)

@@ -3,13 +3,14 @@
     step-20/
         __0_0.distcp                the data of rank 0, in torch's format; a file for each rank
         .metadata                   torch's index of the data; written last, it makes the whole valid
-        everstep-WRITER.json        the Proof: digests of all of these, and whose they are
+        everstep-WRITER.json        the Proof: digests of the files above, and the job's name
         everstep-WRITER.begun.json  the Intent; there only while the checkpoint is being written
         everstep-WRITER.rank1.json  a Receipt; also there only during the writing
         damaged.txt                 left by a job that found this checkpoint damaged
 
-A writer is one start of one replica group, in one history. No writer overwrites another's data:
-if the folder already has data, the new writer's files are called `__0_0.WRITER.distcp`.
+WRITER is an id of the replica group that writes. It changes when the group restarts, and when the
+job begins anew at step 0 or from a checkpoint. No writer overwrites another's data: if the folder
+already has data, the new writer's files are called `__0_0.WRITER.distcp`.
 """
 
 import re
@@ -53,7 +54,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Shard(msgspec.Struct, frozen=True, array_like=True):
-    """What a part holds of a tensor of this `shape`: a box of these `sizes` at these `offsets`."""
+    """A rectangular slice, at `offsets` and of `sizes`, of a tensor whose full shape is `shape`."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -177,5 +178,5 @@ def intents_among(names: Iterable[str]) -> list[str]:
 
 
 def is_of_a_checkpoint(name: str) -> bool:
-    """Tell the files that a Checkpointer writes from those that a user has put beside them."""
+    """Return whether a Checkpointer writes files of this name. Users may have added others."""
     return _OF_A_CHECKPOINT.fullmatch(name) is not None

@@ -6,9 +6,9 @@ A file cannot show whether its writer is alive, and a job that is started again 
 So the later history takes the folder over. If the earlier one still runs, it notices the takeover
 before its next write or deletion, and saves into a subfolder `job-HISTORY` from then on.
 
-A history claims the folder by an empty file, `.owner-NUMBER-HISTORY-TIME`. The highest number owns
-it, and the higher id among equal numbers. No claim overwrites another, so two jobs that start in
-the same moment still agree on one owner, and a full disk has room for a claim.
+A history claims the folder with an empty file, `.owner-NUMBER-HISTORY-TIME`, which fits even on a
+full disk. The highest NUMBER wins, and the higher HISTORY breaks a tie. No claim overwrites
+another, so two jobs that start at the same moment still agree on one owner.
 """
 
 import dataclasses
@@ -46,7 +46,7 @@ def _claims_among(names: Iterable[str]) -> list[_Claim]:
 
 
 def subfolders_among(names: Iterable[str]) -> list[str]:
-    """Return the subfolders of the jobs that the folder was taken from."""
+    """Return the `job-HISTORY` subfolders, into which the folder's former owners save."""
     return sorted(filter(_SUBFOLDER.fullmatch, names))
 
 
@@ -60,7 +60,7 @@ class Ownership:
         self._is_first_rank = is_first_rank
         self._has_owned = False
         self._is_displaced = False
-        # The subfolders that were there at the start, or have been mentioned since.
+        # The subfolders that need no warning: they existed at the start, or were already logged.
         self._known_subfolders: set[str] = set()
 
     def take_over(self, *, is_resumed: bool = False) -> None:

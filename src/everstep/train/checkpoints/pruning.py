@@ -1,8 +1,8 @@
 """Deletes old checkpoints: beyond `keep`, and when the disk is full.
 
-Only this job's are deleted, which includes those of its earlier starts. Whatever is damaged, of a
-newer version, or of unknown origin stays, and so does a file that a user has put beside ours. Any
-error of the storage ends the pruning at once.
+Of the complete checkpoints only this job's are deleted, including those of its earlier starts. One
+that is damaged, of a newer version, or of unknown origin stays, and so does any file that a user
+has added. Any error of the storage ends the pruning at once.
 """
 
 import enum
@@ -22,13 +22,13 @@ log = logging.getLogger("everstep")
 class _Kind(enum.Enum):
     OWN = enum.auto()
     OWN_UNFINISHED = enum.auto()
-    # Another job has begun the checkpoint, or no file in it names a job.
+    # The checkpoint was never completed. Another job began it, or no file in it names a job.
     UNFINISHED = enum.auto()
     UNTOUCHABLE = enum.auto()
 
 
 class Pruner:
-    """Deletes for one history of a job. `on_progress` is called between calls to the storage."""
+    """Deletes one job's old checkpoints. `on_progress` is called between calls to the storage."""
 
     def __init__(self, storage: Storage, ownership: Ownership, keep: int) -> None:
         self._storage = storage

@@ -1,4 +1,7 @@
-"""One checkpoint in the storage: whether it is complete, whose it is, and its checked contents.
+"""Reads and verifies one checkpoint, and finds out whether it is complete and which job wrote it.
+
+A *Proof* is the file with a checkpoint's digests. An *Intent* is a file that exists only while the
+checkpoint is being written. A *part* is the bytes of one value in a data file (files.py).
 
 Three kinds of errors are kept strictly apart:
 
@@ -96,7 +99,7 @@ class Checkpoint:
             filling = dcp_format.Filling(tensors, metadata)
         wanted = set(filling.needs)
         if rank == 0 and self.proof is not None:
-            # Check the plain values too. Only other tools read them, and those check no digests.
+            # Verify the non-tensor values too. Only other tools use them, and they verify nothing.
             values = metadata.state_dict_metadata.items()
             wanted |= {MetadataIndex(n) for n, it in values if isinstance(it, BytesStorageMetadata)}
         for index, data in self._parts(wanted):
@@ -124,7 +127,8 @@ class Checkpoint:
         if proof is not None:
             with self._parsing(METADATA, is_proven=True):
                 return dcp_format.parse_metadata(data), proof
-        # An earlier release may have written over a checkpoint of ours, and left our proof.
+        # A Proof that does not match means damage, unless an earlier release has overwritten the
+        # checkpoint and left the old Proof behind.
         if proofs and not dcp_format.is_of_earlier_release(data):
             raise Damaged(f"{METADATA} does not have the digest that it was saved with")
         with self._parsing(METADATA, is_proven=False):

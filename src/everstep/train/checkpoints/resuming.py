@@ -80,7 +80,7 @@ def _candidates(storage: Storage, expected: int | None) -> Iterator[int]:
 def _load(
     checkpoint: Checkpoint, rank: int, own: Mapping[str, object]
 ) -> tuple[dict[str, object], bytes]:
-    """Return the state, or the damage."""
+    """Return (state, b""), or ({}, the error message) if the checkpoint is damaged."""
     try:
         return checkpoint.load(rank, own), b""
     except Damaged as damage:
@@ -88,7 +88,7 @@ def _load(
 
 
 def say_what_is_further(storage: Storage, step: int) -> None:
-    """Warn of checkpoints beyond `step` in the subfolders of jobs that have lost this folder."""
+    """Warn of checkpoints after `step` in the subfolders of former owners (ownership.py)."""
     for subfolder in subfolders_among(storage.list()):
         further = newest_step(storage, subfolder)
         if further is not None and further > step:

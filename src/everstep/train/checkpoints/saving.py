@@ -40,7 +40,10 @@ class NotWritten(EverstepError):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Writer:
-    """One rank of a replica group in one history. `name` is the same on all ranks of the group."""
+    """What one rank needs to write checkpoints.
+
+    `name` goes into the file names (files.py). It is the same on all ranks of the group.
+    """
 
     storage: Storage
     ownership: Ownership
@@ -93,7 +96,7 @@ class Saving:
         self._storage.put(f"{self._folder}/{METADATA}", metadata, self._make_room)
 
     def tidy_up(self) -> None:
-        """Delete what only served the writing, and the checkpoints that are not kept."""
+        """Delete this checkpoint's Receipts and Intent, and the checkpoints beyond `keep`."""
         writer = self._writer
         for rank in range(1, writer.ranks):
             self._progress.note()
@@ -214,7 +217,8 @@ class Saving:
         name = self._free_data_name()
         self._written.append(name)
         entries = self._storage.write(f"{self._folder}/{name}", self._fill, self._make_room)
-        # Raise GivenUp if the save was given up: the released StateCopy has left the file short.
+        # This raises GivenUp if the save was given up meanwhile. Giving up frees the tensors, so
+        # the file may be incomplete.
         self._progress.note()
         return Receipt(files.VERSION, name, entries)
 

@@ -1,8 +1,8 @@
 """The folder of a job's checkpoints, on a disk or wherever fsspec reaches.
 
-A call that fails is tried again, and raises StorageFailed in the end. Something is "not there" only
-if a listing of its folder lacks it. fsspec's `exists` and `isdir` are never used: they answer False
-to every error.
+A call that fails is retried, and raises StorageFailed after the last try. A file counts as missing
+only if a listing of its folder lacks it. fsspec's `exists` and `isdir` are never used, since they
+return False on any error.
 
 Names are relative to the folder, with `/` between their parts.
 """
@@ -39,11 +39,11 @@ _Result = TypeVar("_Result")
 
 
 class StorageFailed(ConfigError):
-    """The storage has answered with errors, again and again. A later start may well succeed."""
+    """A call to the storage has failed on every try. A restart of the group may still succeed."""
 
 
 class GivenUp(Exception):
-    """Nobody waits for this work any more. It is not tried again."""
+    """The save has timed out or was cancelled. The call that raises this is not retried."""
 
 
 def is_full(error: BaseException | None) -> bool:
@@ -129,7 +129,7 @@ class Storage:
         self._files.invalidate_cache()
         entries = self._files.ls(path, detail=True)
         sizes = {entry["name"].rstrip("/"): entry.get("size") or 0 for entry in entries}
-        # The listing of a file has the file itself.
+        # If `path` is a file, `ls` returns that file itself. Leave it out.
         return {posixpath.basename(name): size for name, size in sizes.items() if name != path}
 
     def _list_on_s3(self, folder: str) -> dict[str, int]:
@@ -173,7 +173,7 @@ class Storage:
         return self._retry("written", name, lambda: self._write(name, fill), make_room)
 
     def put(self, name: str, data: bytes, make_room: Callable[[], bool] = _no_room) -> None:
-        """Write a file so that a reader sees all of it or nothing."""
+        """Write a file atomically: a reader sees all of it or nothing."""
 
         def put() -> None:
             if self._is_object_store:
@@ -270,7 +270,7 @@ class Storage:
             except (GivenUp, ConfigError):
                 raise
             except Exception as error:
-                # Each file system has classes of errors of its own.
+                # Catch everything, since each fsspec backend has its own exception classes.
                 failure = error
             # One error is no proof that the disk is full, so room is made only after two in a row.
             if was_full and is_full(failure) and make_room():
@@ -294,6 +294,6 @@ def _fsync(descriptor: int) -> None:
     try:
         os.fsync(descriptor)
     except OSError as error:
-        # Some mounted file systems do not offer it, for folders above all.
+        # Some mounted file systems do not support fsync, especially on folders.
         if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS):
             raise

@@ -13,7 +13,7 @@ from everstep.train.checkpoints.storage import GivenUp
 
 
 class Progress:
-    """When a save last made progress. Its thread calls `note`, which raises once it must stop."""
+    """Tracks when a save last made progress. The saving thread reports progress with `note`."""
 
     # What the save is waiting for, in the words of the log.
     waits_for = "the storage"

@@ -1,8 +1,8 @@
-"""A state as a checkpoint holds it: its tensors by name, and a tree of everything else.
+"""Splits a state into named tensors and a *tree* of everything else, and rebuilds it from them.
 
-To every tool that reads torch's format, `model.weight` is a tensor of that name. One more entry,
-`everstep.tree`, keeps what that format forgets: keys that are integers, empty dicts, tuples. It is
-a manifest (recovery/manifest.py).
+Tensors are stored under their usual names, such as `model.weight`, so any tool that reads torch's
+format finds them. One more entry, `everstep.tree`, keeps what that format loses: integer keys,
+empty dicts, tuples. It is encoded as a Manifest (recovery/manifest.py).
 
 Each rank of a group has a tree of its own, `everstep.tree.1` and so on. A tensor that is not
 sharded is stored under its name, with rank 0's values. If rank 1 has other values, they are stored
@@ -64,7 +64,7 @@ class StateCopy:
         self._held = {path: self._hold(tensor) for path, tensor in tensors.items()}
         self._names = {path: path for path in tensors}
         self.size = sum(local_of(tensor).nbytes for tensor in tensors.values())
-        # Only other tools read these two. Everstep finds the same in the tree.
+        # The next two are saved only for other tools. Everstep reads the same from the tree.
         self._plain_values: dict[str, bytes] = {}
         self.paths: dict[str, dcp_format.KeyPath] = {}
         for path, value in dcp_format.leaves(state if rank == 0 else {}):
@@ -112,7 +112,7 @@ class StateCopy:
                 yield self._names[path], held.shard, self._contiguous(held.values)
 
     def release(self) -> None:
-        """Free the tensors. Any thread may call this. A write that goes on must be discarded."""
+        """Free the tensors. Any thread may call this. A file still being written is invalid."""
         for held in self._held.values():
             held.values = None
 
@@ -182,7 +182,7 @@ def _whole_node(node: ShardedNode, local: object) -> object:
 
 
 def _whole(value: object) -> Any:
-    """Return the state as if nothing of it were sharded, for its names, shapes and dtypes."""
+    """Return the state with a full-size meta tensor in place of each sharded tensor."""
     if isinstance(value, torch.Tensor) and is_sharded(value):
         return torch.empty(value.shape, dtype=value.dtype, device="meta")
     if isinstance(value, Mapping):
