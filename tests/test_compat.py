@@ -15,7 +15,7 @@ else:
     import tomli as tomllib
 
 ROOT = Path(__file__).parents[1]
-PYTHONS = ["3.10", "3.11", "3.12", "3.13"]
+PYTHONS = ["3.10", "3.11", "3.12", "3.13", "3.14"]
 LAYERS = ["everstep.train.manager", "everstep.collectives.gloo", "everstep.recovery"]
 
 IMPORT_LAYERS = """

@@ -34,6 +34,7 @@ def start_demo(spawn: Spawner, folder: Path, *options: str) -> Spawned:
     return spawn(["-m", "everstep.cli", "demo", *options], env=env)
 
 
+@pytest.mark.soak
 def test_the_demo_kills_a_group_that_its_agent_brings_back(spawn: Spawner, tmp_path: Path) -> None:
     demo = start_demo(spawn, tmp_path, "--json", "--seed", "7")
     result = json.loads(demo.read_line(DEADLINE_S))

@@ -45,6 +45,7 @@ for limit in range(20):
 """
 
 
+@pytest.mark.soak
 def test_a_process_without_threads_left_says_that(spawn: Spawner) -> None:
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
         process = spawn(["-c", OUT_OF_THREADS, lighthouse.address])

@@ -311,6 +311,7 @@ def test_streams_go_where_redirects_and_tee_say(spawn: Spawner, tmp_path: Path) 
 WAITS = "import os, time; print('runs', os.environ['REPLICA_GROUP_ID'], os.getpid(), flush=True); time.sleep(60)"
 
 
+@pytest.mark.soak
 def test_a_second_agent_with_the_same_node_id_is_refused(spawn: Spawner, tmp_path: Path) -> None:
     source = script(tmp_path, WAITS)
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
@@ -532,6 +533,7 @@ def test_a_spare_node_takes_the_place_of_one_whose_groups_lie_within_it(
         assert (first.wait(), spare.wait()) == (0, 0)
 
 
+@pytest.mark.soak
 def test_a_spare_that_was_never_needed_is_told_nothing_about_a_training(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -608,6 +610,7 @@ sys.exit(9 if restart == "0" else 0)
 """
 
 
+@pytest.mark.soak
 def test_when_all_workers_fail_at_once_or_a_node_comes_one_new_round_is_formed(
     spawn: Spawner, tmp_path: Path
 ) -> None:

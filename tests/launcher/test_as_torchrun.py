@@ -93,6 +93,7 @@ def test_workers_meet_at_the_master_port_that_was_given(
     assert said == "True\nTrue\n"
 
 
+@pytest.mark.soak
 def test_workers_of_two_nodes_meet_at_the_master_port(
     launcher: list[str], tmp_path: Path, free_port: int
 ) -> None:

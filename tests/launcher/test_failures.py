@@ -106,6 +106,7 @@ for batch in torch.utils.data.DataLoader(Records(), num_workers=1):
 """
 
 
+@pytest.mark.soak
 def test_an_exception_in_a_dataloaders_worker_is_told_with_the_line_that_raised_it(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -451,6 +452,7 @@ os.write(1, b"done\\n")
 """
 
 
+@pytest.mark.soak
 def test_an_exception_in_one_group_is_one_line_and_the_others_go_on_while_it_cleans_up(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -628,6 +630,7 @@ with es.Manager() as manager:
 """
 
 
+@pytest.mark.soak
 def test_a_step_that_is_forgotten_again_and_again_is_warned_of_once(
     spawn: Spawner, tmp_path: Path
 ) -> None:

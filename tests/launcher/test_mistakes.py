@@ -70,6 +70,7 @@ def _took_s(
     return took_s
 
 
+@pytest.mark.soak
 def test_a_dataset_that_is_smaller_than_a_batch_is_said(spawn: Spawner, tmp_path: Path) -> None:
     command, said = (
         ("--replica-groups", "1", script(tmp_path, HAS_NO_BATCH)),

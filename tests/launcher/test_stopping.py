@@ -46,6 +46,7 @@ def test_the_first_signal_lets_all_groups_leave_at_a_step_boundary(
     assert "Traceback" not in stderr_of(agent)
 
 
+@pytest.mark.soak
 def test_ctrl_c_lets_a_script_without_groups_save_its_last_checkpoint(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -91,9 +92,8 @@ with es.Manager() as manager:
 """
 
 
-@pytest.mark.parametrize(
-    "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.soak)]
-)
+@pytest.mark.soak
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_the_second_signal_ends_a_job_in_the_middle_of_a_step(
     spawn: Spawner, tmp_path: Path, number: int
 ) -> None:
@@ -132,6 +132,7 @@ signal.pause()
     assert agent.wait() == ExitCode.DRAINED
 
 
+@pytest.mark.soak
 def test_groups_that_wait_for_another_one_end_at_the_first_signal(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -214,6 +215,7 @@ open(finished, "w").close()
 """
 
 
+@pytest.mark.soak
 def test_a_group_that_dies_just_before_the_end_does_not_train_again_from_the_beginning(
     spawn: Spawner, tmp_path: Path
 ) -> None:

@@ -146,6 +146,7 @@ def replay(batches: list[list[int]]) -> dict[str, torch.Tensor]:
     return state
 
 
+@pytest.mark.soak
 def test_a_job_that_is_killed_as_it_saves_goes_on_and_ends_as_if_nothing_had_happened(
     spawn: Spawner, tmp_path: Path
 ) -> None:

@@ -190,6 +190,7 @@ def test_a_spare_hears_that_it_was_one(nodes: Nodes) -> None:
     assert caught.value.was_spare
 
 
+@pytest.mark.soak
 def test_two_live_processes_with_one_id(nodes: Nodes) -> None:
     a = nodes.start("a", most=1)
     nodes.round(a)

@@ -6,6 +6,8 @@ import socket
 import time
 from collections.abc import Iterator, Mapping
 
+import pytest
+
 from everstep.core.types import QuorumId
 from everstep.link.path_watch import LongWait, PathWatch
 
@@ -73,6 +75,7 @@ def watched(
     return reports
 
 
+@pytest.mark.soak
 def test_only_a_host_that_does_not_answer_is_reported() -> None:
     with listening() as answering, closed() as refusing, silent() as lost:
         (details,) = watched([answering, answering, refusing, lost, ("a-name", 1)], 1.0, DEADLINE_S)

@@ -89,6 +89,7 @@ def returned(loop: str, dies_at: int) -> None:
         torch.testing.assert_close(of_other, of_one, rtol=0.0, atol=0.0, equal_nan=True)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("loop", RESTARTED)
 def test_a_group_that_returns_trains_on_with_the_same_weights(loop: str) -> None:
     returned(loop, dies_at=5)

@@ -83,9 +83,8 @@ def nodes(port, count):
     return ("--nnodes", str(count), "--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}")
 
 
-@pytest.mark.parametrize(
-    "option", [(), pytest.param(("--replica-groups", "auto"), marks=pytest.mark.soak)]
-)
+@pytest.mark.soak
+@pytest.mark.parametrize("option", [(), ("--replica-groups", "auto")])
 def test_nodes_train_one_model_and_one_that_is_pulled_out_returns_by_the_same_command(
     spawn, tmp_path, option
 ):

@@ -37,9 +37,8 @@ CHUNK_BYTES = 1 << 12
 # ---- damage
 
 
-@pytest.mark.parametrize(
-    "token", [b"", pytest.param(TOKEN, marks=pytest.mark.soak)], ids=["open", "token"]
-)
+@pytest.mark.soak
+@pytest.mark.parametrize("token", [b"", TOKEN], ids=["open", "token"])
 def test_no_flipped_bit_gets_through(token: bytes) -> None:
     """Bytes of heads, manifest, chunks and digests; where the damage changes nothing, the state is equal."""
     state = {"model": {"w": torch.arange(1500.0)}, "lr": 0.1, "big": 1 << 70}

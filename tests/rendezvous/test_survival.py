@@ -67,7 +67,8 @@ def test_a_node_killed_in_a_complete_round_is_missing_in_the_next(
     agents.round_of(*before, f"{victim}2")
 
 
-@pytest.mark.parametrize("stopped_s", [3.0, pytest.param(22.0, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("stopped_s", [3.0, 22.0])
 def test_a_stopped_node_is_told_that_it_was_evicted(agents: Agents, stopped_s: float) -> None:
     agents.start("a", "b", "c")
     agents.round_of("a", "b", "c")
@@ -139,7 +140,8 @@ def test_closing_ends_a_join_and_a_spares_wait(agents: Agents) -> None:
     agents.expect("late", "error", kind="RendezvousEnded")
 
 
-@pytest.mark.parametrize("seconds", [3, pytest.param(120, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("seconds", [3, 120])
 def test_fifty_nodes_that_come_and_go_at_random_have_one_round_at_a_time(
     spawn: Spawner, seconds: int
 ) -> None:

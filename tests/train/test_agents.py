@@ -60,7 +60,8 @@ def test_a_death_that_an_agent_reports_is_noticed_at_once_while_the_process_stil
         assert failures(job) == [("1", Cause.PROCESS_EXITED, "SIGKILL")]
 
 
-@pytest.mark.parametrize("stall_s", [2.0, pytest.param(5.0, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("stall_s", [2.0, 5.0])
 def test_a_call_that_holds_the_gil_for_longer_than_the_timeout_evicts_nobody_if_an_agent_vouches(
     stall_s: float,
 ) -> None:

@@ -88,6 +88,7 @@ def test_a_call_that_holds_the_gil_for_a_while_evicts_nobody() -> None:
         assert_nothing_lost(everyone)
 
 
+@pytest.mark.soak
 def test_a_call_that_holds_the_gil_for_longer_than_the_timeout_costs_its_group_a_recovery_and_no_more() -> (
     None
 ):
@@ -127,6 +128,7 @@ def test_a_hung_training_thread_is_found_shown_and_ended() -> None:
         assert "no progress for" in failed[0].evidence
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "plan", [{"stall_at_step": 16, "stall_section": "validation"}, {"stall_at_step": 1}]
 )
@@ -195,6 +197,7 @@ def test_sigterm_to_all_ends_the_job_at_once() -> None:
         assert not kinds(job, EventKind.MEMBER_FAILED)
 
 
+@pytest.mark.soak
 def test_a_group_left_behind_by_a_collective_timeout_needs_no_notice() -> None:
     """EVERSTEP_PROACTIVE_RECOVERY=0: the survivors' own collective has to fail before they go on."""
     with Job(2, heartbeat_timeout_s=1.0) as job:

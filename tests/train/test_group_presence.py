@@ -77,7 +77,8 @@ def obstinate(rank: int, port: int, pipe: Connection) -> None:
                 threading.Event().wait(0.01)
 
 
-@pytest.mark.parametrize("victim", [2, pytest.param(0, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("victim", [2, 0])
 def test_a_script_that_does_not_react_to_the_failure_of_its_group_is_ended(victim: int) -> None:
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     with contextlib.ExitStack() as stack:

@@ -1,5 +1,7 @@
 """torch's NCCL watchdog imports torch._dynamo on its own thread, when a peer has died."""
 
+import pytest
+
 from tests.support.processes import Spawner
 
 SCRIPT = """
@@ -34,6 +36,7 @@ with es.Manager() as manager:
 """
 
 
+@pytest.mark.soak
 def test_a_step_neither_fails_nor_waits_while_another_thread_imports_dynamo(spawn: Spawner) -> None:
     script = spawn(["-c", SCRIPT])
     assert script.wait() == 0, script.output()

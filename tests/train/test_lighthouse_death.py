@@ -142,9 +142,10 @@ def test_killed_while_a_group_joins_the_lighthouse_loses_nothing(
         assert not job.violations()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("stopped_s", "timeout_s"),
-    [(1.5, 1.0), pytest.param(10.0, 2.0, marks=pytest.mark.soak)],
+    [(1.5, 1.0), (10.0, 2.0)],
     ids=["1.5 s", "10 s"],
 )
 def test_a_lighthouse_that_is_stopped_and_continued_evicts_nobody(

@@ -115,6 +115,7 @@ def test_min_replicas_above_the_number_of_groups_is_refused_before_anything_star
         )
 
 
+@pytest.mark.soak
 def test_a_second_live_process_with_the_same_name_is_refused_and_the_first_goes_on() -> None:
     with Job(2) as job:
         job.start_all()

@@ -127,6 +127,7 @@ def with_weight_decay(run):
     return plain(run, WIDE, momentum=0.9, weight_decay=0.1)
 
 
+@pytest.mark.soak
 def test_two_groups_return_at_once_and_one_of_them_was_the_first():
     """With weight decay the momentum and the weights are each computed from the other."""
     lives = with_a_return(with_weight_decay, groups=3, victims=(0, 2))

@@ -19,12 +19,13 @@ print("after the block")
 """
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("groups", "every_steps", "blocked", "code"),
     [
         (1, 100, 4, 1),
-        pytest.param(2, 4, 4, 1, marks=pytest.mark.soak),
-        pytest.param(1, 3, 3, 0, marks=pytest.mark.soak),
+        (2, 4, 4, 1),
+        (1, 3, 3, 0),
     ],
 )
 def test_the_script_runs_to_its_end_and_the_exit_code_tells_of_the_last_checkpoint(
