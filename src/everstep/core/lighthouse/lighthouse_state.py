@@ -290,8 +290,7 @@ class JobState:
         self._record = record
         # When the lighthouse began to serve this job, after its latest start.
         self.began_at = 0.0
-        # No new history begins while a group is missed, or while `is_clueless` is set, which means
-        # that groups with unknown names may hold state.
+        # No new history begins while a group is missed, or while `is_clueless` is set.
         self.missed: dict[str, Missed] = {}
         # Nobody knows which groups may hold state. The record says so with an empty `forgotten`.
         self.is_clueless = is_doubtful or record.forgotten == ()
@@ -321,13 +320,12 @@ class JobState:
         self.may_return_until: dict[MemberId, float] = {}
         self._journaled_workers = dict(record.workers)
         self.incarnation_limit = record.incarnation_limit
+        self.gaps: tuple[Gap, ...] = record.gaps
         if may_be_old:
             self.epoch = max(self.epoch, config.ids_above + 1)
             self.incarnation_limit = max(
                 self.incarnation_limit, config.ids_above * INCARNATIONS_RESERVED
             )
-        self.gaps: tuple[Gap, ...] = record.gaps
-        if may_be_old:
             self.gaps = with_gap(record.gaps, record.newest, self.epoch)
         if self.ended:
             # The records of earlier releases have no `closed` field.
