@@ -244,8 +244,8 @@ class Comparison:
     ) -> tuple[list[int], str]:
         """Return the ranks whose script differs from the majority's, and a sentence that says how.
 
-        `next_` describes this member's next operation. Without a majority, the member with the
-        fewest restarts is taken to be right.
+        `next_` describes this member's next operation. Without a majority, the member that has
+        been in the job for longest is taken to be right. It has the lowest incarnation.
         """
         watched = self._parameters.look_again().watched
         own = [
