@@ -38,6 +38,7 @@ def is_accounted_for(job: Job) -> bool:
     return all([*spent, lost["failures and waits"], lost["missing groups"]])
 
 
+@pytest.mark.soak
 def test_a_stopped_group_is_left_out_in_time_and_comes_back_when_it_is_continued() -> None:
     with Job(3, heartbeat_timeout_s=1.0) as job:
         job.start_all()
