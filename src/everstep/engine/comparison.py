@@ -222,7 +222,8 @@ class Comparison:
         self._under_way.clear()
         if not differing:
             if self._levelled_at is not None:
-                # They have stayed equal: a bit had flipped, or the other hardware has left the job.
+                # The weights have stayed equal since they were levelled. So the earlier difference
+                # was a flipped bit, or the member whose hardware rounds differently has left.
                 self._levelled_at = None
                 self._first_step = step
             return Finding(Verdict.EQUAL)

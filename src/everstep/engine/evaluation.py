@@ -191,7 +191,8 @@ class Evaluation:
             took_s = time.monotonic() - began_at - waited_s
             timeout_s = max(SHARE_TIMEOUT_S - waited_s, SHARE_TIMEOUT_FACTOR * took_s)
             if is_listener:
-                # A listener cannot tell how long a share takes. The members come, or are gone.
+                # A listener has no share to time, so it uses the timeout of a collective. The wait
+                # for a member ends earlier if its sums arrive, or if it leaves the quorum.
                 timeout_s = self._presence.replica.config.collective_timeout_s
             shares = {self._rank: own} | self._exchange(own, timeout_s)
             have_buffers = [it.has_buffers for peer, it in shares.items() if peer < self._shares]
@@ -273,7 +274,7 @@ class Evaluation:
             stack.callback(self._presence.timekeeper.mark, Activity.COMPUTING)
             deadline = time.monotonic() + timeout_s
             for number, take in meetings.items():
-                # A listener is not waited for. It could arrive while this share was evaluated.
+                # Do not wait for a listener: it had time to arrive while this member evaluated.
                 if values := take(number, deadline if number < self._shares else 0.0):
                     their_place = 0 if number < self._rank else 1
                     found[number] = values[their_place]

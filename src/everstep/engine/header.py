@@ -4,9 +4,9 @@ Each member fills its own row of a small matrix and leaves the others zero, so t
 The matrix is appended to a bucket of gradients, or is a reduction of its own. To stay exact as
 floats, each integer is cut into three pieces of 21 bits, called *limbs*.
 
-Each backward pass has a header, since a script may draw a batch for each. The last one counts. Its
-digest goes into the lineage (the hash chain over all committed steps), so that depends on the
-samples.
+Each backward pass has a header, since a script may draw a batch for each. The digest of a step's
+last header goes into the lineage (the hash chain over all committed steps). This makes the lineage
+depend on the samples.
 
 With a thousand members the matrix has 24,000 numbers, and every step reads it. So its bytes are
 hashed as they are, and become Contributions only when somebody asks for them.
@@ -236,7 +236,7 @@ class StepHeader:
 
 
 def gathered(headers: Sequence[StepHeader]) -> Contributions:
-    """Return whose samples have counted in a step with these headers, as far as they are reduced.
+    """Merge the contributions in a step's headers. A header that is not yet reduced adds none.
 
     A member that has died after a reduction of the script's own, and before its gradients were
     reduced, has trained on nothing. So only the headers of backward passes count, if there are any.

@@ -1,7 +1,7 @@
 """Handles what agents report about members' processes, and what the lighthouse asks of agents.
 
 An agent starts the workers of its node. Its report that a worker has ended is certain, and opens a
-round at once.
+failure round (*round*, in this file) at once.
 
 When a member is silent on an open link, the lighthouse asks its agent whether the process lives.
 The agent's answer is called *vouching*. A running process is not dead, however long it is silent: a
@@ -90,7 +90,8 @@ class WorkerBook:
         # For each agent's link, these are the workers that it runs.
         self.workers_of: dict[int, tuple[str, ...]] = {}
         self._ended: dict[str, str] = Newest(KEPT_MAX)
-        # These workers must be killed. The value is the history that went on without the worker.
+        # These workers must be killed. The value names the *history* that went on without the
+        # worker: one line of committed steps, from step 0 or from a checkpoint.
         self._condemned: dict[str, str] = Newest(KEPT_MAX)
         # The groups that finished the job, and the links of the agents that were connected then.
         self._finishers: frozenset[str] = frozenset()
@@ -191,7 +192,7 @@ class WorkerBook:
             self._condemned.pop(worker, None)
 
     def to_fence(self, workers: Iterable[str], history: str) -> list[str]:
-        """Return those of the workers that this history has gone on without."""
+        """Return those of `workers` that `condemn` has marked to be killed in this history."""
         return [worker for worker in workers if self._condemned.get(worker) == history]
 
 
@@ -268,7 +269,7 @@ class Agents:
             return out
         if not report.is_clean or peer.link is None:
             return out + self.end(peer, self._book.why_ended(peer.hello.workers), now)
-        # In a group of several ranks, the leader still says Goodbye after one rank's clean end.
+        # In a group of several ranks, rank 0 still says Goodbye after one rank's clean end.
         if len(peer.hello.workers) == 1:
             # Its Goodbye may still be on the way. The link closes once all has arrived, but a
             # forked child may keep it open, so the wait has a limit.
@@ -289,7 +290,7 @@ class Agents:
         return []
 
     def end(self, peer: Peer, why: str, now: float) -> list[Effect]:
-        """Treat the whole member as failed, since one of its processes or its script has."""
+        """Treat the whole member as failed, because its script or one of its processes failed."""
         member = peer.member
         out: list[Effect] = []
         # The link is closed from this side, because a forked child may keep it open.
@@ -381,7 +382,7 @@ class Agents:
                     if worker and self._roster.running_as(worker) is peer
                 ]
                 if peer is None:
-                    # The member has sent no Hello, and may hold newer state than the record knows.
+                    # The member has sent no Hello, and may hold newer state than the journal shows.
                     # So it is killed only if it evidently hangs: its agent has connected while the
                     # member itself has not.
                     theirs = [worker for worker in theirs if worker in self._book.agent_of]
@@ -475,7 +476,8 @@ class Agents:
                 others = NOBODY_LEFT if has_begun else ""
             text = "; ".join(filter(None, (failed.what, others, failed.then)))
             self._told += 1
-            # A failure that would repeat itself ends the whole job only before its first step.
+            # `failed.ends_with` is an exit code for the whole job, set if the failure would recur
+            # after a restart. It applies only if the job has not made a step yet.
             ends_with = 0 if has_begun else failed.ends_with
             incident = Incident(text, ends_with, self._told, has_begun and is_anybody_left)
             out.append(SendToNodes(incident, tuple(self._book.workers_of)))

@@ -1,7 +1,8 @@
 """A node's side of a rendezvous: its state, what it has asked for, and the messages it sends.
 
-The machine needs no clock. link/node.py sends the messages that it returns on the current link.
-While there is no link they are dropped, and `link_up` resends the state on the next link.
+`NodeMachine` is a state machine that needs no clock. Its methods return messages, and link/node.py
+sends them on the current link to the lighthouse. While there is no link they are dropped, and
+`link_up` resends the state on the next link.
 """
 
 import collections
