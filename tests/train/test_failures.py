@@ -38,7 +38,6 @@ def is_accounted_for(job: Job) -> bool:
     return all([*spent, lost["failures and waits"], lost["missing groups"]])
 
 
-@pytest.mark.soak
 def test_a_stopped_group_is_left_out_in_time_and_comes_back_when_it_is_continued() -> None:
     with Job(3, heartbeat_timeout_s=1.0) as job:
         job.start_all()
@@ -64,6 +63,11 @@ def test_a_stopped_group_is_left_out_in_time_and_comes_back_when_it_is_continued
         )
         job.until(
             lambda: is_accounted_for(job), "the lighthouse has heard from all where the time went"
+        )
+        # A survivor's last heartbeat may be from before the failure: a start is reconfiguring, too.
+        job.until(
+            lambda: all(spent_ms(job, group)["detecting_ms"] for group in ("0", "2")),
+            "the survivors have sent a heartbeat since the failure",
         )
         spent = [spent_ms(job, group) for group in ("0", "2")]
         job.stop()

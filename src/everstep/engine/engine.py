@@ -324,7 +324,7 @@ class Engine:
         return self._turns.add(name)
 
     def set_checkpoints(self, checkpoints: Checkpoints) -> None:
-        if self._has_checkpointer:
+        if self.live_state.has_checkpointer:
             raise ConfigError("this manager has a Checkpointer already")
         if self.has_begun:
             raise ConfigError(
@@ -334,12 +334,8 @@ class Engine:
         if self._presence is not None:
             self._open_checkpoints()
 
-    @property
-    def _has_checkpointer(self) -> bool:
-        return type(self.live_state.checkpoints) is not Checkpoints
-
     def _open_checkpoints(self) -> None:
-        if self._has_checkpointer:
+        if self.live_state.has_checkpointer:
             self.holdings.ask_for_groups()
         self.live_state.checkpoints.open(*self.group_place())
         self._last_step = self.live_state.checkpoints.newest() or self._last_step
