@@ -80,7 +80,7 @@ class Job:
 
     @property
     def has_run_along(self) -> bool:
-        return "runs along" in self._agent.output()
+        return "runs along" in self._agent.stdout_path.read_text()
 
     def order(self, group: int, rank: int, order: str) -> None:
         draft = self._folder / "order"

@@ -41,7 +41,6 @@ STEPS_BEFORE_KILL = 120
 STEPS_TOGETHER = 40
 # The interval, in steps, at which the loss is printed.
 STEPS_A_LINE = 20
-EPOCHS_MAX = 1_000_000
 YOUR_OWN = """
 Now your own script, unchanged (`everstep help run` says more):
   everstep run --nproc-per-node 2 train.py"""
@@ -124,13 +123,12 @@ class Training:
 
     def steps(self) -> Iterator[tuple[es.StepResult, float]]:
         """Train, and yield the result and the loss of each step."""
-        for _ in self._sampler.epochs(EPOCHS_MAX):
-            for tokens, targets in self._sampler.batches(self._loader):
-                self.optimizer.zero_grad()
-                logits = self.model(tokens)
-                loss = nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
-                loss.backward()  # type: ignore[no-untyped-call]
-                yield self.optimizer.step(), loss.item()
+        for tokens, targets in self._sampler.batches(self._loader, endless=True):
+            self.optimizer.zero_grad()
+            logits = self.model(tokens)
+            loss = nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
+            loss.backward()  # type: ignore[no-untyped-call]
+            yield self.optimizer.step(), loss.item()
 
 
 class Story:
