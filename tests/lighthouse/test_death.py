@@ -9,7 +9,7 @@ from everstep.core.messages import Refused, Switch
 from everstep.core.types import RefusalCode
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
-from tests.link.parties import Member
+from tests.link.parties import DEADLINE_S, Member
 from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 
@@ -31,6 +31,12 @@ def history(member: Member) -> str:
     founding = switch(member).founding
     assert founding is not None
     return founding.history
+
+
+def refusal_of_stranger(member: Member) -> str:
+    refused = member.events.expect("message", lambda seen: isinstance(seen.value, Refused)).value
+    assert refused.code is RefusalCode.STRANGER
+    return refused.detail
 
 
 @contextlib.contextmanager
@@ -82,10 +88,9 @@ def test_two_lighthouses_of_one_job_found_two_histories_and_neither_takes_the_ot
                 assert len(holders) == 2, "the founder of each"
                 near.point_at(two.address)
                 far.point_at(one.address)
+                deadline = time.monotonic() + DEADLINE_S
                 for holder in holders:
-                    refused = holder.events.expect(
-                        "message", lambda seen: isinstance(seen.value, Refused)
-                    ).value
-                    assert refused.code is RefusalCode.STRANGER
-                    assert "everstep new-history --job job" in refused.detail
+                    # The advice comes once the lighthouse has noticed that its own groups are gone.
+                    while "everstep new-history --job job" not in refusal_of_stranger(holder):
+                        assert time.monotonic() < deadline
                 assert [holder.replica.lineage for holder in holders] == held
