@@ -84,7 +84,8 @@ def test_the_hugging_face_example_trains_on_gpus(
     agent.expect_line("'loss'", DEADLINE_S)
     kill_a_worker(agent)
     assert_ends_well_after_one_death(agent)
-    (checkpoint,) = tuned.glob("checkpoint-*")
+    # The longer one group trains alone, the more steps and checkpoints the epoch has.
+    checkpoint = max(tuned.glob("checkpoint-*"), key=lambda it: int(it.name.split("-")[1]))
     state = json.loads((checkpoint / "trainer_state.json").read_text())
     losses = [entry["loss"] for entry in state["log_history"] if "loss" in entry]
     assert state["epoch"] >= 1.0
