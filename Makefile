@@ -23,7 +23,7 @@ DIST_PYTHON ?= $(PY)
 # `make gpu-emulated EMULATED_TORCHES=2.15.0` tries another release.
 EMULATED_TORCHES ?= 2.14.1 2.16.0
 
-.PHONY: help venv demo quick quick-tests test tests-alone test-extra test-clusters extra-programs lint sim soak bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
+.PHONY: help venv demo quick quick-tests test tests-alone test-extra test-clusters extra-programs lint sim soak campaign bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -177,6 +177,13 @@ bench-venv: .venv-bench/.installed ## create .venv-bench, with torchft beside Ev
 
 bench-rival: bench-venv ## the benchmarks that have a rival, beside it in the same run
 	@for bench in steady_state recovery live_recovery; do echo "== bench/$$bench.py"; .venv-bench/bin/python bench/$$bench.py --with torchft; done
+
+# `make campaign CAMPAIGN="--failures 15 --model tiny --rivals"` is a short one; --help lists the options.
+CAMPAIGN ?=
+campaign: bench-venv ## a language model through 100 failures, and torchft and torchrun through 25; results in build/campaign
+	$(if $(findstring gpt2,$(CAMPAIGN)),.venv-bench/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt transformers)
+	rm -rf build/campaign
+	.venv-bench/bin/python bench/language_model $(CAMPAIGN)
 
 # The machine's own Python: it has the torch with CUDA, and may have no network to make a venv from.
 gpu: ## what works on this machine's NVIDIA GPUs: a table, and gpu-report.json; at most 15 minutes, without a network

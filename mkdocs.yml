@@ -43,6 +43,7 @@ nav:
   - When something fails:
       - docs/failures.md
       - docs/hangs.md
+      - docs/campaign.md
       - docs/troubleshooting.md
   - Look up:
       - docs/command-line.md

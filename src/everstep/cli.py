@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 FORMER_COMMANDS = ("admit",)
 # `everstep --help` lists the commands under these headings.
 HEADINGS = {
-    "run": ("run", "demo", "lighthouse", "doctor", "config", "help"),
+    "run": ("run", "demo", "campaign", "lighthouse", "doctor", "config", "help"),
     "look": ("status", "why", "top", "page", "jobs", "events", "report"),
     "act": ("stop", "restart", "drain", "kill", "nodes", "keep", "new-history", "force-lead"),
 }
@@ -36,8 +36,8 @@ OF_THE_LAUNCHER = {
     "config": "`config show`: print every option of `run`, and where its value is from.",
 }
 
-# `everstep demo` drops variables with these prefixes. They would make it part of the job that this
-# shell belongs to, or of a job on the shell's cluster.
+# The demo and a campaign drop variables with these prefixes. They would make them part of the job
+# that this shell belongs to, or of a job on the shell's cluster.
 FOREIGN_PREFIXES = (
     "EVERSTEP_",
     "PET_",
@@ -618,6 +618,12 @@ def doctor(said: Said) -> int:
     return int(is_fatal)
 
 
+def _without_foreign_variables() -> dict[str, str]:
+    return {
+        name: value for name, value in os.environ.items() if not name.startswith(FOREIGN_PREFIXES)
+    }
+
+
 @command(
     option("--json", action="store_true", help="Print the result as one line of JSON."),
     option("--seed", kind=spelling.COUNT, help="Fix the moment of the kill. Default: random."),
@@ -626,9 +632,7 @@ def demo(said: Said) -> None:
     """Train a small GPT in 3 replica groups here, kill one, and see it come back."""
     import tempfile
 
-    environ = {
-        name: value for name, value in os.environ.items() if not name.startswith(FOREIGN_PREFIXES)
-    }
+    environ = _without_foreign_variables()
     # The demo runs on the CPU, since the machine's GPUs might not divide among the groups.
     environ |= {"CUDA_VISIBLE_DEVICES": "", "TORCH_CPP_LOG_LEVEL": "ERROR"}
     killed_at = os.path.join(tempfile.gettempdir(), f"everstep-demo-{os.getpid()}")
@@ -639,6 +643,53 @@ def demo(said: Said) -> None:
     if said.seed is not None:
         command += ["--seed", str(said.seed)]
     os.execve(sys.executable, [sys.executable, "-m", "everstep.cli", *command], environ)
+
+
+@command(
+    option("--failures", kind=spelling.COUNT, metavar="N", help="How many. Default: 20."),
+    option("--seed", kind=spelling.COUNT, help="Fixes their kinds, places and times. Default: 0."),
+    option("--kinds", kind=spelling.ITEMS, help="Only these, such as `node,hang`. Default: all."),
+    option("--nodes", kind=spelling.COUNT, metavar="N", help="The emulated nodes. Default: 3."),
+    option("--nproc-per-node", kind=spelling.COUNT, metavar="N", help="Default: 1."),
+    option(
+        "--run-options",
+        metavar="TEXT",
+        help="More options for `everstep run`, in place of `--replica-groups auto`.",
+    ),
+    option(
+        "--checkpoints",
+        type=_path,
+        metavar="PATH",
+        help="The script's folder for checkpoints. An empty disk that can fail covers it.",
+    ),
+    option(
+        "--save-every",
+        kind=spelling.COUNT,
+        metavar="STEPS",
+        help="How often the script saves. Default: 100.",
+    ),
+    option("--replay", type=_path, metavar="PATH", help="The same training in plain PyTorch."),
+    _seconds("--patience", "How long the job may take to recover. Default: 400."),
+    option("--results", type=_path, metavar="PATH", help="Default: campaign-results."),
+    option(
+        "script",
+        nargs=argparse.REMAINDER,
+        metavar="SCRIPT ...",
+        help="The script and its arguments.",
+    ),
+)
+def campaign(said: Said) -> int:
+    """Put a script through many failures on this machine, and judge the result."""
+    import shlex
+
+    from everstep.campaign import course, plan
+
+    given = {name: value for name, value in vars(said).items() if value is not None}
+    del given["command"]
+    given["script"] = tuple(said.script)
+    if said.run_options is not None:
+        given["run_options"] = tuple(shlex.split(said.run_options))
+    return course.run(plan.Plan(**given), _without_foreign_variables())
 
 
 @command(option("topic", nargs="*", help="The name of a page, or words of a heading."))

@@ -36,6 +36,7 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "integrations": SHELLS_ALL
     | {"integrations", "train", "engine", "inprocess", "monitor", "link"},
     "compat": SHELLS_ALL | {"compat", "train", "engine"},
+    "campaign": frozenset({"campaign", "errors"}),
     "manual": frozenset({"errors"}),
     "sim": frozenset(),
     "demo": None,
@@ -52,6 +53,7 @@ ALWAYS_IMPORTABLE = (
 
 TORCH_UNITS = frozenset(
     {"collectives", "inprocess", "recovery", "engine", "train", "integrations", "compat", "demo"}
+    | {"campaign"}
 )
 TENSOR_MAKERS = (
     *("arange", "empty", "empty_strided", "eye", "full", "linspace", "ones", "tensor", "zeros"),
@@ -61,7 +63,10 @@ TORCH_FILES = frozenset({f"src/{PACKAGE}/launcher/store_host.py"})
 TORCH_PRIVATE_FILE = f"src/{PACKAGE}/collectives/torch_private.py"
 ENVIRONMENT_FILES = frozenset(
     f"src/{PACKAGE}/{name}.py"
-    for name in ("settings/config", "settings/worker_environment", "cli", "launcher/script")
+    for name in (
+        *("settings/config", "settings/worker_environment", "cli", "launcher/script"),
+        "campaign/probe",
+    )
 )
 ENVIRONMENT_NAMES = (
     "os.environ",

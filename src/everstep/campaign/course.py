@@ -1,0 +1,136 @@
+"""The course of a campaign: each contender meets the failures, and is then judged."""
+
+import concurrent.futures
+import contextlib
+import multiprocessing
+import os
+import secrets
+import shutil
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from everstep.campaign import probe, sandbox
+from everstep.campaign.job import Finished, Job, Stalled
+from everstep.campaign.judge.records import Trouble
+from everstep.campaign.judge.verdict import UNDISTURBED_RUNS, retrain
+from everstep.campaign.machines import Machines
+from everstep.campaign.plan import Contender, Plan
+from everstep.campaign.results import Results
+from everstep.campaign.schedule import CALM_STEPS, KINDS
+from everstep.campaign.storage import Storage
+from everstep.campaign.strikes import Strikes
+from everstep.errors import EverstepError
+
+# Writing the results takes processor time from the job, so it is not done more often than this.
+WRITE_EVERY_S = 60.0
+
+
+def run(plan: Plan, environ: Mapping[str, str], rivals: Sequence[Contender] = ()) -> int:
+    """Carry the plan out, and return the exit code: 0 if Everstep's run has passed."""
+    plan.check()
+    sandbox.enter(environ)
+    results = Results(plan)
+    try:
+        for contender in (plan.everstep, *rivals):
+            is_rival = contender in rivals
+            try:
+                _put_through_failures(plan, contender, environ, results)
+            except EverstepError as error:
+                if not is_rival:
+                    raise
+                _say(f"{contender.name}: {error}")
+            results.write()
+            _retrain(plan, contender, results, runs=0 if is_rival else UNDISTURBED_RUNS)
+    finally:
+        if tables := results.write():
+            _say(f"\n{tables}\nThe tables, the picture and all logs are in {plan.results}")
+    return 0 if results.verdicts[plan.everstep.name].is_passed else 1
+
+
+def _put_through_failures(
+    plan: Plan, contender: Contender, environ: Mapping[str, str], results: Results
+) -> None:
+    folder = results.folder_of(contender.name)
+    variables = _prepare(plan, folder, environ)
+    with contextlib.ExitStack() as stack:
+        storage = Storage(plan.checkpoints or Path())
+        if plan.checkpoints is not None:
+            stack.enter_context(storage)
+        machines = stack.enter_context(Machines(["head", *plan.machines], folder, variables))
+        job = Job(plan, contender, machines, folder)
+        _say(f"{contender.name} starts on {plan.nodes} nodes. Their logs are in {folder / 'logs'}")
+        if contender.service:
+            machines.start("head", contender.service)
+        job.start(*job.nodes)
+        try:
+            job.until_whole()
+            _strike_all(job, Strikes(job, storage), results)
+        except Finished:
+            _say("The script has ended before the last failure. Give it more steps.")
+        except Stalled as stalled:
+            if job.steps == 0:
+                raise EverstepError(f"no torch optimizer has made a step: {stalled}") from None
+            job.note(Trouble(time.monotonic(), f"the campaign gave up: {stalled}"))
+
+
+def _prepare(plan: Plan, folder: Path, environ: Mapping[str, str]) -> dict[str, str]:
+    """Make the run's folder, and return the environment of its machines."""
+    for name in ("steps", "orders", "weights", "logs", "probe"):
+        (folder / name).mkdir(parents=True)
+    loader = probe.SITECUSTOMIZE.format(folder=str(folder), keeps_weights=plan.replay is not None)
+    (folder / "probe" / "sitecustomize.py").write_text(loader)
+    search_path = filter(None, [str(folder / "probe"), environ.get("PYTHONPATH")])
+    # The launchers believe that each has a machine of its own, and would use all its cores.
+    threads = max(1, len(os.sched_getaffinity(0)) // (plan.nodes * plan.nproc_per_node))
+    return {
+        "OMP_NUM_THREADS": str(threads),
+        **environ,
+        "PYTHONPATH": os.pathsep.join(search_path),
+        "EVERSTEP_TOKEN": secrets.token_hex(16),
+    }
+
+
+def _strike_all(job: Job, strikes: Strikes, results: Results) -> None:
+    schedule = job.plan.schedule[: job.contender.failures]
+    written_at = time.monotonic()
+    for number, planned in enumerate(schedule, start=1):
+        failure = strikes.strike(planned)
+        job.note(failure)
+        place = f" ({failure.node})" if failure.node else ""
+        _say(
+            f"{job.contender.name} {number}/{len(schedule)}: {KINDS[failure.kind]}{place}; all "
+            f"workers train again after {failure.whole_at - failure.at:.1f} s"
+        )
+        if time.monotonic() > written_at + WRITE_EVERY_S:
+            results.write()
+            written_at = time.monotonic()
+    job.until_steps(CALM_STEPS[0])
+    job.note_usage()
+    # The replay is to end at the job's last weights.
+    job.order(job.worker(job.nodes[0], 0), "keep")
+    job.until_steps(3)
+
+
+def _retrain(plan: Plan, contender: Contender, results: Results, runs: int) -> None:
+    if plan.replay is None:
+        return
+    from everstep.campaign.judge.replay import Recipe
+
+    _say(f"The judge replays that run{f', and trains {runs} times undisturbed' if runs else ''}.")
+    folder = results.folder_of(contender.name)
+    recipe = Recipe(plan.replay.resolve(), plan.script[1:])
+    cores = len(os.sched_getaffinity(0))
+    with concurrent.futures.ProcessPoolExecutor(
+        cores, multiprocessing.get_context("spawn")
+    ) as pool:
+        results.retrainings[contender.name] = retrain(folder, recipe, pool, runs=runs)
+    results.write()
+    if results.verdicts[contender.name].is_passed or not runs:
+        shutil.rmtree(folder / "weights")
+
+
+def _say(text: str) -> None:
+    sys.stdout.write(f"{text}\n")
+    sys.stdout.flush()

@@ -1,0 +1,168 @@
+"""One contender's job on its machines: starts it, follows its steps, and waits for conditions."""
+
+import collections
+import contextlib
+import itertools
+import statistics
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from everstep.campaign.judge.records import Event, Step, Trouble, Usage, line_of, parse
+from everstep.campaign.machines import Machines, usage_of
+from everstep.campaign.plan import Contender, Plan
+from everstep.errors import EverstepError
+
+POLL_S = 0.05
+LOG_LINES_SHOWN = 15
+
+
+class Stalled(Exception):
+    """What the campaign waited for has not happened within its patience."""
+
+
+class Finished(Exception):
+    """The script has come to its end."""
+
+
+class Job:
+    def __init__(self, plan: Plan, contender: Contender, machines: Machines, folder: Path) -> None:
+        self.plan = plan
+        self.contender = contender
+        self.machines = machines
+        # The job's nodes, oldest first, and the machines that have not been used yet.
+        self.nodes = plan.machines[: plan.nodes]
+        self.spares = plan.machines[plan.nodes :]
+        self.without_power: set[str] = set()
+        # The number of steps that have been seen, lost ones included.
+        self.steps = 0
+        self._folder = folder
+        # The last step that counted, of each node and local rank.
+        self._latest: dict[tuple[str, int], Step] = {}
+        # When the last steps of the job were made, and the weights that they have led to.
+        self._recent: collections.deque[tuple[float, str]] = collections.deque(maxlen=10)
+        # How far the file of each worker has been read.
+        self._offsets: dict[Path, int] = {}
+
+    # ---- acting
+
+    def start(self, *nodes: str) -> None:
+        if self.contender.restarts_all:
+            nodes = tuple(node for node in self.nodes if node not in self.without_power)
+        self.machines.kill(*nodes)
+        for node in nodes:
+            self.machines.start(node, self.contender.command(node, self.nodes))
+
+    def cut_power(self, *nodes: str) -> None:
+        """From here on nothing leaves these nodes, not even the end of a connection."""
+        for node in nodes:
+            self.machines.network.unplug(node)
+        self.without_power.update(nodes)
+        self.machines.kill(*nodes)
+
+    def restore_power(self) -> None:
+        nodes = [node for node in self.nodes if node in self.without_power]
+        for node in nodes:
+            self.machines.network.plug(node)
+        self.without_power.difference_update(nodes)
+        self.start(*nodes)
+
+    def order(self, pid: int, text: str) -> Path:
+        """Give a worker's probe an order, and return its file."""
+        draft = self._folder / "orders" / "draft"
+        draft.write_text(text)
+        return draft.rename(draft.with_name(str(pid)))
+
+    def note(self, event: Event) -> None:
+        with (self._folder / "events.jsonl").open("ab") as file:
+            file.write(line_of(event))
+
+    def note_usage(self) -> None:
+        for node in self.nodes:
+            roles = {self.worker(node, rank): "worker" for rank in range(self.plan.nproc_per_node)}
+            roles[self.machines.programs[node].pid] = "launcher"
+            for pid, role in roles.items():
+                with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                    self.note(Usage(node, pid, role, *usage_of(pid)))
+
+    # ---- asking
+
+    def worker(self, node: str, local_rank: int) -> int:
+        return self._latest[node, local_rank].pid
+
+    @property
+    def step_s(self) -> float:
+        """The usual time of the last steps."""
+        times = [at for at, _ in self._recent]
+        return statistics.median([b - a for a, b in itertools.pairwise(times)] or [0.0])
+
+    # ---- waiting
+
+    def until(self, is_reached: Callable[[], bool], what: str) -> None:
+        deadline = time.monotonic() + self.plan.patience_s
+        while not is_reached():
+            if time.monotonic() > deadline:
+                raise Stalled(f"waited {self.plan.patience_s:g} s in vain until {what}")
+            time.sleep(POLL_S)
+            self._read_steps()
+            self._restart_ended()
+
+    def pause(self, seconds: float) -> None:
+        end = time.monotonic() + seconds
+        self.until(lambda: time.monotonic() > end - POLL_S, "a pause was over")
+        time.sleep(max(0.0, end - time.monotonic()))
+
+    def until_steps(self, count: int) -> None:
+        """Wait for so many more steps. The patience applies to each of them."""
+        goal = self.steps + count
+        while self.steps < goal:
+            self._until_next_step()
+
+    def _until_next_step(self) -> None:
+        seen = self.steps
+        self.until(lambda: self.steps > seen, "the job made a step")
+
+    def until_whole(self) -> None:
+        """Wait until each worker has contributed to a step."""
+        since = time.monotonic()
+        places = list(itertools.product(self.nodes, range(self.plan.nproc_per_node)))
+
+        def is_whole() -> bool:
+            return all(place in self._latest and self._latest[place].at > since for place in places)
+
+        self.until(is_whole, "all workers trained")
+
+    def _read_steps(self) -> None:
+        steps = []
+        for file in (self._folder / "steps").iterdir():
+            offset = self._offsets.get(file, 0)
+            if file.stat().st_size > offset:
+                with file.open("rb") as stream:
+                    stream.seek(offset)
+                    text = stream.read()
+                self._offsets[file] = offset + text.rfind(b"\n") + 1
+                steps += [it for it in parse(text) if isinstance(it, Step) and it.counts]
+        for step in sorted(steps, key=lambda it: it.at):
+            self._latest[step.node, step.local_rank] = step
+            if step.part == 0 and all(step.after != weights for _, weights in self._recent):
+                self._recent.append((step.at, step.after))
+                self.steps += 1
+
+    def _restart_ended(self) -> None:
+        """Start each launcher again that has ended by itself."""
+        for node in self.nodes:
+            launcher = self.machines.programs.get(node)
+            code = None if launcher is None else launcher.poll()
+            if code is None:
+                continue
+            self._read_steps()
+            log = self.machines.log(node)
+            if self.steps == 0:
+                lines = log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:]
+                said = f"the job ended with code {code} before its first step. {log} ends with:"
+                raise EverstepError("\n".join([said, *lines]))
+            if code == 0:
+                raise Finished
+            if not self.contender.restarts_all:
+                self.note(Trouble(time.monotonic(), f"the launcher of {node} ended with {code}"))
+            self.start(node)

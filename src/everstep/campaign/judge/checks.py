@@ -1,0 +1,162 @@
+"""The judge's rules. Each function checks one claim, and says what it has found."""
+
+import collections
+import dataclasses
+import statistics
+
+from .costs import Cost, steps_lost
+from .history import History
+from .records import Records, Usage
+
+# A replay may be this far from the job, as a share of the weights' movement since the last
+# comparison. Rounding stays far below it, and one wrong batch among 300 is above it.
+REPLAY_ERROR_MAX = 0.005
+# The samples of a failed worker come later, so the ends of two epochs may overlap by some steps.
+OVERLAP_STEPS = 3
+# The validation loss may always differ from the undisturbed runs' by this share.
+LOSS_MARGIN = 0.02
+# A process may hold this many times what the largest of its role held when it was first seen. The
+# roles within a job change: one worker saves the checkpoints, and one launcher leads the others.
+GROWTH_MAX = 1.5
+DESCRIPTORS_SLACK = 16
+
+
+@dataclasses.dataclass(frozen=True)
+class Finding:
+    claim: str
+    # None means that it was not checked. `detail` then says what the check needs.
+    holds: bool | None
+    detail: str
+
+
+RECOVERS = "The job recovers without help"
+KEEPS_STEPS = "No step is lost while a node lives"
+EQUAL_WEIGHTS = "All workers hold the same weights"
+SAMPLES_ONCE = "Each sample counts once in an epoch"
+REPLAYS = "The weights are those of a plain replay"
+LEARNS = "The validation loss is that of undisturbed runs"
+NO_LEAK = "Memory and descriptors do not grow"
+# A run that breaks one of these has trained something else than it should have.
+RESULTS = (EQUAL_WEIGHTS, SAMPLES_ONCE, REPLAYS)
+
+
+def recovers(records: Records) -> Finding:
+    if records.troubles:
+        return Finding(RECOVERS, False, _some([trouble.what for trouble in records.troubles]))
+    return Finding(RECOVERS, True, f"from {len(records.failures)} failures")
+
+
+def keeps_steps(history: History, records: Records, costs: list[Cost]) -> Finding:
+    faults = []
+    for number, (failure, cost) in enumerate(zip(records.failures, costs, strict=False), start=1):
+        name = f"failure {number} ({failure.kind})"
+        if cost.steps_lost and not failure.is_total:
+            faults.append(f"{name} has lost {cost.steps_lost} steps")
+        elif cost.steps_lost >= cost.step and failure.has_checkpoint:
+            faults.append(f"after {name} the job began at step 0, and not at a checkpoint")
+    lost = sum(cost.steps_lost for cost in costs)
+    if unexplained := steps_lost(history.heads) - lost:
+        faults.append(f"{unexplained} steps were lost before the first failure")
+    if faults:
+        return Finding(KEEPS_STEPS, False, _some(faults))
+    totals = sum(failure.is_total for failure in records.failures)
+    return Finding(KEEPS_STEPS, True, f"{lost} steps were lost in {totals} failures of all nodes")
+
+
+def equal_weights(parts: list[History]) -> Finding:
+    faults = []
+    for history in parts:
+        for commit in history.strays:
+            nodes = " and ".join(sorted({step.node for step in commit.steps}))
+            faults.append(f"{nodes} had other weights after step {commit.number}")
+        faults += [
+            f"step {commit.number} began with weights that the job never had"
+            for commit in history.heads
+            if commit.is_from_nowhere
+        ]
+    if faults:
+        return Finding(EQUAL_WEIGHTS, False, _some(faults))
+    return Finding(EQUAL_WEIGHTS, True, f"after each of {len(parts[0].line)} steps")
+
+
+def samples_once(batches: list[list[list[int]]], dataset_size: int) -> Finding:
+    """Check that by the end of each epoch all samples have come, and before it none came again."""
+    stream = [sample for of_step in batches for batch in of_step for sample in batch]
+    if not stream:
+        return Finding(SAMPLES_ONCE, None, "the script does not call note_batch()")
+    overlap = OVERLAP_STEPS * max(sum(map(len, of_step)) for of_step in batches)
+    counts: collections.Counter[int] = collections.Counter()
+    repeated = set()
+    skipped: set[int] = set()
+    for position, sample in enumerate(stream):
+        epochs, offset = divmod(position - overlap, dataset_size)
+        if offset == 0:
+            skipped.update(it for it in range(dataset_size) if counts[it] < epochs)
+        if position + overlap < counts[sample] * dataset_size:
+            repeated.add(sample)
+        counts[sample] += 1
+    if repeated or skipped:
+        detail = f"{len(repeated)} samples came again too early, and {len(skipped)} were skipped"
+        return Finding(SAMPLES_ONCE, False, detail)
+    epochs_made = len(stream) / dataset_size
+    return Finding(SAMPLES_ONCE, True, f"{len(stream)} samples in {epochs_made:.1f} epochs")
+
+
+def replays(errors: dict[int, float]) -> Finding:
+    if not errors:
+        return Finding(REPLAYS, None, "it needs --replay and note_batch(), and comes at the end")
+    # An error that is NaN fails this test too.
+    wrong = [number for number, error in errors.items() if not error <= REPLAY_ERROR_MAX]
+    if wrong:
+        faults = [f"off by {errors[number]:.1e} at step {number}" for number in wrong]
+        return Finding(REPLAYS, False, _some(faults))
+    detail = f"off by at most {max(errors.values()):.1e} in {len(errors)} comparisons"
+    return Finding(REPLAYS, True, f"{detail}, up to step {max(errors)}")
+
+
+def learns(losses: list[float], undisturbed: list[list[float]]) -> Finding:
+    """Compare the last validation loss with those of the undisturbed runs.
+
+    Even a fourth undisturbed run would lie outside the range of three in half of all cases. So the
+    range is widened on both sides by its own width.
+    """
+    if not losses or not undisturbed:
+        return Finding(LEARNS, None, "it needs --replay and note_batch(), and comes at the end")
+    others = sorted(run[-1] for run in undisturbed)
+    margin = max(others[-1] - others[0], LOSS_MARGIN * abs(statistics.mean(others)))
+    holds = others[0] - margin <= losses[-1] <= others[-1] + margin
+    theirs = ", ".join(f"{loss:.3f}" for loss in others)
+    return Finding(LEARNS, holds, f"{losses[-1]:.3f}; undisturbed {theirs}")
+
+
+def no_leak(usages: list[Usage]) -> Finding:
+    lives: dict[tuple[str, int], list[Usage]] = {}
+    for usage in usages:
+        lives.setdefault((usage.node, usage.pid), []).append(usage)
+    faults = []
+    for life in lives.values():
+        role = life[-1].role
+        firsts = [other[0] for other in lives.values() if other[0].role == role] or life[:1]
+        # A peak passes, and a leak stays.
+        megabytes = min(usage.megabytes for usage in life[-2:])
+        descriptors = min(usage.descriptors for usage in life[-2:])
+        who = f"a {role} on {life[0].node}"
+        if megabytes > GROWTH_MAX * max(usage.megabytes for usage in firsts):
+            faults.append(f"{who} grew from {life[0].megabytes:.0f} to {megabytes:.0f} MB")
+        if descriptors > GROWTH_MAX * max(it.descriptors for it in firsts) + DESCRIPTORS_SLACK:
+            faults.append(f"{who} grew from {life[0].descriptors} to {descriptors} descriptors")
+    if faults:
+        return Finding(NO_LEAK, False, _some(faults))
+    if not usages:
+        return Finding(NO_LEAK, None, "no process has been looked at yet")
+    peaks = [
+        f"a {role} {max(it.megabytes for it in usages if it.role == role):.0f} MB and "
+        f"{max(it.descriptors for it in usages if it.role == role)} descriptors"
+        for role in sorted({usage.role for usage in usages})
+    ]
+    return Finding(NO_LEAK, True, "at most: " + ", ".join(peaks))
+
+
+def _some(faults: list[str]) -> str:
+    more = f"; and {len(faults) - 3} more" if len(faults) > 3 else ""
+    return "; ".join(faults[:3]) + more

@@ -1,0 +1,95 @@
+"""Works out what each failure has cost, in steps and in time.
+
+A failure's *window* lasts until the next one begins. The time that it has cost is the window's
+length, less the time in which an undisturbed job would have done the work that the window has kept.
+"""
+
+import collections
+import dataclasses
+import itertools
+import math
+import statistics
+
+from .history import Commit, History
+from .records import Failure, Records
+
+
+@dataclasses.dataclass(frozen=True)
+class Cost:
+    kind: str
+    node: str
+    # The job's step when the failure began, and the seconds since its first step.
+    step: int
+    at_s: float
+    window_s: float
+    # Committed steps that had to be made again, from a checkpoint.
+    steps_lost: int
+    # Steps that a node without a failure computed, and then threw away.
+    steps_aborted: int
+    # The longest time until the job came beyond the highest step that it had reached.
+    pause_s: float
+    # The time until all workers trained together again.
+    whole_s: float
+    time_lost_s: float
+
+
+def usual_step_s(history: History, failures: list[Failure]) -> float:
+    """Return the median time of a step outside the failures."""
+    calm = [
+        after.at - before.at
+        for before, after in itertools.pairwise(history.heads)
+        if not any(it.at < after.at and before.at < it.whole_at for it in failures)
+    ]
+    return statistics.median(calm) if calm else 0.0
+
+
+def usual_contributors(history: History) -> int:
+    return max((commit.contributors for commit in history.heads), default=1)
+
+
+def costs_of(history: History, records: Records) -> list[Cost]:
+    batch_s = usual_step_s(history, records.failures) / usual_contributors(history)
+    begins = [failure.at for failure in records.failures]
+    costs = []
+    for failure, end in zip(records.failures, [*begins[1:], math.inf], strict=False):
+        # A window runs from commit to commit, so that the windows add up to the whole run.
+        before = [commit for commit in history.heads if commit.at <= failure.at][-1:]
+        window = before + [commit for commit in history.heads if failure.at < commit.at <= end]
+        if not window:
+            continue
+        first = window[0]
+        last = window[-1]
+        aborts = collections.Counter(
+            (abort.node, abort.pid)
+            for abort in records.aborts
+            if failure.at < abort.at <= end and abort.node != failure.node
+        )
+        cost = Cost(
+            kind=failure.kind,
+            node=failure.node,
+            step=first.number,
+            at_s=failure.at - history.heads[0].at,
+            window_s=last.at - first.at,
+            steps_lost=steps_lost(window),
+            steps_aborted=max(aborts.values(), default=0),
+            pause_s=_longest_pause_s(window),
+            whole_s=failure.whole_at - failure.at,
+            time_lost_s=last.at - first.at - (last.work - first.work) * batch_s,
+        )
+        costs.append(cost)
+    return costs
+
+
+def steps_lost(heads: list[Commit]) -> int:
+    pairs = itertools.pairwise(heads)
+    return sum(max(0, before.number + 1 - after.number) for before, after in pairs)
+
+
+def _longest_pause_s(window: list[Commit]) -> float:
+    highest = window[0]
+    longest_s = 0.0
+    for commit in window:
+        longest_s = max(longest_s, commit.at - highest.at)
+        if commit.number > highest.number:
+            highest = commit
+    return longest_s

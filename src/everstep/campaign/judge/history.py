@@ -1,0 +1,175 @@
+"""Works out what a job has trained, from the digests of its workers' weights.
+
+Workers that step to the same weights have made one *commit*. Its *parent* is the commit that made
+the weights which they began with. So the commits form a tree:
+
+    1 - 2 - 3 - 4           all workers died after step 4, so steps 3 and 4 are *lost*
+         \\
+          3 - 4 - 5 - 6     the *line*, which leads to the last weights
+               \\
+                5           a *stray*: its workers had other weights than the rest
+
+No step's number is taken on trust, so this works for any script and any launcher.
+"""
+
+import bisect
+import dataclasses
+from collections.abc import Iterator
+
+from .records import Batch, Records, Step
+
+
+@dataclasses.dataclass(eq=False)
+class Commit:
+    """One step of the job, with the record of each worker that has made it."""
+
+    steps: list[Step]
+    parent: "Commit | None" = None
+    children: list["Commit"] = dataclasses.field(default_factory=list)
+    number: int = 1
+    # The number of workers' batches that the weights have learned from, up to and with this step.
+    work: int = 0
+    # All its workers have just started, or have gone back to older weights.
+    is_resumed: bool = False
+    # It has resumed from weights that no commit has made.
+    is_from_nowhere: bool = False
+
+    @property
+    def at(self) -> float:
+        return self.steps[0].at
+
+    @property
+    def weights(self) -> str:
+        return self.steps[0].after
+
+    @property
+    def contributors(self) -> int:
+        return max(len(self.steps), *(step.contributors for step in self.steps))
+
+    def lineage(self) -> Iterator["Commit"]:
+        """Yield this commit, its parent, and so on back to the first."""
+        commit: Commit | None = self
+        while commit is not None:
+            yield commit
+            commit = commit.parent
+
+
+@dataclasses.dataclass
+class History:
+    # Each commit that was the job's newest at its time. This includes those that were lost later.
+    heads: list[Commit]
+    strays: list[Commit]
+
+    @property
+    def line(self) -> list[Commit]:
+        return list(self.heads[-1].lineage())[::-1] if self.heads else []
+
+
+def history_of(steps: list[Step]) -> History:
+    """Return the history of these steps, which must be of one part of the model."""
+    commits, previous = _gather(steps)
+    _link(commits, previous)
+    history = History([], [])
+    for commit in commits:
+        head = history.heads[-1] if history.heads else None
+        (history.heads if _leads_on(head, commit) else history.strays).append(commit)
+    return history
+
+
+def _gather(steps: list[Step]) -> tuple[list[Commit], dict[int, Step]]:
+    """Group the steps into commits. Also return each step's predecessor in its process, by id."""
+    commits: list[Commit] = []
+    newest: dict[str, Commit] = {}
+    last_of_process: dict[tuple[str, int], Step] = {}
+    previous: dict[int, Step] = {}
+    for step in steps:
+        process = step.node, step.pid
+        if process in last_of_process:
+            previous[id(step)] = last_of_process[process]
+        last_of_process[process] = step
+        if not step.counts:
+            continue
+        commit = newest.get(step.after)
+        # A job that has gone back may come to the very same weights again.
+        is_past = commit is not None and commit not in commits[-1:] and id(step) not in previous
+        if commit is None or is_past or _has_place_of(commit, step):
+            commit = newest[step.after] = Commit([])
+            commits.append(commit)
+        commit.steps.append(step)
+    return commits, previous
+
+
+def _has_place_of(commit: Commit, step: Step) -> bool:
+    return any((it.node, it.local_rank) == (step.node, step.local_rank) for it in commit.steps)
+
+
+def _link(commits: list[Commit], previous: dict[int, Step]) -> None:
+    """Find each commit's parent."""
+    maker_of: dict[str, Commit] = {}
+    # Some scripts change the weights between two steps, for example to clip them.
+    edits_weights = False
+    for index, commit in enumerate(commits):
+        first = commit.steps[0]
+        earlier = [previous[id(step)] for step in commit.steps if id(step) in previous]
+        own = [maker_of[step.after] for step in earlier if step.counts]
+        commit.is_resumed = all(step.after != first.before for step in earlier)
+        if first.before in maker_of:
+            commit.parent = maker_of[first.before]
+        elif own:
+            commit.parent = own[0]
+            commit.is_resumed = False
+            edits_weights |= len(own) == commit.contributors
+        elif index > 0 and first.number is not None:
+            older = commits[index - 1].lineage()
+            before = (it for it in older if (it.steps[0].number or 0) < first.number)
+            commit.parent = next(before, None)
+            commit.is_from_nowhere = commit.parent is not None and not edits_weights
+
+        commit.work = commit.contributors
+        if commit.parent is not None:
+            commit.parent.children.append(commit)
+            commit.number = commit.parent.number + 1
+            commit.work += commit.parent.work
+        maker_of[commit.weights] = commit
+
+
+def _leads_on(head: Commit | None, commit: Commit) -> bool:
+    """Return whether the job goes on with this commit. Otherwise it is a stray."""
+    if head is None:
+        return True
+    continuations = [child for child in head.children if not child.is_resumed]
+    if continuations:
+        return commit is max(continuations, key=lambda child: len(child.steps))
+    return commit.is_resumed
+
+
+def batches_of(line: list[Commit], records: Records) -> list[list[list[int]]]:
+    """Return the batches that each of these commits has trained on.
+
+    A worker may die after its gradients have reached the others. Its batch then counts, although it
+    has written down no step. That is the last batch which it drew for these weights.
+    """
+    drawn: dict[str, list[Batch]] = {}
+    for batch in records.batches:
+        drawn.setdefault(batch.weights, []).append(batch)
+    found = []
+    for commit in line:
+        batches = [step.samples for step in commit.steps if step.samples]
+        unseen = commit.contributors - len(commit.steps)
+        if unseen:
+            # A worker that has just started has no digest of its weights yet.
+            candidates = drawn.get("" if commit.is_resumed else commit.steps[0].before, [])
+            in_time = candidates[: bisect.bisect([it.at for it in candidates], commit.at)]
+            batches += _last_of_others(commit, in_time, unseen)
+        found.append(batches)
+    return found
+
+
+def _last_of_others(commit: Commit, candidates: list[Batch], count: int) -> list[list[int]]:
+    known = {(step.node, step.pid) for step in commit.steps}
+    others = []
+    for batch in reversed(candidates):
+        if (batch.node, batch.pid) not in known:
+            known.add((batch.node, batch.pid))
+            others.append(batch.samples)
+    return others[:count]

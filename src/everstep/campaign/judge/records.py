@@ -1,0 +1,126 @@
+"""What a run leaves in its folder for the judge.
+
+    steps/NODE-PID.jsonl   each worker's batches, steps and aborted steps
+    events.jsonl           what the campaign did and saw
+    weights/DIGEST         the weights after some steps, as float32 in the optimizer's order
+
+All times are seconds on the monotonic clock, which the machines share.
+"""
+
+import dataclasses
+from pathlib import Path
+
+import msgspec
+
+
+class Batch(msgspec.Struct, tag=True):
+    """A worker is about to train on these samples. It may die, and the batch may still count."""
+
+    at: float
+    node: str
+    pid: int
+    # The digest of the weights after this worker's last step.
+    weights: str
+    # All samples that the worker has drawn for this step so far.
+    samples: list[int]
+    dataset_size: int
+
+
+class Step(msgspec.Struct, tag=True):
+    """A worker's optimizer has made a step."""
+
+    at: float
+    node: str
+    pid: int
+    local_rank: int
+    # The digests of the weights.
+    before: str
+    after: str
+    loss: float | None = None
+    samples: list[int] = []
+    # False while the worker only follows the others, to catch up with them.
+    counts: bool = True
+    # How many workers have contributed gradients, as far as this one knows.
+    contributors: int = 0
+    # The script's own number of this step, if it is known.
+    number: int | None = None
+    # The part of a sharded model that the worker holds.
+    part: int = 0
+
+
+class Abort(msgspec.Struct, tag=True):
+    """A worker has computed a step, which was then thrown away."""
+
+    at: float
+    node: str
+    pid: int
+
+
+class Failure(msgspec.Struct, tag=True):
+    """One failure, from its beginning until all workers trained together again."""
+
+    kind: str
+    node: str
+    at: float
+    whole_at: float
+    # The job may fall back to a checkpoint, since no copy of the weights has survived.
+    is_total: bool = False
+    # The job has had time to write a checkpoint to fall back on.
+    has_checkpoint: bool = False
+
+
+class Usage(msgspec.Struct, tag=True):
+    """What a process holds while the job trains undisturbed."""
+
+    node: str
+    pid: int
+    role: str
+    megabytes: float
+    descriptors: int
+
+
+class Trouble(msgspec.Struct, tag=True):
+    """The job did not help itself, so the campaign had to."""
+
+    at: float
+    what: str
+
+
+WorkerRecord = Batch | Step | Abort
+Event = Failure | Usage | Trouble
+
+
+@dataclasses.dataclass
+class Records:
+    """All records of one run. Each list is in the order of time."""
+
+    batches: list[Batch] = dataclasses.field(default_factory=list)
+    steps: list[Step] = dataclasses.field(default_factory=list)
+    aborts: list[Abort] = dataclasses.field(default_factory=list)
+    failures: list[Failure] = dataclasses.field(default_factory=list)
+    usages: list[Usage] = dataclasses.field(default_factory=list)
+    troubles: list[Trouble] = dataclasses.field(default_factory=list)
+
+
+def line_of(record: WorkerRecord | Event) -> bytes:
+    return msgspec.json.encode(record) + b"\n"
+
+
+def parse(text: bytes) -> list[WorkerRecord | Event]:
+    """Return the records of all complete lines. A kill may have cut the last one short."""
+    decoder = msgspec.json.Decoder(WorkerRecord | Event)
+    return [decoder.decode(line) for line in text.split(b"\n")[:-1]]
+
+
+def read(folder: Path) -> Records:
+    files = [*folder.glob("steps/*.jsonl"), *folder.glob("events.jsonl")]
+    found = [record for file in files for record in parse(file.read_bytes())]
+    found.sort(key=lambda record: getattr(record, "at", 0.0))
+    return Records(
+        batches=[record for record in found if isinstance(record, Batch)],
+        steps=[record for record in found if isinstance(record, Step)],
+        aborts=[record for record in found if isinstance(record, Abort)],
+        failures=[record for record in found if isinstance(record, Failure)],
+        usages=[record for record in found if isinstance(record, Usage)],
+        troubles=[record for record in found if isinstance(record, Trouble)],
+    )

@@ -1,0 +1,92 @@
+"""Trains in plain PyTorch: once on the batches that a job has committed, and then undisturbed.
+
+Two runs whose sums are rounded differently drift apart, and after thousands of steps no limit could
+tell that from a mistake. So the replay compares its weights with the job's wherever these were
+kept, and goes on from the job's. It keeps its own optimizer and schedule throughout.
+"""
+
+import dataclasses
+import runpy
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+
+
+@dataclasses.dataclass(frozen=True)
+class Recipe:
+    """A file with a class `Plain`, and the script's arguments. docs/campaign.md has an example."""
+
+    file: Path
+    arguments: tuple[str, ...]
+
+    def make(self) -> Any:
+        torch.set_num_threads(1)
+        sys.path.insert(0, str(self.file.parent))
+        return runpy.run_path(str(self.file))["Plain"](list(self.arguments))
+
+
+def replay(
+    recipe: Recipe, batches: list[list[list[int]]], kept: dict[int, Path], validated: list[int]
+) -> tuple[dict[int, float], list[float]]:
+    """Train on the batches of each step. `kept` has the job's weights after some steps.
+
+    Return the error at each of those steps, and the validation loss of the job's weights at the
+    steps `validated`. An error is the distance from the job's weights, divided by how far the
+    weights have moved since the last comparison.
+    """
+    plain = recipe.make()
+    parameters = [it for group in plain.optimizer.param_groups for it in group["params"]]
+    began_with = _flat(parameters)
+    errors = {}
+    losses = []
+    for number, of_step in enumerate(batches, start=1):
+        plain.step(of_step)
+        if number not in kept:
+            continue
+        ours = _flat(parameters)
+        theirs = torch.frombuffer(bytearray(kept[number].read_bytes()), dtype=torch.float32)
+        if len(theirs) != len(ours):
+            raise ValueError(
+                f"the job has {len(theirs)} weights, and Plain's optimizer has {len(ours)}"
+            )
+        errors[number] = float(torch.dist(ours, theirs) / torch.dist(ours, began_with))
+        for parameter, values in zip(
+            parameters, torch.split(theirs, [it.numel() for it in parameters]), strict=True
+        ):
+            parameter.detach().copy_(values.view_as(parameter))
+        began_with = theirs
+        if number in validated:
+            losses.append(float(plain.validate()))
+    return errors, losses
+
+
+def undisturbed(
+    recipe: Recipe, seed: int, dataset_size: int, shape: list[int], marks: list[int]
+) -> list[float]:
+    """Train without failures, and return the validation loss after each number of samples.
+
+    `shape` has the sizes of a step's batches. `seed` fixes the order of the samples.
+    """
+    plain = recipe.make()
+    order = _shuffled(dataset_size, seed)
+    trained = 0
+    losses = []
+    for mark in marks:
+        while trained < mark:
+            plain.step([[next(order) for _ in range(size)] for size in shape])
+            trained += sum(shape)
+        losses.append(float(plain.validate()))
+    return losses
+
+
+def _flat(parameters: list[torch.Tensor]) -> torch.Tensor:
+    return torch.cat([it.detach().flatten().float().cpu() for it in parameters])
+
+
+def _shuffled(size: int, seed: int) -> Iterator[int]:
+    generator = torch.Generator().manual_seed(seed)
+    while True:
+        yield from torch.randperm(size, generator=generator, device="cpu").tolist()

@@ -1,0 +1,86 @@
+"""Machines on one computer. Each has its own address, name and temporary folder."""
+
+import contextlib
+import os
+import signal
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from everstep.campaign.network import Hosts
+
+_BOOT = (
+    'hostname "$1" && mount --bind "$2" /etc/hosts && shift 2 && '
+    "{ [ ! -e /etc/resolv.conf ] || mount --bind /dev/null /etc/resolv.conf; } && "
+    'exec "$@"'
+)
+
+
+class Machines:
+    """`with Machines(names, folder, environ) as machines` makes them, with nothing running."""
+
+    def __init__(self, names: Sequence[str], folder: Path, environ: Mapping[str, str]) -> None:
+        self.network = Hosts(names)
+        # The program that was last started on each machine, unless it was killed since.
+        self.programs: dict[str, subprocess.Popen[bytes]] = {}
+        self._names = names
+        self._folder = folder
+        self._environ = environ
+
+    def __enter__(self) -> "Machines":
+        self.network.__enter__()
+        lines = [f"{self.network.address(name)} {name}\n" for name in self._names]
+        (self._folder / "hosts").write_text("".join(["127.0.0.1 localhost\n", *lines]))
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill(*self._names)
+        self.network.__exit__()
+
+    def start(self, name: str, command: Sequence[str]) -> None:
+        # The sandbox's /run is in memory, and its path is short enough for a socket.
+        disk = Path("/run", self._folder.name, name)
+        disk.mkdir(parents=True, exist_ok=True)
+        enter = ["nsenter", f"--net={self.network.file(name)}", "unshare", "--mount", "--uts"]
+        boot = ["sh", "-c", _BOOT, "sh", name, str(self._folder / "hosts")]
+        with self.log(name).open("ab") as log:
+            self.programs[name] = subprocess.Popen(
+                [*enter, *boot, *command],
+                env={**self._environ, "TMPDIR": str(disk)},
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    def log(self, name: str) -> Path:
+        return self._folder / "logs" / f"{name}.log"
+
+    def kill(self, *names: str) -> None:
+        """Kill all processes of these machines, and return when they are gone."""
+        programs = [self.programs.pop(name) for name in names if name in self.programs]
+        pids = [program.pid for program in programs if program.poll() is None]
+        while pids := [*pids, *(pid for name in names for pid in self._processes(name))]:
+            # Stop them all first, so that none reacts to the death of another.
+            for number in (signal.SIGSTOP, signal.SIGKILL):
+                for pid in pids:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(pid, number)
+            for program in programs:
+                program.wait()
+            pids = []
+
+    def _processes(self, name: str) -> list[int]:
+        namespace = os.stat(self.network.file(name))
+        pids = []
+        for entry in filter(str.isdigit, os.listdir("/proc")):
+            with contextlib.suppress(OSError):
+                if os.path.samestat(os.stat(f"/proc/{entry}/ns/net"), namespace):
+                    pids.append(int(entry))
+        return pids
+
+
+def usage_of(pid: int) -> tuple[float, int]:
+    """Return a process's resident memory in MB, and the number of its descriptors."""
+    pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+    return round(pages * os.sysconf("SC_PAGE_SIZE") / 1e6, 1), len(os.listdir(f"/proc/{pid}/fd"))

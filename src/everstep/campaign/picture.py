@@ -1,0 +1,149 @@
+"""Draws a campaign as SVG: loss and progress over time, and the validation loss of the whole run."""
+
+import dataclasses
+import html
+import itertools
+import math
+import statistics
+
+from everstep.campaign.judge.verdict import Point, Verdict
+from everstep.campaign.table import shared_failures
+
+# People with the common kinds of colour blindness can tell these apart.
+COLOURS = ("#0072b2", "#e69f00", "#cc79a7")
+GREY = "#8c959f"
+INK = "#1f2328"
+PANEL_WIDTH = 330
+HEIGHT = 340
+# The margins of a panel's plot.
+LEFT, RIGHT, TOP, BOTTOM = 48, 14, 72, 44
+# The training loss is drawn as its mean over this many steps.
+SMOOTHED_STEPS = 30
+
+Pair = tuple[float, float]
+
+
+@dataclasses.dataclass(frozen=True)
+class Line:
+    points: list[Pair]
+    colour: str
+    width: float = 2.0
+    # The failures, as values of x.
+    marks: list[float] = dataclasses.field(default_factory=list)
+
+
+def picture(verdicts: dict[str, Verdict]) -> str:
+    count = shared_failures(verdicts)
+    losses: list[Line] = []
+    progress: list[Line] = []
+    for verdict, colour in zip(verdicts.values(), itertools.cycle(COLOURS)):
+        end_s = verdict.costs[count].at_s if count < len(verdict.costs) else math.inf
+        curve = [point for point in verdict.curve if point.at_s <= end_s]
+        marks = [cost.at_s / 60 for cost in verdict.costs[:count]]
+        steps = [(point.at_s / 60, float(point.step)) for point in curve]
+        # Everstep is drawn last, so that it lies on top.
+        losses.insert(0, Line(_stairs(_smoothed(curve)), colour, marks=marks))
+        progress.insert(0, Line(_stairs(steps), colour, marks=marks))
+    panels = [
+        (f"Training loss through {count} failures", "minutes", losses),
+        (f"Steps through {count} failures", "minutes", progress),
+    ]
+    legend = dict(zip(verdicts, itertools.cycle(COLOURS)))
+
+    first = next(iter(verdicts.values()))
+    if first.retraining.losses:
+        samples = [count / 1000 for count in first.retraining.samples]
+        runs = [*first.retraining.undisturbed, first.retraining.losses]
+        *others, own = [list(zip(samples, run, strict=True)) for run in runs]
+        lines = [*(Line(run, GREY, 1.2) for run in others), Line(own, COLOURS[0])]
+        title = f"Validation loss through {len(first.costs)} failures"
+        panels.append((title, "thousands of samples", lines))
+        legend["without failures"] = GREY
+
+    width = PANEL_WIDTH * len(panels)
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {HEIGHT}" width="{width}" '
+        f'font-family="sans-serif" font-size="12" fill="{INK}">',
+        f'<rect width="{width}" height="{HEIGHT}" fill="white"/>',
+        *_legend(legend),
+    ]
+    for number, panel in enumerate(panels):
+        parts += [f'<g transform="translate({number * PANEL_WIDTH})">', *_panel(*panel), "</g>"]
+    return "\n".join([*parts, "</svg>\n"])
+
+
+def _smoothed(curve: list[Point]) -> list[Pair]:
+    """Return the mean loss of the last steps. When the job goes back, so does this mean."""
+    by_step: dict[int, float] = {}
+    points = []
+    for point in curve:
+        if point.loss is not None and math.isfinite(point.loss):
+            by_step[point.step] = point.loss
+            last = range(point.step - min(SMOOTHED_STEPS, point.step // 4), point.step + 1)
+            mean = statistics.fmean(by_step[step] for step in last if step in by_step)
+            points.append((point.at_s / 60, mean))
+    return points
+
+
+def _stairs(points: list[Pair]) -> list[Pair]:
+    """Let each value last until the next one, so that a pause is a flat stretch."""
+    stairs = points[:1]
+    for (_, y), after in itertools.pairwise(points):
+        stairs += [(after[0], y), after]
+    return stairs
+
+
+def _legend(colours: dict[str, str]) -> list[str]:
+    parts = []
+    x = LEFT
+    for name, colour in colours.items():
+        parts.append(f'<path d="M{x} 19h22" stroke="{colour}" stroke-width="4"/>')
+        parts.append(_text(x + 28, 24, name, 'font-size="14"'))
+        x += 56 + round(7.5 * len(name))
+    return [*parts, _mark(x + 4, 19, INK), _text(x + 14, 24, "a failure", 'font-size="14"')]
+
+
+def _panel(title: str, unit: str, lines: list[Line]) -> list[str]:
+    points = [it for line in lines for it in line.points if math.isfinite(it[1])] or [(0.0, 0.0)]
+    x_ticks = _ticks(0.0, max(x for x, _ in points))
+    y_ticks = _ticks(min(y for _, y in points), max(y for _, y in points))
+    floor = HEIGHT - BOTTOM
+
+    def across(x: float) -> float:
+        return round(LEFT + (PANEL_WIDTH - LEFT - RIGHT) * x / x_ticks[-1], 1)
+
+    def down(y: float) -> float:
+        return round(floor - (floor - TOP) * (y - y_ticks[0]) / (y_ticks[-1] - y_ticks[0]), 1)
+
+    parts = [_text(LEFT, TOP - 14, title, 'font-size="13" font-weight="bold"')]
+    for y in y_ticks:
+        parts.append(f'<path d="M{LEFT} {down(y)}H{PANEL_WIDTH - RIGHT}" stroke="#e6e8eb"/>')
+        parts.append(_text(LEFT - 6, down(y) + 4, f"{y:g}", 'text-anchor="end"'))
+    parts += [_text(across(x), floor + 17, f"{x:g}", 'text-anchor="middle"') for x in x_ticks]
+    parts.append(_text(across(x_ticks[-1] / 2), floor + 34, unit, 'text-anchor="middle"'))
+    for line in lines:
+        drawn = [(across(x), down(y)) for x, y in line.points if math.isfinite(y)]
+        path = " ".join(f"{x},{y}" for (x, y), _ in itertools.groupby(drawn))
+        style = f'fill="none" stroke="{line.colour}" stroke-width="{line.width}"'
+        parts.append(f'<polyline points="{path}" {style} stroke-linejoin="round"/>')
+        for mark in line.marks:
+            heights = [y for x, y in drawn if x <= across(mark)]
+            parts += [_mark(across(mark), y, line.colour) for y in heights[-1:]]
+    return parts
+
+
+def _ticks(low: float, high: float) -> list[float]:
+    """Return about six round numbers that enclose the range."""
+    rough = (high - low) / 6 or 1.0
+    power = 10.0 ** math.floor(math.log10(rough))
+    gap = next(factor * power for factor in (1, 2, 5, 10) if factor * power >= rough)
+    first = math.floor(low / gap)
+    return [number * gap for number in range(first, max(first + 1, math.ceil(high / gap)) + 1)]
+
+
+def _mark(x: float, y: float, colour: str) -> str:
+    return f'<circle cx="{x}" cy="{y}" r="2.6" fill="white" stroke="{colour}" stroke-width="1.4"/>'
+
+
+def _text(x: float, y: float, text: str, style: str) -> str:
+    return f'<text x="{x}" y="{round(y, 1)}" {style}>{html.escape(text)}</text>'

@@ -1,0 +1,103 @@
+"""What a campaign is asked to do, and with which launchers."""
+
+import dataclasses
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from everstep.campaign import schedule
+from everstep.errors import ConfigError
+
+# Each node has a subnet of its own, and so has each one that replaces another.
+MACHINES_MAX = 250
+PORT = 29400
+
+
+@dataclasses.dataclass(frozen=True)
+class Contender:
+    """A launcher with its script, and the help that it gets from the campaign."""
+
+    name: str
+    # This returns the command for a node, given its name and those of all nodes, oldest first.
+    command: Callable[[str, Sequence[str]], list[str]]
+    # It meets only the first failures of the schedule, if this is given.
+    failures: int | None = None
+    # This runs on a machine called `head`, which never fails.
+    service: tuple[str, ...] = ()
+    # When one node's launcher ends or a node comes, all start again, as in a Slurm job.
+    restarts_all: bool = False
+    # A watchdog kills a worker that has hung for this long.
+    watchdog_s: float | None = None
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Plan:
+    """The options of `everstep campaign`."""
+
+    script: tuple[str, ...]
+    results: Path = Path("campaign-results")
+    failures: int = 20
+    seed: int = 0
+    kinds: tuple[str, ...] = ()
+    nodes: int = 3
+    nproc_per_node: int = 1
+    run_options: tuple[str, ...] = ("--replica-groups", "auto")
+    checkpoints: Path | None = None
+    save_every: int = 100
+    replay: Path | None = None
+    patience_s: float = 400.0
+
+    def check(self) -> None:
+        if not self.script:
+            raise ConfigError("say which script to try: everstep campaign train.py")
+        for file in (Path(self.script[0]), self.replay):
+            if file is not None and not file.is_file():
+                raise ConfigError(f"there is no file {file}")
+        if self.nodes < 3 or self.nproc_per_node < 1 or self.save_every < 1:
+            raise ConfigError(
+                "a campaign needs --nodes of 3 or more, so that any may fail, and "
+                "--nproc-per-node and --save-every of 1 or more"
+            )
+        for kind in self.kinds:
+            if kind not in schedule.KINDS:
+                raise ConfigError(f"--kinds has no {kind!r}; it has {', '.join(schedule.KINDS)}")
+            if kind in schedule.OF_CHECKPOINTS and self.checkpoints is None:
+                raise ConfigError(f"{kind!r} needs --checkpoints, the script's folder for them")
+        if len(self.machines) > MACHINES_MAX:
+            raise ConfigError(f"this needs over {MACHINES_MAX} machines: ask for fewer --failures")
+        if self.results.exists() and (self.results.is_file() or any(self.results.iterdir())):
+            raise ConfigError(f"{self.results} is not empty: remove it, or give other --results")
+        if self.checkpoints is not None:
+            for needed in (Path.cwd(), Path(self.script[0]), self.results):
+                if needed.resolve().is_relative_to(self.checkpoints.resolve()):
+                    raise ConfigError(
+                        f"an empty disk covers --checkpoints, and would hide {needed}: give the "
+                        "checkpoints a folder of their own"
+                    )
+
+    @property
+    def schedule(self) -> list[schedule.Planned]:
+        possible = [
+            kind
+            for kind in schedule.KINDS
+            if self.checkpoints is not None or kind not in schedule.OF_CHECKPOINTS
+        ]
+        kinds = self.kinds or possible
+        return schedule.draw(self.seed, self.failures, kinds, self.nodes, self.nproc_per_node)
+
+    @property
+    def machines(self) -> list[str]:
+        """The names of the first nodes, and of all that will replace one."""
+        replacements = sum(planned.kind == "first-node" for planned in self.schedule)
+        return [f"node{number}" for number in range(self.nodes + replacements)]
+
+    @property
+    def everstep(self) -> Contender:
+        def command(_node: str, nodes: Sequence[str]) -> list[str]:
+            run = [sys.executable, "-m", "everstep.cli", "run", *self.run_options]
+            size = ["--nnodes", str(self.nodes), "--nproc-per-node", str(self.nproc_per_node)]
+            # With the first name alone, a new machine could not find a job whose first node is gone.
+            meeting = ["--rdzv-backend", "c10d", "--rdzv-endpoint", f"{','.join(nodes)}:{PORT}"]
+            return [*run, *size, *meeting, *self.script]
+
+        return Contender("Everstep", command)

@@ -1,0 +1,253 @@
+"""Writes down each step of a worker, and makes the worker hang, raise or lag when it is told to.
+
+A `sitecustomize` module loads it into every Python process of the job, so the script needs no
+change. It follows the first torch optimizer that makes a step, and takes the loss from
+`backward()`. An *order* is a file `orders/PID` in the run's folder.
+"""
+
+import contextlib
+import functools
+import importlib.abc
+import importlib.machinery
+import importlib.util
+import os
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import xxhash
+
+from everstep.campaign.judge.records import Abort, Batch, Step, WorkerRecord, line_of
+
+if TYPE_CHECKING:
+    import torch
+
+# For the replay, the weights are kept after one in this many steps.
+KEEP_EVERY = 50
+SITECUSTOMIZE = """\
+import importlib.machinery, os, sys
+from everstep.campaign import probe
+
+probe.install({folder!r}, keeps_weights={keeps_weights})
+# This file hides any other of its name, so run that too.
+later = sys.path[sys.path.index(os.path.dirname(__file__)) + 1 :]
+if hidden := importlib.machinery.PathFinder.find_spec("sitecustomize", later):
+    exec(hidden.loader.get_code("sitecustomize"), {{"__file__": hidden.origin}})
+"""
+
+_probe: "Probe | None" = None
+
+
+def note_batch(indices: Iterable[Any], dataset_size: int) -> None:
+    """Tell a campaign which samples this worker trains on next. Outside of one it does nothing.
+
+    Call it for each batch, before `backward()`. The indices go from 0 to `dataset_size - 1`.
+    """
+    if _probe is not None:
+        _probe.note_batch([int(index) for index in indices], dataset_size)
+
+
+class Vote(NamedTuple):
+    """What a worker knows of the step that it is about to make."""
+
+    number: int | None = None
+    groups: int = 1
+    is_committed: bool = True
+    # False while the worker only follows the others.
+    counts: bool = True
+
+
+def note_vote(vote: Vote) -> None:
+    """Tell a campaign how a step was decided. A script with Everstep's Manager need not."""
+    if _probe is not None:
+        _probe.note_vote(vote)
+
+
+def install(folder: str, *, keeps_weights: bool) -> None:
+    global _probe
+    _probe = Probe(Path(folder), keeps_weights)
+    sys.meta_path.insert(0, _AfterImport("torch", _probe.watch_torch))
+    sys.meta_path.insert(0, _AfterImport("everstep.engine.engine", _probe.watch_votes))
+
+
+class Probe:
+    def __init__(self, folder: Path, keeps_weights: bool) -> None:
+        self._folder = folder
+        self._keeps_weights = keeps_weights
+        self._node = socket.gethostname()
+        # The shapes of the parameters of the optimizer that is followed.
+        self._shapes: list[Any] = []
+        self._before = ""
+        self._after = ""
+        # What is known of the step at hand.
+        self._samples: list[int] = []
+        self._loss: Any = None
+        self._vote = Vote()
+
+    def watch_torch(self, torch: Any) -> None:
+        from torch.optim import optimizer
+
+        backward = torch.autograd.backward
+
+        @functools.wraps(backward)
+        def watched_backward(tensors: Any, *args: Any, **kwargs: Any) -> Any:
+            self._obey()
+            if isinstance(tensors, torch.Tensor) and tensors.numel() == 1:
+                self._loss = tensors.detach()
+            return backward(tensors, *args, **kwargs)
+
+        torch.autograd.backward = watched_backward
+        optimizer.register_optimizer_step_pre_hook(lambda it, *_: self._before_step(it))
+        optimizer.register_optimizer_step_post_hook(lambda it, *_: self._after_step(it))
+
+    def watch_votes(self, engine: Any) -> None:
+        decide = engine.Engine.decide
+
+        @functools.wraps(decide)
+        def watched_decide(self: Any, objection: str = "", **how: Any) -> Any:
+            result = decide(self, objection, **how)
+            # With an objection the script itself makes no step, which is no loss.
+            if not objection:
+                counts = not result.ran_along and not result.is_left_out
+                note_vote(Vote(result.step, result.participants, result.committed, counts))
+            return result
+
+        engine.Engine.decide = watched_decide
+
+    def note_batch(self, indices: list[int], dataset_size: int) -> None:
+        self._samples += indices
+        at = time.monotonic()
+        self._write(Batch(at, self._node, os.getpid(), self._after, self._samples, dataset_size))
+
+    def note_vote(self, vote: Vote) -> None:
+        self._vote = vote
+        if not vote.is_committed:
+            self._samples = []
+            if vote.counts:
+                self._write(Abort(time.monotonic(), self._node, os.getpid()))
+
+    def _before_step(self, optimizer: "torch.optim.Optimizer") -> None:
+        if parameters := self._followed(optimizer):
+            self._before = _digest(parameters)
+
+    def _after_step(self, optimizer: "torch.optim.Optimizer") -> None:
+        parameters = self._followed(optimizer)
+        # torch's checkpoint functions make a step without a pass, to create an optimizer's state.
+        if not parameters or self._loss is None:
+            return
+        self._after = _digest(parameters)
+        is_sharded = any(hasattr(it, "to_local") for it in parameters)
+        step = Step(
+            at=time.monotonic(),
+            node=self._node,
+            pid=os.getpid(),
+            local_rank=int(os.environ.get("LOCAL_RANK", "0")),
+            before=self._before,
+            after=self._after,
+            loss=float(self._loss),
+            samples=self._samples,
+            counts=self._vote.counts,
+            contributors=self._vote.groups * int(os.environ.get("WORLD_SIZE", "1")),
+            number=self._vote.number,
+            part=int(os.environ.get("RANK", "0")) if is_sharded else 0,
+        )
+        self._write(step)
+        # Where the step has no number, its digest lets all workers choose the same steps.
+        is_due = (step.number or int(step.after, 16)) % KEEP_EVERY == 0 or self._order() == "keep"
+        if is_due and self._keeps_weights and step.counts and not is_sharded:
+            self._keep(parameters)
+        self._samples = []
+        self._loss = None
+
+    def _followed(self, optimizer: "torch.optim.Optimizer") -> "list[torch.Tensor]":
+        """Return the optimizer's parameters if it is the one to follow, and otherwise none."""
+        parameters = [it for group in optimizer.param_groups for it in group["params"]]
+        shapes = [it.shape for it in parameters]
+        self._shapes = self._shapes or shapes
+        return parameters if shapes[: len(self._shapes)] == self._shapes else []
+
+    def _keep(self, parameters: "list[torch.Tensor]") -> None:
+        """Write the weights, unless another worker does."""
+        import torch
+
+        file = self._folder / "weights" / self._after
+        unfinished = file.with_suffix(".unfinished")
+        if file.exists():
+            return
+        with contextlib.suppress(FileExistsError), unfinished.open("xb") as stream:
+            for parameter in parameters:
+                values = bytearray(4 * parameter.numel())
+                torch.frombuffer(values, dtype=torch.float32).copy_(parameter.detach().flatten())
+                stream.write(values)
+            stream.flush()
+            unfinished.rename(file)
+
+    def _order(self) -> str:
+        try:
+            return self._order_file.read_text()
+        except FileNotFoundError:
+            return ""
+
+    @property
+    def _order_file(self) -> Path:
+        return self._folder / "orders" / str(os.getpid())
+
+    def _obey(self) -> None:
+        match self._order().split():
+            case ["hang"]:
+                self._order_file.unlink()
+                threading.Event().wait()
+            case ["raise"]:
+                self._order_file.unlink()
+                raise RuntimeError("the campaign has ordered this exception")
+            case ["lag", seconds]:
+                time.sleep(float(seconds))
+
+    def _write(self, record: WorkerRecord) -> None:
+        with (self._folder / "steps" / f"{self._node}-{os.getpid()}.jsonl").open("ab") as file:
+            file.write(line_of(record))
+
+
+def _digest(parameters: "list[torch.Tensor]") -> str:
+    """Return a digest that any flipped bit changes. It sums each tensor's bits on its device."""
+    import torch
+
+    integers = {1: torch.int8, 2: torch.int16, 4: torch.int32}
+    sums = []
+    for parameter in parameters:
+        local = getattr(parameter, "to_local", parameter.detach)().detach()
+        bits = local.flatten().view(integers.get(local.element_size(), torch.int64))
+        sums.append(int(bits.sum(dtype=bits.dtype)))
+    return xxhash.xxh3_64_hexdigest(repr(sums).encode())
+
+
+class _AfterImport(importlib.abc.MetaPathFinder):
+    """Calls a function with a module, as soon as that is imported. It imports nothing itself."""
+
+    def __init__(self, name: str, function: Callable[[Any], None]) -> None:
+        self._name = name
+        self._function = function
+        self._is_looking = False
+
+    def find_spec(self, name: str, *_: Any, **__: Any) -> importlib.machinery.ModuleSpec | None:
+        if name != self._name or self._is_looking:
+            return None
+        self._is_looking = True
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._is_looking = False
+        if spec is None or spec.loader is None:
+            return None
+        execute = spec.loader.exec_module
+
+        def execute_and_call(module: Any) -> None:
+            execute(module)
+            self._function(module)
+
+        spec.loader.exec_module = execute_and_call  # type: ignore[method-assign]
+        return spec

@@ -1,0 +1,42 @@
+"""Judges all runs of a campaign as far as they have come, and writes the results into its folder."""
+
+from pathlib import Path
+
+import msgspec
+
+from everstep.campaign.judge.verdict import Retraining, Verdict, judge
+from everstep.campaign.picture import picture
+from everstep.campaign.plan import Plan
+from everstep.campaign.table import tables
+
+
+class Results:
+    def __init__(self, plan: Plan) -> None:
+        # Both have the contenders' names as keys, with Everstep first.
+        self.retrainings: dict[str, Retraining] = {}
+        self.verdicts: dict[str, Verdict] = {}
+        self._plan = plan
+
+    def folder_of(self, name: str) -> Path:
+        """Return the folder for a contender's run, which is judged from now on."""
+        self.retrainings.setdefault(name, Retraining())
+        return self._plan.results.resolve() / name.split()[0].lower()
+
+    def write(self) -> str:
+        """Write the three files, and return the tables. Before the first step there are none."""
+        for name, retraining in self.retrainings.items():
+            self.verdicts[name] = judge(self.folder_of(name), retraining)
+        verdicts = {name: verdict for name, verdict in self.verdicts.items() if verdict.curve}
+        if not verdicts:
+            return ""
+        text = tables(verdicts)
+        everything = {"plan": self._plan, "runs": verdicts}
+        self._replace("results.json", msgspec.json.encode(everything, enc_hook=str))
+        self._replace("results.md", text.encode())
+        self._replace("results.svg", picture(verdicts).encode())
+        return text
+
+    def _replace(self, name: str, content: bytes) -> None:
+        draft = self._plan.results / f".{name}"
+        draft.write_bytes(content)
+        draft.replace(self._plan.results / name)

@@ -1,0 +1,69 @@
+"""Puts a campaign into namespaces of its own, for the network, the mounts and the processes.
+
+Within them it can reach no other machine and signal no other process. Whatever it has made there
+ends with it, even if it is killed. It needs no root where the kernel allows user namespaces.
+"""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping
+
+from everstep.errors import ConfigError
+
+# The process within the namespaces has this variable.
+MARK = "IN_EVERSTEP_SANDBOX"
+PROGRAMS = {
+    "ip": "iproute2",
+    "ss": "iproute2",
+    "unshare": "util-linux",
+    "nsenter": "util-linux",
+    "setpriv": "util-linux",
+    "mount": "mount",
+    "hostname": "hostname",
+}
+# `ip netns` keeps its files in /run. The shell stays as process 1, and collects the orphans.
+_FIRST_PROCESS = 'mount -t tmpfs campaign /run && ip link set lo up && "$@"; exit $?'
+
+
+def why_not(environ: Mapping[str, str]) -> str:
+    """Return why this machine cannot run a campaign, or "" if it can."""
+    for program, package in PROGRAMS.items():
+        if shutil.which(program, path=_path(environ)) is None:
+            return f"a campaign needs the program `{program}`: install the package {package}"
+    trial = subprocess.run(
+        _sandboxed(["true"]), env={"PATH": _path(environ)}, capture_output=True, text=True
+    )
+    if trial.returncode != 0:
+        return (
+            f"a campaign needs namespaces, and gets none here ({trial.stderr.strip()}): run it as "
+            "root, and in a container with --privileged"
+        )
+    return ""
+
+
+def enter(environ: Mapping[str, str]) -> None:
+    """Run this program again within the namespaces, and exit as it does. There, just return."""
+    if MARK in environ:
+        return
+    if reason := why_not(environ):
+        raise ConfigError(reason)
+    command = _sandboxed([sys.executable, *sys.orig_argv[1:]])
+    inner = subprocess.Popen(command, env={**environ, MARK: "1", "PATH": _path(environ)})
+    # Ctrl-C reaches the inner process too, which then writes its results.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    sys.exit(inner.wait())
+
+
+def _sandboxed(command: list[str]) -> list[str]:
+    as_root = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
+    namespaces = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    unshare = ["setpriv", "--pdeathsig", "KILL", "unshare", *as_root, *namespaces]
+    return [*unshare, "sh", "-c", _FIRST_PROCESS, "sh", *command]
+
+
+def _path(environ: Mapping[str, str]) -> str:
+    """Return a PATH that also has the programs which are meant for root."""
+    return f"{environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"

@@ -1,0 +1,72 @@
+"""The disk that the job's checkpoints go to, and what can happen to it.
+
+It is a file system in memory, which covers the script's folder within the campaign's sandbox. So no
+real disk is filled, and what the folder really holds is neither read nor damaged.
+"""
+
+import contextlib
+import shutil
+import subprocess
+from pathlib import Path
+
+DAMAGED_BYTES = 4096
+USUAL_SIZE = "size=50%"
+
+
+class Storage:
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._was_there = True
+
+    def __enter__(self) -> "Storage":
+        self._was_there = self._folder.exists()
+        self._folder.mkdir(parents=True, exist_ok=True)
+        command = ["mount", "-t", "tmpfs", "-o", USUAL_SIZE, "checkpoints", str(self._folder)]
+        subprocess.run(command, check=True)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        subprocess.run(["umount", "--lazy", str(self._folder)], check=True)
+        if not self._was_there:
+            self._folder.rmdir()
+
+    def fill(self) -> bool:
+        """Leave no free space. Return False if a write came between."""
+        return self._remount(f"size={max(1, shutil.disk_usage(self._folder).used)}")
+
+    def refuse_writes(self) -> bool:
+        """Turn read-only, as a disk does after an error. Return False while a file is written."""
+        return self._remount("ro")
+
+    def repair(self) -> bool:
+        return self._remount(f"rw,{USUAL_SIZE}")
+
+    def files(self) -> dict[Path, tuple[int, float]]:
+        """Return the size of each file, and when it was last written."""
+        found = {}
+        # The job deletes old checkpoints meanwhile.
+        with contextlib.suppress(FileNotFoundError):
+            for file in self._folder.rglob("*"):
+                if file.is_file():
+                    status = file.stat()
+                    found[file] = status.st_size, status.st_mtime
+        return found
+
+    def damage(self) -> None:
+        """Flip a bit in each byte of a block of the newest large file, if there is one."""
+        files = self.files()
+        largest = max((size for size, _ in files.values()), default=0)
+        large = [file for file, (size, _) in files.items() if size > largest / 2]
+        if not large:
+            return
+        newest = max(large, key=lambda file: files[file][1])
+        with newest.open("r+b") as stream:
+            # A checkpoint with Adam's state has the weights in its first third.
+            offset = stream.seek(files[newest][0] // 6)
+            block = stream.read(DAMAGED_BYTES)
+            stream.seek(offset)
+            stream.write(bytes(byte ^ 1 for byte in block))
+
+    def _remount(self, options: str) -> bool:
+        command = ["mount", "-o", f"remount,{options}", str(self._folder)]
+        return subprocess.run(command, capture_output=True).returncode == 0

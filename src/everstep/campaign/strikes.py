@@ -1,0 +1,166 @@
+"""Makes each kind of failure. A method returns when the cause is gone, and the job may recover."""
+
+import contextlib
+import os
+import signal
+import time
+from collections.abc import Callable
+
+from everstep.campaign.job import Job, Stalled
+from everstep.campaign.judge.records import Failure, Trouble
+from everstep.campaign.schedule import Planned
+from everstep.campaign.storage import Storage
+
+# A slow node needs this many usual steps longer, for so many steps.
+LAG_STEPS = 2
+SLOW_STEPS = 4
+# After this many intervals between saves, a job has two intact checkpoints.
+INTERVALS_FOR_TWO = 3
+# A checkpoint counts as complete when its files have not changed for this many steps.
+QUIET_STEPS = 2
+
+
+class Strikes:
+    def __init__(self, job: Job, storage: Storage) -> None:
+        self._job = job
+        self._storage = storage
+        # The job's count of steps when its checkpoints were last harmed.
+        self._harmed_at = 0
+
+    def strike(self, planned: Planned) -> Failure:
+        """Wait for the failure's time, make it, and wait until all workers train again."""
+        job = self._job
+        node = job.nodes[planned.node]
+        began_at = None
+        has_checkpoint = False
+        try:
+            self._wait_for(planned)
+            saved_steps = INTERVALS_FOR_TWO * job.plan.save_every
+            has_checkpoint = job.plan.checkpoints is not None and job.steps >= saved_steps
+            began_at = time.monotonic()
+            self._method_of(planned.kind)(planned, node)
+            job.until_whole()
+        except Stalled as stalled:
+            job.note(Trouble(time.monotonic(), f"{planned.kind} on {node}: {stalled}"))
+            self._start_afresh()
+        now = time.monotonic()
+        is_total = planned.kind in ("damage", "everything")
+        place = "" if is_total or planned.kind == "storage" else node
+        return Failure(planned.kind, place, began_at or now, now, is_total, has_checkpoint)
+
+    def _wait_for(self, planned: Planned) -> None:
+        job = self._job
+        steps, moment = divmod(planned.after_steps, 1)
+        job.until_steps(int(steps))
+        if planned.kind == "damage":
+            self._wait_for_checkpoints()
+        # A job may have lost a worker without our doing, and then has no victim to offer.
+        job.until_whole()
+        job.note_usage()
+        job.pause(moment * job.step_s)
+
+    def _wait_for_checkpoints(self) -> None:
+        """Wait until the newest checkpoint is complete, and there is an intact one before it."""
+        job = self._job
+        job.until_steps(self._harmed_at + INTERVALS_FOR_TWO * job.plan.save_every - job.steps)
+        for _ in range(job.plan.save_every):
+            files = self._storage.files()
+            job.until_steps(QUIET_STEPS)
+            if files == self._storage.files():
+                return
+
+    def _start_afresh(self) -> None:
+        """Do what an operator would: repair everything, and start all nodes again."""
+        job = self._job
+        job.machines.network.heal()
+        job.restore_power()
+        if job.plan.checkpoints is not None:
+            self._storage.repair()
+        job.start(*job.nodes)
+        job.until_whole()
+
+    def _method_of(self, kind: str) -> Callable[[Planned, str], None]:
+        return {
+            "process": self._kill_process,
+            "node": self._cut_power,
+            "first-node": self._replace_node,
+            "hang": self._hang,
+            "exception": self._raise,
+            "slow": self._slow_down,
+            "partition": self._partition,
+            "storage": self._break_storage,
+            "damage": self._damage_checkpoint,
+            "everything": self._cut_all_power,
+        }[kind]
+
+    # ---- workers
+
+    def _kill_process(self, planned: Planned, node: str) -> None:
+        _kill(self._job.worker(node, planned.local_rank))
+
+    def _raise(self, planned: Planned, node: str) -> None:
+        self._until_obeyed(self._job.worker(node, planned.local_rank), "raise")
+
+    def _hang(self, planned: Planned, node: str) -> None:
+        pid = self._job.worker(node, planned.local_rank)
+        self._until_obeyed(pid, "hang")
+        if self._job.contender.watchdog_s is not None:
+            self._job.pause(self._job.contender.watchdog_s)
+            _kill(pid)
+
+    def _until_obeyed(self, pid: int, text: str) -> None:
+        order = self._job.order(pid, text)
+        self._job.until(lambda: not order.exists(), "the worker called backward()")
+
+    def _slow_down(self, planned: Planned, node: str) -> None:
+        job = self._job
+        order = job.order(job.worker(node, planned.local_rank), f"lag {LAG_STEPS * job.step_s}")
+        job.until_steps(SLOW_STEPS)
+        order.unlink()
+
+    # ---- nodes and the network
+
+    def _cut_power(self, planned: Planned, node: str) -> None:
+        self._job.cut_power(node)
+        self._job.pause(planned.outage_s)
+        self._job.restore_power()
+
+    def _replace_node(self, planned: Planned, node: str) -> None:
+        """The node never returns. A machine with another name and address takes its place."""
+        job = self._job
+        job.cut_power(node)
+        job.pause(planned.outage_s)
+        job.nodes = [*(other for other in job.nodes if other != node), job.spares.pop(0)]
+        job.start(job.nodes[-1])
+
+    def _partition(self, planned: Planned, node: str) -> None:
+        self._job.machines.network.cut_off(node)
+        self._job.pause(planned.outage_s)
+        self._job.machines.network.heal()
+
+    def _cut_all_power(self, _planned: Planned, _node: str) -> None:
+        self._job.cut_power(*self._job.nodes)
+        self._job.restore_power()
+
+    # ---- checkpoints
+
+    def _break_storage(self, planned: Planned, _node: str) -> None:
+        """The disk is full, or refuses to write, for so long that a save meets it."""
+        job = self._job
+        harm = self._storage.refuse_writes if planned.is_variant else self._storage.fill
+        job.until(harm, "no checkpoint was being written")
+        job.until_steps(job.plan.save_every + QUIET_STEPS)
+        job.until(self._storage.repair, "the disk was repaired")
+        self._harmed_at = job.steps
+
+    def _damage_checkpoint(self, _planned: Planned, _node: str) -> None:
+        """Only a job that reads a checkpoint can notice damage, so all nodes lose power too."""
+        self._job.cut_power(*self._job.nodes)
+        self._storage.damage()
+        self._harmed_at = self._job.steps
+        self._job.restore_power()
+
+
+def _kill(pid: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)

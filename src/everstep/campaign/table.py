@@ -1,0 +1,100 @@
+"""Turns the judge's verdicts into Markdown tables."""
+
+import statistics
+from collections.abc import Sequence
+
+from everstep.campaign.judge import checks
+from everstep.campaign.judge.costs import Cost
+from everstep.campaign.judge.verdict import Verdict
+from everstep.campaign.schedule import KINDS
+
+HOLDS = {True: "yes", False: "NO", None: "not checked"}
+WRONG_RESULTS = {
+    checks.EQUAL_WEIGHTS: "unequal or damaged weights",
+    checks.SAMPLES_ONCE: "samples skipped or repeated",
+    checks.REPLAYS: "weights unlike the replay",
+}
+
+
+def tables(verdicts: dict[str, Verdict]) -> str:
+    parts = []
+    if len(verdicts) > 1:
+        parts.append(_side_by_side(verdicts))
+    for name, verdict in verdicts.items():
+        last = verdict.curve[-1]
+        parts.append(
+            f"## {name}\n\n{len(verdict.costs)} failures in {last.at_s / 60:.1f} minutes and "
+            f"{last.step} steps. A usual step takes {verdict.usual_step_s:.2f} s, and the goodput "
+            f"is {_goodput(verdict.costs)}.\n"
+        )
+        findings = [(it.claim, HOLDS[it.holds], it.detail) for it in verdict.findings]
+        parts.append(_table(("claim", "holds", "found"), findings))
+        parts.append(_by_cause(verdict.costs))
+    return "\n".join(parts)
+
+
+def shared_failures(verdicts: dict[str, Verdict]) -> int:
+    """Return how many failures every contender has met."""
+    return min(len(verdict.costs) for verdict in verdicts.values())
+
+
+def _side_by_side(verdicts: dict[str, Verdict]) -> str:
+    count = shared_failures(verdicts)
+    columns = []
+    for verdict in verdicts.values():
+        costs = verdict.costs[:count]
+        total = [cost for cost in costs if cost.kind in ("damage", "everything")]
+        partial = [cost for cost in costs if cost not in total]
+        broken = [it.claim for it in verdict.findings if it.holds is False]
+        wrong = [text for claim, text in WRONG_RESULTS.items() if claim in broken]
+        column = {
+            "Goodput": _goodput(costs),
+            "A usual step": f"{verdict.usual_step_s:.2f} s",
+            f"Steps lost or aborted in the {len(partial)} that leave a node alive": _steps(partial),
+            "The median pause in those": _median_s([cost.pause_s for cost in partial]),
+            f"Steps lost in the {len(total)} that take all nodes": _steps(total),
+            "Wrong results": ", ".join(wrong) or "none found",
+        }
+        columns.append(column)
+    rows = [(label, *(column[label] for column in columns)) for label in columns[0]]
+    return _table((f"the same {count} failures", *verdicts), rows)
+
+
+def _by_cause(costs: list[Cost]) -> str:
+    rows = []
+    for kind, cause in KINDS.items():
+        if own := [cost for cost in costs if cost.kind == kind]:
+            row = (
+                cause,
+                str(len(own)),
+                str(sum(cost.steps_lost for cost in own)),
+                str(sum(cost.steps_aborted for cost in own)),
+                _median_s([cost.pause_s for cost in own]),
+                _median_s([cost.whole_s for cost in own]),
+                f"{round(sum(cost.time_lost_s for cost in own))} s",
+            )
+            rows.append(row)
+    head = ("failure", "times", "steps lost", "aborted", "pause", "all are back", "time lost")
+    return _table(head, rows)
+
+
+def _goodput(costs: list[Cost]) -> str:
+    seconds = sum(cost.window_s for cost in costs)
+    lost_s = sum(cost.time_lost_s for cost in costs)
+    return f"{100 * (1 - lost_s / seconds):.0f} %" if seconds else "unknown"
+
+
+def _steps(costs: list[Cost]) -> str:
+    return str(sum(cost.steps_lost + cost.steps_aborted for cost in costs))
+
+
+def _median_s(seconds: list[float]) -> str:
+    return f"{statistics.median(seconds):.1f} s" if seconds else "-"
+
+
+def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Return a table whose columns line up in a terminal too. The last one may be long."""
+    widths = [max(map(len, column)) for column in zip(head, *rows, strict=True)]
+    widths[-1] = len(head[-1])
+    lines = [head, ["-" * width for width in widths], *rows]
+    return "".join(f"| {' | '.join(map(str.ljust, line, widths))} |\n" for line in lines)

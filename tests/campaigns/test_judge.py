@@ -1,0 +1,227 @@
+"""The judge, on records that are written by hand. Weights are words, and a step takes a second."""
+
+import ast
+import sys
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+import everstep.campaign.judge
+from everstep.campaign.judge import checks
+from everstep.campaign.judge.history import batches_of, history_of
+from everstep.campaign.judge.records import Abort, Batch, Failure, Step, Usage, line_of, read
+from everstep.campaign.judge.verdict import Retraining, judge
+from everstep.campaign.picture import picture
+from everstep.campaign.table import tables
+
+
+class Run:
+    """A job of the nodes a, b and c, with one worker each."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.now = 0.0
+        self.pids = {"a": 1, "b": 1, "c": 1}
+
+    def write(self, record):
+        with (self.folder / "events.jsonl").open("ab") as file:
+            file.write(line_of(record))
+
+    def step(self, before, after, nodes="abc", seconds=1.0, **more):
+        self.now += seconds
+        more = {"contributors": len(nodes), "loss": 1.0} | more
+        for node in nodes:
+            self.write(Step(self.now, node, self.pids[node], 0, before, after, **more))
+
+    def train(self, first, last, nodes="abc"):
+        for number in range(first, last + 1):
+            self.step(f"w{number - 1}", f"w{number}", nodes, number=number)
+
+    def fail(self, kind, nodes, whole_after_s=1.0, **more):
+        at = self.now + 0.5
+        self.write(Failure(kind, nodes, at, at + whole_after_s, len(nodes) == 3, **more))
+        for node in nodes:
+            self.pids[node] += 1
+
+    @property
+    def verdict(self):
+        return judge(self.folder, Retraining())
+
+    @property
+    def broken(self):
+        return {it.claim: it.detail for it in self.verdict.findings if it.holds is False}
+
+
+@pytest.fixture
+def run(tmp_path):
+    run = Run(tmp_path)
+    run.train(1, 5)
+    return run
+
+
+def test_the_judge_imports_nothing_of_everstep():
+    allowed = sys.stdlib_module_names | {"msgspec", "torch"}
+    for file in Path(everstep.campaign.judge.__file__).parent.glob("*.py"):
+        for node in ast.walk(ast.parse(file.read_text())):
+            if isinstance(node, ast.Import):
+                assert {it.name.partition(".")[0] for it in node.names} <= allowed
+            elif isinstance(node, ast.ImportFrom):
+                assert node.level == 1 or (node.module or "").partition(".")[0] in allowed
+
+
+def test_a_node_that_dies_and_catches_up_costs_its_share_and_the_pause(run):
+    run.fail("node", "c", whole_after_s=5.0)
+    run.step("w5", "w6", "ab", seconds=3.0)
+    run.step("old", "older", "c", seconds=0.0, counts=False)
+    run.train(7, 8, "ab")
+    run.train(9, 12)
+    (cost,) = run.verdict.costs
+    assert run.broken == {}
+    assert (cost.steps_lost, cost.steps_aborted, cost.pause_s) == (0, 0, 3.0)
+    assert cost.time_lost_s == pytest.approx(2 + 3 * 1 / 3)
+
+
+def test_only_the_aborts_of_the_other_nodes_count(run):
+    run.fail("partition", "c")
+    for node in "abcc":
+        run.write(Abort(run.now + 0.7, node, 1))
+    run.train(6, 7)
+    assert run.verdict.costs[0].steps_aborted == 1
+
+
+@pytest.mark.parametrize("redone", ["w", "x"], ids=["to the same weights", "to others"])
+def test_steps_since_the_checkpoint_are_lost_and_the_pause_lasts_until_they_are_made_up(
+    run, redone
+):
+    run.fail("everything", "abc", has_checkpoint=True)
+    run.step("w3", f"{redone}4")
+    run.step(f"{redone}4", f"{redone}5")
+    run.step(f"{redone}5", f"{redone}6")
+    (cost,) = run.verdict.costs
+    assert (run.broken, cost.steps_lost, cost.pause_s) == ({}, 2, 3.0)
+    assert [point.step for point in run.verdict.curve] == [1, 2, 3, 4, 5, 4, 5, 6]
+
+
+def test_going_back_although_a_node_lived_is_a_violation(run):
+    run.fail("process", "c")
+    run.train(4, 7)
+    assert run.broken == {checks.KEEPS_STEPS: "failure 1 (process) has lost 2 steps"}
+
+
+@pytest.mark.parametrize("initial", ["w0", "other random weights"])
+def test_beginning_at_step_0_beside_a_checkpoint_is_a_violation(run, initial):
+    run.fail("everything", "abc", has_checkpoint=True)
+    run.step(initial, "x1", number=1)
+    assert "began at step 0" in run.broken[checks.KEEPS_STEPS]
+
+
+def test_resuming_from_weights_that_the_job_never_had_is_a_violation(run):
+    run.fail("damage", "abc")
+    run.step("damaged w3", "x4", number=4)
+    assert run.broken == {checks.EQUAL_WEIGHTS: "step 4 began with weights that the job never had"}
+    assert run.verdict.costs[0].steps_lost == 2
+
+
+@pytest.mark.parametrize("ahead_s", [-0.1, 0.1])
+def test_the_worker_with_other_weights_is_named_whoever_steps_first(run, ahead_s):
+    run.step("w5", "w6", "ab", contributors=3)
+    run.step("w5", "odd", "c", seconds=-ahead_s, contributors=3)
+    run.train(7, 8)
+    assert run.broken == {checks.EQUAL_WEIGHTS: "c had other weights after step 6"}
+    assert run.verdict.curve[-1].step == 8
+
+
+def test_a_returned_worker_that_counts_with_wrong_weights_is_no_return_to_step_0(run):
+    run.fail("node", "c")
+    run.step("w0", "odd", "c", contributors=3)
+    run.train(6, 7, "ab")
+    assert list(run.broken) == [checks.EQUAL_WEIGHTS]
+
+
+def test_two_sides_of_a_partition_that_both_train_are_a_violation(run):
+    run.step("w5", "x6", "c")
+    run.train(6, 7, "ab")
+    run.step("x6", "x7", "c")
+    assert run.broken[checks.EQUAL_WEIGHTS].count("c had other weights") == 2
+
+
+def test_a_script_may_change_its_weights_between_steps(run):
+    run.step("clipped w5", "w6", number=6)
+    run.fail("everything", "abc")
+    run.step("clipped w6", "w7", number=7)
+    assert (run.broken, run.verdict.curve[-1].step) == ({}, 7)
+
+
+@pytest.mark.parametrize(("contributors", "batches"), [(3, [[1], [1], [8]]), (2, [[1], [1]])])
+def test_a_dead_workers_last_batch_counts_if_the_others_say_so(run, contributors, batches):
+    run.write(Batch(run.now + 0.1, "c", 1, "w5", [7], 100))
+    run.write(Batch(run.now + 0.2, "c", 1, "w5", [8], 100))
+    run.write(Batch(run.now + 0.3, "a", 1, "w5", [1], 100))
+    run.step("w5", "w6", "ab", contributors=contributors, samples=[1])
+    run.write(Batch(run.now + 0.1, "c", 1, "w5", [9], 100))
+    records = read(run.folder)
+    assert batches_of(history_of(records.steps).line, records)[-1] == batches
+
+
+def test_a_line_that_a_kill_has_cut_short_is_left_out(run):
+    with (run.folder / "events.jsonl").open("ab") as file:
+        file.write(b'{"type":"Step","at"')
+    assert run.verdict.curve[-1].step == 5
+
+
+EPOCH = list(range(50))
+
+
+@pytest.mark.parametrize(
+    ("stream", "holds"),
+    [
+        ([*EPOCH, *EPOCH[::-1], 3], True),
+        ([*EPOCH[:-1], 0, 49, *EPOCH[1:]], True),
+        ([*EPOCH[:20], 5], False),
+        ([*EPOCH[:-1], *EPOCH[:10]], False),
+    ],
+    ids=["whole epochs", "epochs overlap", "one repeated", "one skipped"],
+)
+def test_each_sample_must_count_once_in_an_epoch(stream, holds):
+    assert checks.samples_once([[[sample]] for sample in stream], len(EPOCH)).holds is holds
+
+
+@pytest.mark.parametrize(("error", "holds"), [(1e-5, True), (0.05, False), (float("nan"), False)])
+def test_a_replay_may_differ_by_rounding_only(error, holds):
+    assert checks.replays({50: 1e-6, 100: error}).holds is holds
+
+
+@pytest.mark.parametrize(("loss", "holds"), [(2.15, True), (2.3, False), (1.8, False)])
+def test_the_validation_loss_must_be_near_those_of_the_undisturbed_runs(loss, holds):
+    assert checks.learns([3.0, loss], [[3.0, 2.0], [3.0, 2.1], [3.0, 2.05]]).holds is holds
+
+
+@pytest.mark.parametrize(
+    ("life", "holds"),
+    [
+        ([(300, 30), (320, 40), (900, 200)], True),
+        ([(300, 30), (500, 30), (700, 30)], False),
+        ([(300, 30), (300, 70), (300, 110)], False),
+    ],
+    ids=["a peak", "memory", "descriptors"],
+)
+def test_growth_that_stays_is_a_leak(life, holds):
+    assert checks.no_leak([Usage("a", 1, "worker", *each) for each in life]).holds is holds
+
+
+def test_what_was_not_checked_is_not_said_to_hold(run):
+    unchecked = {it.claim for it in run.verdict.findings if it.holds is None}
+    assert unchecked == {checks.SAMPLES_ONCE, checks.REPLAYS, checks.LEARNS, checks.NO_LEAK}
+
+
+def test_contenders_are_compared_on_the_failures_that_all_have_met(run):
+    run.fail("node", "c")
+    run.train(6, 9)
+    rival = run.verdict
+    run.fail("hang", "a")
+    run.train(10, 12)
+    verdicts = {"Everstep": run.verdict, "a <rival>": rival}
+    assert "| the same 1 failures" in tables(verdicts)
+    marks = ElementTree.fromstring(picture(verdicts)).findall(".//{*}g/{*}circle")
+    assert len(marks) == 2 * 2  # contenders and panels
