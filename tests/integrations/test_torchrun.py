@@ -118,7 +118,10 @@ def test_the_store_is_one_of_torchs(agents: Agents) -> None:
     assert a.compare_set("k", "v", "w") == b"w"
     assert b.multi_get(["k", "n"]) == [b"w", b"3"]
     b.multi_set(["x", "y"], ["1", "2"])
+    # The store confirms no write, so only a later answer on the same connection shows it is done.
+    b.wait(["x", "y"])
     a.append("x", "3")
+    a.wait(["x"])
     assert (b.get("x"), a.check(["x", "y"]), a.check(["z"])) == (b"13", True, False)
     assert a.delete_key("y")
     a.wait(["x"])

@@ -1,11 +1,17 @@
 """A stand-in for an agent: `python -m tests.launcher.agent SCRIPT COUNT` starts workers, and a standby, and waits."""
 
+import os
 import signal
 import sys
 from pathlib import Path
 
 from everstep.launcher.starter import Standbys, Starter
 from tests.launcher.workers import Scripts, environment
+
+
+def say(*words: object) -> None:
+    """Write a line in one piece, since the workers' children write to the same pipe."""
+    os.write(1, " ".join(map(str, words)).encode() + b"\n")
 
 
 def main() -> None:
@@ -15,11 +21,11 @@ def main() -> None:
     launch = scripts.script(Path(script).read_text())  # once: the first worker may be reading it
     for _ in range(int(count)):
         process = starter.start(launch)
-        process.watch(lambda _: print("death"), lambda status: print("exit", status.describe()))
-        print("worker", process.pid)
+        process.watch(lambda _: say("death"), lambda status: say("exit", status.describe()))
+        say("worker", process.pid)
     starter.prepare_standby(environment())
-    print("standby", *starter.standby_pids)
-    print("all started", flush=True)
+    say("standby", *starter.standby_pids)
+    say("all started")
     signal.pause()
 
 

@@ -174,7 +174,7 @@ def test_the_children_of_a_dead_worker_end_with_it(spawn: Spawner, tmp_path: Pat
     )
     child = int(agent.expect_line("runs 0").split()[3])
     agent.expect_line("runs 1")
-    assert not proc.is_alive(child)
+    wait_until(lambda: not proc.is_alive(child), GONE_S, what="the killed child has ended")
     agent.expect_line("end")
     agent.kill(signal.SIGTERM)
     assert agent.wait() == 92

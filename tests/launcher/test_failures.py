@@ -373,10 +373,15 @@ def test_a_rank_that_has_raised_cleans_up_in_peace_and_is_the_root_cause_though_
 
 
 NEVER_CLEAN = """
-import atexit, os, signal, sys
+import atexit, os, signal, sys, time
+def clean_up():
+    open(sys.argv[1], "w").close()
+    signal.pause()
 if os.environ["RANK"] == "0":
-    atexit.register(signal.pause)
+    atexit.register(clean_up)
     raise ValueError("bad record")
+while not os.path.exists(sys.argv[1]):
+    time.sleep(0.005)
 sys.exit(5)
 """
 
@@ -385,9 +390,10 @@ def test_cleaning_up_takes_no_longer_than_the_shutdown_timeout(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     arguments = (*PLAIN, "--nproc-per-node", "2", "--shutdown-timeout", "1")
-    agent = start_agent(spawn, tmp_path, *arguments, script(tmp_path, NEVER_CLEAN))
+    source = script(tmp_path, NEVER_CLEAN)
+    agent = start_agent(spawn, tmp_path, *arguments, source, str(tmp_path / "raised"))
     assert agent.wait() == 1
-    assert "cause     : ValueError: bad record, script.py:5" in stderr_of(agent)
+    assert "cause     : ValueError: bad record, script.py:8" in stderr_of(agent)
 
 
 def test_the_final_report_names_the_logs_of_the_root_cause(spawn: Spawner, tmp_path: Path) -> None:

@@ -28,6 +28,7 @@ from everstep.settings.config import LighthouseSettings
 from tests.link.parties import TOKEN, Member, Party, Seen, hello
 from tests.support.editors import SAVED
 from tests.support.ports import reserved_port
+from tests.support.waiting import wait_until
 
 
 @contextlib.contextmanager
@@ -135,6 +136,7 @@ def test_a_second_process_with_the_same_replica_id_is_refused_while_the_first_li
         with Member(running.url, "a") as second:
             refused = expect(second, Refused).value
             assert refused.code is RefusalCode.REPLICA_ID_TAKEN
+            wait_until(lambda: second.replica.refusal, what="the replica is given the refusal")
             assert second.replica.refusal == refused
         assert first.client.is_open
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -21,6 +22,7 @@ KILL_TIMEOUT_S = 20.0
 # A process that was killed, or whose parent was, takes a moment to end.
 DYING_S = 5.0
 OUTPUT_SHOWN_CHARS = 4000
+CHUNK_BYTES = 1 << 16
 
 
 class Spawned:
@@ -75,11 +77,20 @@ class Spawned:
         self.process.stdin.flush()
 
     def wait(self, deadline_s: float = DEADLINE_S) -> int:
-        """Its exit status (minus the signal's number when a signal ended it)."""
+        """Its exit status (minus the signal's number when a signal ended it).
+
+        By then `stdout_path` has every line that the process has written.
+        """
         try:
-            return self.process.wait(deadline_s)
+            status = self.process.wait(deadline_s)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"still running after {deadline_s:g} s\n{self.output()}") from None
+        # The pipe need not end here, since a child of the process may still hold it.
+        with self._changed:
+            self._changed.wait_for(
+                lambda: self._is_at_end or not _is_readable(self._pipe, 0), DEADLINE_S
+            )
+        return status
 
     def kill(self, with_signal: int = signal.SIGKILL) -> None:
         """Signal this one process; its children live on. `wait()` says when it has ended."""
@@ -124,18 +135,27 @@ class Spawned:
             )
         return lines
 
+    @property
+    def _pipe(self) -> IO[bytes]:
+        assert self.process.stdout is not None
+        return self.process.stdout
+
     def _drain(self) -> None:
-        pipe: IO[bytes] | None = self.process.stdout
-        assert pipe is not None
-        with pipe, self.stdout_path.open("wb", buffering=0) as copy:
-            for line in pipe:
-                copy.write(line)
+        unfinished = b""
+        with self._pipe as pipe, self.stdout_path.open("wb", buffering=0) as copy:
+            while not self._is_at_end:
+                _is_readable(pipe, None)
+                # The lock covers the read, so that `wait` finds each line in the pipe or the copy.
                 with self._changed:
-                    self._lines.append(line.decode(errors="replace").rstrip("\n"))
+                    chunk = os.read(pipe.fileno(), CHUNK_BYTES)
+                    *lines, unfinished = (unfinished + chunk).split(b"\n")
+                    copy.write(b"".join(line + b"\n" for line in lines))
+                    if not chunk and unfinished:
+                        copy.write(unfinished)
+                        lines.append(unfinished)
+                    self._lines += [line.decode(errors="replace") for line in lines]
+                    self._is_at_end = not chunk
                     self._changed.notify_all()
-        with self._changed:
-            self._is_at_end = True
-            self._changed.notify_all()
 
 
 class Spawner:
@@ -204,6 +224,13 @@ class Spawner:
         assert not survivors, "processes outlived the test that started them:\n" + "\n".join(
             survivors
         )
+
+
+def _is_readable(pipe: IO[bytes], timeout_ms: int | None) -> bool:
+    """Wait until the pipe has bytes or has ended, and return whether that came in time."""
+    poll = select.poll()
+    poll.register(pipe, select.POLLIN)
+    return bool(poll.poll(timeout_ms))
 
 
 def _kill(stat: proc.Stat) -> None:
