@@ -24,6 +24,8 @@ def lighthouse(state_dir: Path, **settings: object) -> Iterator[Lighthouse]:
 def switch(member: Member) -> Switch:
     found = member.events.expect("message", lambda seen: isinstance(seen.value, Switch)).value
     assert isinstance(found, Switch)
+    # A message is noted before the member's machine gets it.
+    wait_until(lambda: member.replica.quorum, what="the member has taken the quorum")
     return found
 
 

@@ -48,9 +48,10 @@ def train():
     with es.section("outer"):
         while True:
             with es.section("inner"):
-                forever(0.01)
+                forever(0.25)
 train()
 """
+    # The limit runs out in the middle of the third inner section, so the line of the hang is known.
     with Agent(spawn, limits(outer=0.6, inner=600.0)) as agent:
         agent.start(0, source, tmp_path / "log")
         event = hung(agent)
@@ -170,21 +171,38 @@ def test_the_rank_that_the_others_wait_for_is_named_and_ended_though_they_expire
     waits = f"""{BEGIN}
 from everstep.monitor.beats import here
 here.describe("reduction", waits=True)
+print("ready", flush=True)
+input()
 with es.section("compute"): pass
 with es.section("reduction"): forever()
 """
-    computes = f"{BEGIN}\ndef slow_layer(): forever()\nwith es.section('compute'): slow_layer()"
+    computes = f"""{BEGIN}
+def slow_layer():
+    print("computes", flush=True)
+    forever()
+input()
+with es.section("compute"): slow_layer()
+"""
     with Agent(spawn, limits(compute=1.5, reduction=0.4)) as agent:
-        for rank in range(4):
-            agent.start(rank, computes if rank == 2 else waits)
+        culprit = agent.start(2, computes)
+        others = [agent.start(rank, waits) for rank in (0, 1, 3)]
+        # The culprit goes first, since a rank that has given no sign yet blocks nobody.
+        for other in others:
+            other.expect_line("ready")
+        culprit.send("go")
+        culprit.expect_line("computes")
+        for other in others:
+            other.send("go")
         event = hung(agent, 2)
         assert event.culprit == 2
         assert sorted(event.waiting) == [(0, "reduction"), (1, "reduction"), (3, "reduction")]
         assert "in slow_layer" in event.stacks[2]
-        assert all(agent.ranks[rank].spawned.is_alive() for rank in (0, 1, 3))
-        for rank in (0, 1, 3):
-            agent.ranks[rank].spawned.kill()
-            agent.ranks[rank].spawned.wait()
+        # The limit of the others begins anew when the culprit's has run out.
+        spared_until = event.clock.since + 1.5 + 0.4
+        assert all(at >= spared_until for n in (0, 1, 3) for _, at in agent.ranks[n].signalled)
+        for other in others:
+            other.kill()
+            other.wait()
 
 
 def test_a_slow_rank_is_suspect_and_cleared_when_it_moves_on(spawn: Spawner) -> None:
@@ -293,6 +311,8 @@ def test_a_monitor_whose_thread_is_stuck_costs_the_worker_nothing_and_the_last_r
 from everstep.monitor import RankMonitorClient, WorkloadAction, WorkloadControlRequest
 client = RankMonitorClient()
 client.init_workload_monitoring()
+assert client.send_workload_control_request(WorkloadControlRequest(WorkloadAction.Continue))
+input()
 for _ in range(1000):
     assert client.send_workload_control_request(WorkloadControlRequest(WorkloadAction.Continue))
     with es.section("step"): es.heartbeat()
@@ -301,6 +321,8 @@ for _ in range(1000):
         child = spawn(["-c", source], env=monitor.environment(0))
         monitor.add_rank(0, Rank(child, time.monotonic()), listen)
         assert is_stuck.wait(DEADLINE_S)
+        # The others come only now, or the monitor's thread might have taken them with the first.
+        child.send("go")
         assert child.wait() == 0
         monitor.remove_rank(0)
         assert len(heard) > 1

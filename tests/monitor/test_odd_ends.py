@@ -68,9 +68,15 @@ def test_an_exception_from_another_thread_closes_the_sections_that_it_leaves(
 ) -> None:
     source = f"""{BEGIN}{ASYNC}
 main = threading.get_ident()
+# An exception that strikes within `Thread.start` may come out of it as a KeyError.
+not_yet = threading.Lock()
+not_yet.acquire()
+def strike():
+    with not_yet: interrupt(main)
+threading.Thread(target=strike).start()
 try:
     with es.section("outer"), es.section("step"):
-        threading.Thread(target=interrupt, args=(main,)).start()
+        not_yet.release()
         while True: pass
 except Interrupted:
     pass
@@ -93,8 +99,11 @@ from everstep.monitor.reader import PageReader
 sys.setswitchinterval(1e-5)
 caught = [0]
 is_over = threading.Event()
+# An exception that strikes outside of the `try` in `run` would end the thread.
+may_strike = [False]
 def train():
     while not is_over.is_set():
+        may_strike[0] = True
         try:
             with es.section("a"), es.section("b"):
                 pass
@@ -117,16 +126,15 @@ def run():
         except AssertionError as error:
             print("broken", error, flush=True)
             is_over.set()
-is_warm = threading.Event()
 def begin():
     with es.section("a"), es.section("b"): pass
-    is_warm.set()
     run()
 thread = threading.Thread(target=begin, daemon=True)
 thread.start()
-is_warm.wait()
 while caught[0] < 300 and not is_over.is_set():
-    raise_in(ctypes.c_ulong(thread.ident), ctypes.py_object(Interrupted))
+    if may_strike[0]:
+        raise_in(ctypes.c_ulong(thread.ident), ctypes.py_object(Interrupted))
+        may_strike[0] = False
     is_over.wait(1e-4)
 print("over", is_over.is_set(), flush=True)
 import os

@@ -1,6 +1,7 @@
 """Donors and joiners that are processes of their own, killed and stopped by the kernel in the middle of a transfer."""
 
 import signal
+import threading
 import time
 from collections.abc import Callable
 from typing import Any
@@ -9,7 +10,7 @@ import pytest
 import torch
 
 from everstep.errors import RecoveryFailed
-from everstep.recovery import Snapshot
+from everstep.recovery import Arrival, Snapshot
 from everstep.recovery.http_fetch import Fetch
 from tests.kit.forks import Forked
 from tests.recovery.far import CHUNK_BYTES, far_donors, join_and_die
@@ -46,6 +47,22 @@ class Striking:
                 self._donors[victim][0].signal(self._number)
 
 
+class Landing(Arrival):
+    """Lands in `own`, and tells how many chunks have landed, whether they are verified or not."""
+
+    def __init__(self, own: dict[str, Any], on_landed: Callable[[int, int], None]) -> None:
+        super().__init__(own, in_place=True)
+        self._on_landed = on_landed
+        self._landed: set[int] = set()
+        self._lock = threading.Lock()
+
+    def filled(self, index: int) -> None:
+        super().filled(index)
+        with self._lock:
+            self._landed.add(index)
+            self._on_landed(len(self._landed), self.chunk_count)
+
+
 @pytest.mark.parametrize("victim", [0, 1])
 def test_a_donor_killed_at_half_of_the_transfer_is_replaced_by_the_others(victim: int) -> None:
     with far_donors(3, MIB, TOKEN) as donors:
@@ -73,7 +90,8 @@ def test_with_all_donors_killed_nothing_is_handed_over() -> None:
     }
     with far_donors(2, MIB, TOKEN) as donors:
         strike = Striking(donors, {0: 0.5, 1: 0.5}, signal.SIGKILL)
-        fetch = fetch_from(donors, strike, expected=own, in_place=True)
+        # If the primary is late, the other donor may have sent everything before half is verified.
+        fetch = fetching(*(url for _, url in donors), token=TOKEN, arrival=Landing(own, strike))
         with pytest.raises(RecoveryFailed):
             fetch.run()
     assert strike.struck == [0, 1]

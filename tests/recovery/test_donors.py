@@ -49,7 +49,7 @@ def fetch_from(urls: list[str], **fields: Any) -> Fetch:
 
 
 @contextlib.contextmanager
-def together(urls: list[str], **fields: Any) -> Iterator[list[str]]:
+def together(urls: list[str], **fields: Any) -> Iterator[list[Proxy]]:
     """Sources of the same, of which none gets far with its chunks before all send some."""
     sends: set[str] = set()
 
@@ -61,7 +61,7 @@ def together(urls: list[str], **fields: Any) -> Iterator[list[str]]:
 
     with contextlib.ExitStack() as stack:
         proxies = [Proxy(url, partial(hold, url), **fields) for url in urls]
-        yield [stack.enter_context(proxy).url for proxy in proxies]
+        yield [stack.enter_context(proxy) for proxy in proxies]
 
 
 @pytest.mark.parametrize("token", [b"", TOKEN], ids=["open", "token"])
@@ -69,9 +69,9 @@ def test_all_donors_serve_stripes_of_one_state(token: bytes) -> None:
     state = state_of(MIB)
     with (
         donors(state, state, state, token=token) as offered,
-        together([url for _, url in offered]) as urls,
+        together([url for _, url in offered]) as proxies,
     ):
-        fetch = fetch_from(urls, token=token)
+        fetch = fetch_from([proxy.url for proxy in proxies], token=token)
         assert_same(fetch.run(), state)
     assert len(fetch.report.bytes_from) == 3
     assert sum(fetch.report.bytes_from.values()) == MIB * (1 << 20)
@@ -79,11 +79,11 @@ def test_all_donors_serve_stripes_of_one_state(token: bytes) -> None:
 
 def test_a_connection_for_digests_that_breaks_is_made_again() -> None:
     state = state_of(MIB)
-    with donors(state, state) as offered, contextlib.ExitStack() as stack:
-        proxies = [
-            stack.enter_context(Proxy(url, lambda _offset, data: data, cut_at=b"/digests/"))
-            for _, url in offered
-        ]
+    # Digests are asked for only if the second donor has sent a chunk.
+    with (
+        donors(state, state) as offered,
+        together([url for _, url in offered], cut_at=b"/digests/") as proxies,
+    ):
         fetch = fetch_from([proxy.url for proxy in proxies])
         assert_same(fetch.run(), state)
         assert any(proxy.has_cut for proxy in proxies)
@@ -211,7 +211,7 @@ def test_what_nobody_expects_on_a_thread_of_the_fetch_is_raised_where_it_is_wait
 
 
 def test_an_abort_ends_all_of_it() -> None:
-    before = {thread.name for thread in threading.enumerate()}
+    before = set(threading.enumerate())
     with donors({}, {}) as offered:
         for server, _ in offered:
             server.withdraw(KEY)
@@ -220,7 +220,9 @@ def test_an_abort_ends_all_of_it() -> None:
             running.fetch.abort()
             running.wait()
             assert isinstance(running.error, StepInterrupted)
-    assert {thread.name for thread in threading.enumerate()} == before
+            assert "everstep-fetch" not in {thread.name for thread in threading.enumerate()}
+    # A donor does not join a thread that has closed its connection already.
+    wait_until(lambda: set(threading.enumerate()) <= before, what="the donors' threads have ended")
 
 
 # ---- lent, and in place
