@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
+from multiprocessing.connection import wait
 from typing import Any
 
 import pytest
@@ -266,8 +267,9 @@ def test_a_slow_reader_delays_neither_another_joiner_nor_the_donor() -> None:
 
 def test_a_reader_that_takes_nothing_is_cut_off_after_the_stall_timeout() -> None:
     snapshot = Snapshot.lend(state_of(32))
-    with serving(snapshot, stall_s=0.1) as (server, url), _slow_reader(url, snapshot):
-        wait_until(partial(_connections, server), DEADLINE_S)
+    with serving(snapshot, stall_s=0.1) as (server, url), _slow_reader(url, snapshot) as slow:
+        # The connection may be over before anybody looks at it, but what has arrived stays.
+        assert wait([slow], DEADLINE_S)
         wait_until(lambda: not _connections(server), DEADLINE_S)
 
 
@@ -297,7 +299,7 @@ def _slow_reader(url: str, snapshot: Snapshot) -> socket.socket:
 def test_neither_threads_nor_descriptors_are_left_after_success_failure_and_abort() -> None:
     with serving(Snapshot.lend(state_of()), TOKEN) as (_, url):
         fetched(url, token=TOKEN)  # what is opened once and for all is open now
-    before = _held()
+    descriptors, threads = _held()
     for _ in range(3):
         with serving(Snapshot.lend(state_of()), TOKEN) as (server, url):
             fetched(url, token=TOKEN)
@@ -307,12 +309,14 @@ def test_neither_threads_nor_descriptors_are_left_after_success_failure_and_abor
                 wait_until(partial(_connections, server), DEADLINE_S)
             assert isinstance(running.error, StepInterrupted)
         server.close()
-    assert _held() == before
+    # What earlier tests had left may be gone by now, and a thread ends a moment after its socket.
+    assert _held()[0] <= descriptors
+    wait_until(lambda: _held()[1] <= threads, DEADLINE_S, what="the end of the threads")
 
 
 def test_a_forked_child_lets_go_of_the_sockets_of_both_ends() -> None:
     with serving() as (server, url), Running(fetching(url)) as running:
-        wait_until(lambda: _connections(server) and running.fetch.list_fds(), DEADLINE_S)
+        wait_until(lambda: server.is_asked_for(KEY) and running.fetch.list_fds(), DEADLINE_S)
         fds = [*server.list_fds(), *running.fetch.list_fds()]
         assert len(fds) == 3  # the listener and both ends of the connection
         pid = os.fork()

@@ -31,6 +31,7 @@ class Agent:
         self.name = name
         self._waits_to_host = settings.pop("waits_to_host", False)
         self._may_host = threading.Event()
+        self._closing = threading.Lock()
         self._is_again = False
         self._stores = 0
         url = settings.pop("url")
@@ -57,6 +58,8 @@ class Agent:
         with self.client:
             while self._one_round():
                 pass
+        # A node that has closed the rendezvous says so before its process ends.
+        self._closing.acquire()
 
     def _one_round(self) -> bool:
         """Whether another may follow."""
@@ -95,10 +98,9 @@ class Agent:
                 case "leave":
                     self.client.shutdown("asked to")
                 case "close":
-                    self.say(
-                        "closing",
-                        confirmed=self.client.close(reason="asked to", timeout_s=FOR_EVER_S),
-                    )
+                    with self._closing:
+                        confirmed = self.client.close(reason="asked to", timeout_s=FOR_EVER_S)
+                        self.say("closing", confirmed=confirmed)
                 case "host":
                     self._may_host.set()
                 case "again":

@@ -90,6 +90,8 @@ def test_a_huge_frame_before_the_proof_ends_the_connection() -> None:
     ) as lighthouse:
         host, _, port = lighthouse.address.rpartition(":")
         with socket.create_connection((host, int(port)), DEADLINE_S) as stranger:
+            # A buffer that grows by itself may take the whole frame before the connection ends.
+            stranger.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
             stranger.sendall(upgrade)
             assert stranger.recv(4096).startswith(b"HTTP/1.1 101")
             # all but its end

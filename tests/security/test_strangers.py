@@ -107,9 +107,9 @@ def besiege(token_file: Path, *, idle_max: int, rounds: int) -> None:
                 job.start(1)
                 job.until(lambda: all(m.participants == 3 for m in survivors), "it comes back")
                 strangers.members = list(job.running.values())
+            job.until(lambda: strangers.calls > 10, "the strangers have called")
             after = [held_by(m) for m in survivors]
         job.stop(list(job.running.values()))
-        assert strangers.calls > 10
         assert not strangers.let_in
         for (memory, descriptors), (memory_before, descriptors_before) in zip(
             after, before, strict=True

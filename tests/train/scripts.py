@@ -452,6 +452,7 @@ class Worker:
             "step": result.step,
             "committed": result.committed,
             "why": result.why,
+            "at": time.monotonic(),
         }
         lineage = commits.record(result.step) if result.committed else {}
         self.report({**ended, "participants": result.participants, **found, **lineage})

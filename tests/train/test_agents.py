@@ -100,6 +100,7 @@ def test_a_stopped_process_is_left_out_in_time_and_ended_by_its_agent() -> None:
         job.until_gone(victim)
         victim.process.join(10)
         assert victim.process.exitcode == -signal.SIGKILL
+        assert agent.wait_fenced(10)
         assert agent.fenced == [name_of(victim)]
         job.until(
             lambda: all(m.participants == 2 for m in survivors), "the others go on without it"
@@ -178,6 +179,7 @@ def test_a_lighthouse_that_is_started_again_hears_from_the_agents_what_runs(
         assert victim.process.pid is not None
         os.kill(victim.process.pid, signal.SIGSTOP)
         job.until_gone(victim)
+        assert agent.wait_fenced(10)
         assert agent.fenced == [name_of(victim)]
         job.until(
             lambda: all(m.participants == 2 for m in survivors), "the others go on without it"
@@ -201,6 +203,7 @@ def test_a_process_that_stopped_while_there_was_no_lighthouse_is_ended_by_its_ag
         os.kill(victim.process.pid, signal.SIGSTOP)
         job.start_lighthouse()
         job.until_gone(victim)
+        assert agent.wait_fenced(10)
         assert agent.fenced == [name_of(victim)]
         job.until(
             lambda: all(m.participants == 2 for m in survivors), "the others go on without it"

@@ -15,8 +15,10 @@ def differences(job: Job) -> list[JobEvent]:
 
 
 def has_recovered(member: Running) -> bool:
+    """A recovery alone does not tell, since a group takes its first weights over, too."""
     return (
         sum(line.startswith("recovered step=") for line in member.logs) > 0
+        and member.step > STEP
         and member.participants == 3
     )
 

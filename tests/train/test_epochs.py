@@ -97,6 +97,8 @@ def test_a_group_that_was_away_goes_on_in_the_epoch_of_the_others_and_repeats_no
 def test_a_group_that_is_busy_after_the_last_step_holds_nobody_up_though_another_has_died() -> None:
     """They would have to meet in a new quorum, if there were anything left to do."""
     is_over = threading.Event()
+    # A group that leaves changes the other's count of participants, and its rank.
+    have_noticed = threading.Barrier(2, timeout=START_S)
 
     def train(manager: es.Manager, group: int) -> int | None:
         loop = Loop(manager, 3 * SAMPLES)
@@ -109,10 +111,12 @@ def test_a_group_that_is_busy_after_the_last_step_holds_nobody_up_though_another
                 if group == 2:
                     raise Crash
                 wait_until(lambda: manager.num_participants() == 2)
+                have_noticed.wait()
                 if group == 0:
                     assert is_over.wait(START_S)
+        rank = manager.participating_rank()
         is_over.set()
-        return manager.participating_rank()
+        return rank
 
     assert run_groups(3, train) == [0, 1]
 

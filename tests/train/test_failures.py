@@ -46,7 +46,8 @@ def test_a_stopped_group_is_left_out_in_time_and_comes_back_when_it_is_continued
         job.until_steps(everyone, 10)
         pid = victim.process.pid
         assert pid is not None
-        stopped_at = time.monotonic()
+        # The others may be waiting for the victim already when it is stopped.
+        stepped_at = min(member.steps[-1]["at"] for member in survivors)
         os.kill(pid, signal.SIGSTOP)
         try:
             job.until(
@@ -54,7 +55,7 @@ def test_a_stopped_group_is_left_out_in_time_and_comes_back_when_it_is_continued
                 "the others go on without it",
                 10,
             )
-            took_s = time.monotonic() - stopped_at
+            took_s = time.monotonic() - stepped_at
         finally:
             os.kill(pid, signal.SIGCONT)
         assert took_s < SOON_S, took_s
@@ -117,11 +118,13 @@ def test_a_hung_training_thread_is_found_shown_and_ended() -> None:
         job.start_all({1: {"stall_at_step": 16, "stall_s": 60.0}})
         victim, survivors = job.running[1], [job.running[0], job.running[2]]
         job.until(lambda: victim.is_holding, "it hangs")
-        hung_at = time.monotonic()
+        # The test may hear of the hang late. The victim's own reports have the true times, and
+        # no wait for it can have begun before its last step but one had ended.
+        stepped_at = victim.steps[-2]["at"]
         job.until(
             lambda: all(m.participants == 2 for m in survivors), "the others go on without it", 10
         )
-        took_s = time.monotonic() - hung_at
+        took_s = time.monotonic() - stepped_at
         job.until_gone(victim)
         victim.process.join(10)
         assert victim.process.exitcode == ExitCode.STUCK

@@ -9,21 +9,25 @@ from torch.distributed import HashStore  # type: ignore[attr-defined]
 from torch.distributed import _functional_collectives as functional
 
 import everstep as es
-from tests.kit.groups import Crash, run_groups
+from tests.kit.groups import DEADLINE_S, Crash, run_groups
 
 
 def test_who_fails_is_left_out_of_a_reduction_replaced_in_an_all_gather_and_missed_as_the_root_of_a_broadcast() -> (
     None
 ):
     has_crashed = threading.Event()
+    # A member that hears of the crash before its step has begun would begin it as one of two.
+    have_begun = threading.Barrier(3, timeout=DEADLINE_S)
 
     def script(manager: es.Manager, _: int) -> tuple[int, int, object, float, bool]:
         manager.start_step()
         group = manager.process_group
         size, rank = group.size(), group.rank()
-        if rank == 1 and not has_crashed.is_set():
-            has_crashed.set()
-            raise Crash
+        if not has_crashed.is_set():
+            have_begun.wait()
+            if rank == 1:
+                has_crashed.set()
+                raise Crash
         rows = [torch.full((2,), 9.0).bfloat16() for _ in range(size)]
         dist.all_gather(rows, torch.tensor([rank + 1.0, -0.0]).bfloat16(), group=group)
         output = torch.zeros(1)
@@ -105,8 +109,12 @@ def test_get_rank_needs_no_default_group():
 
 
 def test_a_scatter_or_an_all_to_all_that_lacks_a_members_part_aborts_the_step():
+    # Group 0 must begin its step while group 1 is still a member.
+    have_begun = threading.Barrier(2, timeout=DEADLINE_S)
+
     def script(manager, group, operation):
         manager.start_step()
+        have_begun.wait()
         if group == 1:
             return None
         members = manager.process_group

@@ -10,6 +10,7 @@ from torch.distributed.checkpoint import FileSystemReader
 
 import everstep as es
 from tests.kit.loop import make_step, wrap
+from tests.support.waiting import wait_until
 
 
 def make_net() -> torch.nn.Module:
@@ -80,7 +81,13 @@ def wait_for_saves(*_: object) -> None:
     """Return when nothing is being written. As `after_step` it makes every save come when due."""
     for thread in threading.enumerate():
         if thread.name == "everstep-checkpoint-clock":
-            thread.join()
+            _join(thread)
+
+
+def _join(thread: threading.Thread) -> None:
+    """Another rank or group may be starting the thread right now, and then `join` would raise."""
+    wait_until(lambda: thread.is_alive() or thread not in threading.enumerate())
+    thread.join()
 
 
 def contents(folder: Path) -> dict[str, bytes]:
