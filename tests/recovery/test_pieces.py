@@ -13,9 +13,9 @@ def state_and_roles(value):
     return {"model": {"weight": weight}, "optimizer": {"momentum": momentum}}, roles
 
 
-def begun():
+def begun(joiners_value=0.0):
     snapshot = LiveSnapshot.of(*state_and_roles(1.0))
-    pieces = Pieces(*state_and_roles(0.0), Pieces.bulk_in_order)
+    pieces = Pieces(*state_and_roles(joiners_value), Pieces.bulk_in_order)
     pieces.begin(snapshot.manifest_bytes)
     return snapshot, pieces
 
@@ -44,3 +44,50 @@ def test_a_piece_whose_partner_was_cut_off_is_fetched_again():
         assert pieces.landed(index, snapshot.digest(index))
     lasting = sorted(pieces.lasting())
     assert names(pieces, lasting) == [("optimizer.momentum", 0), ("model.weight", 0)]
+
+
+# ---- a script may offload a tensor during a pass, which frees its storage
+
+
+def offload(state):
+    state["optimizer"]["momentum"].untyped_storage().resize_(0)
+
+
+def test_a_chunk_that_found_no_memory_counts_neither_as_equal_nor_as_fetched():
+    snapshot, pieces = begun()
+    offload(pieces.expected)
+    for index in pieces.wanted():
+        pieces.chunk(index)[0][:] = snapshot.chunk(index)[0]
+        assert pieces.landed(index, snapshot.digest(index))
+    assert not pieces.equal
+    assert {path for path, _ in names(pieces, pieces.fetched)} == {"model.weight"}
+
+
+def test_a_joiner_does_not_have_a_chunk_whose_storage_is_freed():
+    snapshot, pieces = begun(joiners_value=1.0)
+    index = pieces.wanted()[0]
+    assert pieces.may_have(index)
+    assert pieces.own_digest(index) == snapshot.digest(index)
+    offload(pieces.expected)
+    assert not pieces.may_have(index)
+    assert pieces.own_digest(index) != snapshot.digest(index)
+
+
+def test_the_end_of_a_fetch_does_not_allocate_a_freed_storage_again():
+    _, pieces = begun()
+    offload(pieces.expected)
+    pieces.state()
+    assert pieces.expected["optimizer"]["momentum"].untyped_storage().nbytes() == 0
+
+
+def test_a_donor_whose_storage_is_freed_confirms_no_chunk_of_zeros():
+    state, roles = state_and_roles(0.0)
+    # Each chunk begins with zeros, as those of a sparse state do.
+    state["optimizer"]["momentum"][CHUNK_BYTES_LEAST // 8 :: CHUNK_BYTES_LEAST // 4] = 1.0
+    snapshot = LiveSnapshot.of(state, roles)
+    pieces = Pieces(*state_and_roles(0.0), Pieces.bulk_in_order)
+    pieces.begin(snapshot.manifest_bytes)
+    offload(state)
+    index = pieces.wanted()[0]
+    assert pieces.may_have(index)
+    assert pieces.own_digest(index) != snapshot.digest(index)

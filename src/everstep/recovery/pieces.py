@@ -6,6 +6,9 @@ that lies in one region, which is the memory of one tensor or of several tied on
 Two chunks may come from different steps, and a chunk may even be read in the middle of an update.
 The joiner detects that later, by comparing digests while the donor waits at a step's vote
 (engine/catching_up.py).
+
+A script may *offload* a tensor during a pass, which frees its storage. A chunk of such a tensor
+never counts as equal, whichever side has freed it.
 """
 
 import math
@@ -21,8 +24,10 @@ from everstep.recovery.fit import REFUSAL, WHY_CHARS_MAX
 from everstep.recovery.layout import as_bytes, lay_out
 from everstep.recovery.manifest import (
     CHUNK_BYTES_MAX,
+    DIGEST_BYTES,
     DTYPES,
     Manifest,
+    TensorNode,
     build,
 )
 from everstep.recovery.sharded import Meshes
@@ -34,6 +39,8 @@ CHUNKS_WANTED = 512
 CHUNK_BYTES_LEAST = 64 << 10
 # A script needs tensors up to this size before it begins: counters, scales and generators' states.
 SMALL_BYTES = 8 << 10
+# A donor sends this as the digest of a chunk whose storage is freed. No bytes are known to have it.
+_NO_DIGEST = bytes(DIGEST_BYTES)
 
 
 class Role(NamedTuple):
@@ -96,6 +103,8 @@ class LiveSnapshot(Snapshot):
         return [memoryview(b"".join(map(memory_of, self._parts(index))))]
 
     def digest(self, index: int) -> bytes:
+        if not all(_has_memory(self._regions[it]) for it, _, _ in self.chunks.pieces(index)):
+            return _NO_DIGEST
         if self._copies is not None:
             return digest_of(super().chunk(index))
         return digest_of([memory_of(part) for part in self._parts(index)])
@@ -156,6 +165,8 @@ class Pieces(Arrival):
         # The chunks that already matched the donor's digest, and the chunks that were fetched.
         self.equal: set[int] = set()
         self.fetched: set[int] = set()
+        # These chunks have arrived while their storage was freed, so their bytes were dropped.
+        self._dropped: set[int] = set()
         # The addresses of the storages in which a byte has changed.
         self.changed: set[int] = set()
         self.repairs: list[Repair] = []
@@ -177,6 +188,13 @@ class Pieces(Arrival):
     def wanted(self) -> Sequence[int]:
         return self._choose(self)
 
+    def may_have(self, index: int) -> bool:
+        return self._has_memory_for(index) and super().may_have(index)
+
+    def own_digest(self, index: int) -> bytes:
+        """Do as `Arrival.own_digest`. A freed chunk has an empty digest, which no donor sends."""
+        return super().own_digest(index) if self._has_memory_for(index) else b""
+
     def chunk(self, index: int) -> list[memoryview]:
         if index not in self._receive_buffers:
             size = self.chunks.size(index)
@@ -188,9 +206,12 @@ class Pieces(Arrival):
     def filled(self, index: int) -> None:
         """Copy a chunk that has arrived intact from its buffer into its tensors."""
         buffer = self._receive_buffers.pop(index, None)
-        regions = [region for region, _, _ in self.chunks.pieces(index)]
-        if buffer is None or not all(_has_memory(self._regions[it]) for it in regions):
+        if buffer is None:
             return
+        if not self._has_memory_for(index):
+            self._dropped.add(index)
+            return
+        regions = [region for region, _, _ in self.chunks.pieces(index)]
         parts = self._parts(index)
         buffers = torch.split(buffer, [len(part) for part in parts])
         if self._compares:
@@ -205,7 +226,7 @@ class Pieces(Arrival):
 
     def verified(self, index: int) -> None:
         super().verified(index)
-        if index not in self.fetched:
+        if index not in self.fetched and index not in self._dropped:
             self.equal.add(index)
 
     def state(self) -> dict[str, object]:
@@ -216,6 +237,13 @@ class Pieces(Arrival):
     def discard(self) -> None:
         """Keep the regions, since the caller still asks about them."""
         self._receive_buffers = {}
+
+    def _tensor(self, node: TensorNode) -> torch.Tensor:
+        if _has_memory(self._regions[node.region]):
+            return super()._tensor(node)
+        # A view would allocate the storage again. Only a fetch during a pass comes here, and its
+        # state is never loaded.
+        return torch.empty(node.shape, dtype=DTYPES[node.dtype], device="meta")
 
     # ---- questions about the chunks, once the manifest has come
 
@@ -267,6 +295,12 @@ class Pieces(Arrival):
             for tensors, region, mine in zip(self._tensors, self._regions, self._mine, strict=True)
             if region is not mine
         }
+
+    def _has_memory_for(self, index: int) -> bool:
+        """Return whether the script has freed no storage that the chunk lies in or is read from."""
+        regions = [region for region, _, _ in self.chunks.pieces(index)]
+        tensors = [it for region in regions for it in (self._regions[region], self._mine[region])]
+        return all(it is None or _has_memory(it) for it in tensors)
 
     def _role_of(self, region: int) -> Role:
         mine = self._mine[region]
