@@ -5,6 +5,7 @@ C2: an entry that was committed is part of every later leader's log, and of ever
 C3: there are five voters at most.
 C4: when the faults end, all agents follow one leader, with as many voters as the nodes allow. The
     operator is needed only if a majority of the voters is dead.
+C5: no agent is in the council of another job.
 
 A forced lead gives C2 up, so the entries that come of each are checked by themselves.
 """
@@ -54,6 +55,9 @@ class Node:
         self._speed = speed
         self.name = name
         self.address = f"{name}:{PORT}"
+        # What the user means this node's next agent for, and the `--rdzv-endpoint` that it gets.
+        self.job = "first"
+        self.endpoints = cluster.endpoints
         self.council = None
         self.has_power = True
         self.stopped_until = 0.0
@@ -77,12 +81,12 @@ class Node:
         self._starts += 1
         self.has_power = True
         self.stopped_until = 0.0
-        is_endpoint = self.address in cluster.endpoints
+        places = [n for n, each in enumerate(self.endpoints) if cluster.node_at(each) is self]
         config = CouncilConfig(
             me=Peer(cluster.agent_id(self.name, self._starts), self.address),
-            endpoints=cluster.endpoints,
+            endpoints=self.endpoints,
             remembered=self.remembered,
-            founds_after_s=10.0 * cluster.endpoints.index(self.address) if is_endpoint else None,
+            founds_after_s=10.0 * places[0] if places else None,
         )
         self.council = cluster.council_type(config, self.now, cluster.raft_type)
         self._perform([])
@@ -154,7 +158,7 @@ class Node:
 
 
 class Cluster:
-    """The nodes, the network between them, and the checks C1 to C3."""
+    """The nodes, the network between them, and the checks C1 to C3 and C5."""
 
     def __init__(self, clock, rng, endpoints, raft_type=Raft, council_type=Council):
         self.clock = clock
@@ -173,6 +177,8 @@ class Cluster:
         self._roots = {}
         # The newest committed position, by council and root.
         self.committed = {}
+        # The job of each council's founder.
+        self._jobs = {}
 
     def agent_id(self, name, start):
         return f"{name}.{start}"
@@ -180,6 +186,10 @@ class Cluster:
     def add(self, name, speed=1.0):
         self.nodes[name] = Node(self, name, speed)
         return self.nodes[name]
+
+    def node_at(self, address):
+        """Return the node, or None. `n0.example` is another spelling of `n0`."""
+        return self.nodes.get(address.partition(":")[0].removesuffix(".example"))
 
     def living(self):
         return [node for node in self.nodes.values() if node.council is not None]
@@ -196,7 +206,7 @@ class Cluster:
         self.cut(names, [name for name in self.nodes if name not in names])
 
     def send(self, sender, post):
-        receiver = self.nodes.get(post.address.partition(":")[0])
+        receiver = self.node_at(post.address)
         is_reached = receiver is not None and receiver.has_power
         if not is_reached or (sender.name, receiver.name) in self.cuts:
             self._no_answer(sender, post.address, is_certain=False)
@@ -238,6 +248,8 @@ class Cluster:
 
     def check(self, node):
         name = node.council.id
+        if name and self._jobs.setdefault(name, node.job) != node.job:
+            raise Violation(f"C5 {node.name} of the {node.job} job is in the council {name}")
         raft = node.council.raft
         for position, parent in raft.added:
             self._parents[name, position] = parent

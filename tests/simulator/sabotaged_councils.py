@@ -58,6 +58,16 @@ class NeverGivesWay(Council):
         return not self.id and super()._gives_way_to(council, view)
 
 
+class TakesAnyJobForItsOwn(Council):
+    def _is_of_this_job(self, view):
+        return True
+
+
+class KnowsOnlyItsOwnEndpoints(Council):
+    def _note_endpoints(self, view):
+        pass
+
+
 class KeepsIdsOverRestarts(Cluster):
     """An agent that has lost its memory counts as the voter that it was."""
 

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 from aiohttp import web
 
 from everstep.core.failover.council import Council, CouncilConfig, Event, ForceLead, Leave
-from everstep.core.failover.letters import JobPhase, Peer, Post
+from everstep.core.failover.letters import JobPhase, Letter, Peer, Post
 from everstep.core.messages import JournalRecord
 from everstep.lighthouse.app import START_S, STOP_S, Lighthouse, run_until_complete
 from everstep.lighthouse.council_state import CouncilState
@@ -32,6 +32,7 @@ from everstep.lighthouse.listener import connections, look_after, refuse_foreign
 from everstep.link import auth
 from everstep.link.dial import LinkTarget
 from everstep.link.driver import Driver
+from everstep.link.endpoint_names import EndpointNames
 from everstep.link.letters import Letters
 from everstep.link.operate import NOBODY_LEADS
 from everstep.settings.config import LighthouseSettings
@@ -62,7 +63,7 @@ class Standing:
     has_searched: bool
     # The addresses at which something other than a failover agent of this job answers.
     foreign: frozenset[str]
-    # Why the last connection to each address has failed.
+    # Why the last attempt to find this job at each address has failed.
     reasons: dict[str, str]
 
 
@@ -84,7 +85,8 @@ class FailoverNode:
         self._listener = listener
         self._target = target
         self._settings = settings
-        self._letters = Letters(target.credentials.job_id, settings.token, self._receive)
+        self._letters = Letters(target.credentials.job_id, settings.token, self._read)
+        self._names = EndpointNames(config.endpoints, self._receive)
         # These two are set only while this agent leads, and are new in each Raft term.
         self._state: CouncilState | None = None
         self._lighthouse: Lighthouse | None = None
@@ -153,6 +155,7 @@ class FailoverNode:
             stack.push_async_callback(self._letters.close)
             self._begin_council(self._config)
             stack.callback(lambda: self._driver.close())
+            stack.push_async_callback(self._names.close)
             await self._door.open()
             stack.push_async_callback(self._door.close)
             leading = self._loop.create_task(self._lead_whenever_elected())
@@ -179,6 +182,14 @@ class FailoverNode:
         perform: Any = self._perform
         self._driver: Driver[Event] = Driver(machine, perform, on_crash=self._crashed)
         self._driver.attach(self._loop)
+
+    def _read(self, event: Event) -> None:
+        """Take what the network brings. A job that seems to be another may be spelled otherwise."""
+        self._receive(event)
+        council = self._council
+        may_give_way = council.phase is JobPhase.NEW
+        if may_give_way and isinstance(event, Letter) and event.council not in ("", council.id):
+            self._names.compare(event)
 
     def _receive(self, event: Event) -> None:
         self._call(lambda now: self._council.receive(event, now))
@@ -263,6 +274,10 @@ class FailoverNode:
     async def _standing(self) -> Standing:
         council = self._council
         has_leader = council.raft.leader is not None
+        other_jobs = {
+            address: f"the node there belongs to a job with --rdzv-endpoint {','.join(endpoints)}"
+            for address, endpoints in council.other_jobs.items()
+        }
         return Standing(
             council=council.id,
             leader=council.raft.leader,
@@ -272,7 +287,7 @@ class FailoverNode:
             why_nobody_leads="" if has_leader else self._why_nobody_leads(),
             has_searched=council.search.is_complete,
             foreign=frozenset(self._letters.foreign),
-            reasons=dict(self._letters.reasons),
+            reasons=other_jobs | self._letters.reasons,
         )
 
     def _why_nobody_leads(self) -> str:

@@ -1,13 +1,14 @@
 """The state machine by which a job's agents find each other, and elect who runs the lighthouse.
 
 A *council* is the agents that have agreed on one lighthouse. Up to five of them are voters, and run
-Raft (raft.py). The others only ask who leads. The rules are V1 to V10 of docs/protocol.md. This
+Raft (raft.py). The others only ask who leads. The rules are V1 to V11 of docs/protocol.md. This
 file adds what Raft leaves to its user:
 
     finding       A new agent asks every address that it knows, and joins the council that answers.
     founding      If none answers, the agent at the endpoint creates a council (search.py).
     inviting      A leader keeps polling the endpoint, and the addresses of lost nodes.
     giving way    Of two councils that meet, one whose job holds no state yet is given up.
+    other jobs    Jobs with the same token and id are told apart by their endpoints.
     the voters    A leader replaces voters that are gone or leaving (voters.py).
     forcing       One agent takes the lead of a council that has lost its majority for good.
 
@@ -47,6 +48,8 @@ INVITE_S = 1.0
 FORCE_S = 3.0
 ABSENT_MAX = 16
 HINTS_MAX = 16
+ENDPOINTS_MAX = 64
+OTHER_JOBS_MAX = 16
 # A forced lead raises the term past the next multiple of this number, which no election reaches.
 ERA = 1 << 32
 
@@ -68,6 +71,10 @@ class CouncilConfig:
     # The id of a council with which this node has already finished the job. Its last agents may
     # still be ending, and this agent does not join it again.
     finished_with: str = ""
+
+    @property
+    def is_at_endpoint(self) -> bool:
+        return self.founds_after_s is not None
 
 
 class NoAnswer(msgspec.Struct, frozen=True):
@@ -104,6 +111,10 @@ class Council:
         self._hints: dict[str, None] = Newest(HINTS_MAX)
         # Voters have been at these addresses. One of them may force the lead when all others die.
         self._former: tuple[str, ...] = ()
+        # The job's endpoints are this agent's own, and those of the other agents of its council.
+        self._endpoints = dict.fromkeys(config.endpoints)
+        # For each address at which another job has answered, the endpoints of that job.
+        self.other_jobs: dict[str, tuple[str, ...]] = Newest(OTHER_JOBS_MAX)
         known = dict.fromkeys((*config.endpoints, *config.remembered, *config.listed))
         self._contacts = [address for address in known if address != config.me.address]
         remembered = [address for address in config.remembered if address in self._contacts]
@@ -233,6 +244,8 @@ class Council:
             # This agent has asked at another of its own addresses.
             self.search.note_silent(view.asked_at)
             return []
+        if view.is_answer:
+            self._note_whose_answer(view)
         if letter.council != self.id and self._gives_way_to(letter.council, view):
             # Take a new id: this agent's votes in its old council must not count if it returns.
             me = Peer(f"{self.me.id}+", self.me.address) if self.id else self.me
@@ -252,6 +265,7 @@ class Council:
 
     def _learn(self, sender: Peer, view: View, now: float) -> None:
         """Take over what is newer in the View of another agent of this council."""
+        self._note_endpoints(view)
         self.raft.see_term(view.term, now)
         if view.position > self._position and not self.raft.leads:
             self._note_voters(view.position, view.voters, view.phase)
@@ -262,11 +276,40 @@ class Council:
         if sender in self.voters:
             self._is_dead.setdefault(sender.id, False)
 
+    def _note_endpoints(self, view: View) -> None:
+        for endpoint in view.endpoints:
+            if len(self._endpoints) < ENDPOINTS_MAX:
+                self._endpoints[endpoint] = None
+
+    def _note_whose_answer(self, view: View) -> None:
+        if self._is_of_this_job(view):
+            self.other_jobs.pop(view.asked_at, None)
+        else:
+            self.other_jobs[view.asked_at] = view.endpoints
+
+    def _is_of_this_job(self, view: View) -> bool:
+        """Return whether the view's sender runs this job, and not another with its token and id.
+
+        An endpoint in common proves it. So does a question that was sent to one agent's endpoint,
+        and has reached the other agent at its own: that is one endpoint in two spellings.
+        """
+        if any(endpoint in self._endpoints for endpoint in view.endpoints):
+            return True
+        if not view.is_answer:
+            return view.asked_at in view.endpoints and self._config.is_at_endpoint
+        if view.asked_at not in self._endpoints:
+            return False
+        # A new node may name any living node of the job. But the job that a node remembers has
+        # that node's endpoints, so here the endpoint's machine has gone to another job.
+        return view.is_at_endpoint or not self._config.remembered
+
     def _gives_way_to(self, council: str, view: View) -> bool:
         """Return whether to leave this agent's council, if it has one, for that of the view."""
         trains = view.phase is JobPhase.TRAINS
         has_leader = view.leader is not None
         if council in ("", self._config.finished_with) or not (trains or has_leader):
+            return False
+        if not self._is_of_this_job(view):
             return False
         if not self.id:
             return True
@@ -286,6 +329,8 @@ class Council:
             position=self._position,
             phase=self.phase,
             volunteers=self._volunteers,
+            endpoints=tuple(self._endpoints),
+            is_at_endpoint=self._config.is_at_endpoint,
         )
 
     def _question(self, address: str, to: str = "") -> Post:
@@ -366,7 +411,7 @@ class Council:
             out += self._posts(self.raft.hand_over(ready[0])) if ready else []
         elif now >= self._invite_at and self.phase is not JobPhase.ENDED:
             self._invite_at = now + INVITE_S
-            invited = dict.fromkeys((*self._config.endpoints, *self.raft.entry.absent))
+            invited = dict.fromkeys((*self._endpoints, *self.raft.entry.absent))
             out += [self._question(address) for address in invited if address != self.me.address]
         return out
 

@@ -109,6 +109,10 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
     phase: JobPhase = JobPhase.NEW
     # The sender is willing to be a voter. One that is about to end is not.
     volunteers: bool = False
+    # The addresses that the agents of the sender's job were given as `--rdzv-endpoint`.
+    endpoints: tuple[str, ...] = ()
+    # The sender listens at one of them.
+    is_at_endpoint: bool = False
 
 
 class NotHere(msgspec.Struct, frozen=True, tag="not_here"):

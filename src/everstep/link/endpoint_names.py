@@ -1,0 +1,70 @@
+"""Finds out whether another agent's `--rdzv-endpoint` is ours in another spelling.
+
+An *agent* is a node's `everstep run`. Agents tell jobs apart by their endpoints, which they compare
+as text (core/failover/council.py). But `node0`, `node0.example.com` and `10.0.0.1` may be one host.
+
+Both sides' names are resolved only when they are compared. An address that was resolved at the
+job's start could belong to another job's machine by now, as the address of a pod does.
+"""
+
+import asyncio
+import socket
+from collections.abc import Callable
+
+import msgspec
+
+from everstep.core.failover.letters import Letter, View
+from everstep.core.types import host_and_port
+
+# The same endpoints are compared at most once in this time.
+AGAIN_S = 1.0
+COMPARISONS_MAX = 16
+
+
+class EndpointNames:
+    """Compares other agents' endpoints with `own`. Use it on one event loop, and `close` it there.
+
+    If they name the same address, `deliver` gets the letter again, with our spelling added.
+    """
+
+    def __init__(self, own: tuple[str, ...], deliver: Callable[[Letter], None]) -> None:
+        self._own = own
+        self._deliver = deliver
+        self._comparisons: dict[tuple[str, ...], asyncio.Task[None]] = {}
+
+    def compare(self, letter: Letter) -> None:
+        """Begin to compare the letter's endpoints, unless one of them is spelled as ours is."""
+        view = letter.body
+        if not isinstance(view, View) or not set(self._own).isdisjoint(view.endpoints):
+            return
+        if view.endpoints in self._comparisons or len(self._comparisons) >= COMPARISONS_MAX:
+            return
+        task = asyncio.get_running_loop().create_task(self._compare(letter, view))
+        self._comparisons[view.endpoints] = task
+        task.add_done_callback(lambda _: self._comparisons.pop(view.endpoints))
+
+    async def close(self) -> None:
+        tasks = list(self._comparisons.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _compare(self, letter: Letter, view: View) -> None:
+        if await _resolved(self._own) & await _resolved(view.endpoints):
+            respelled = msgspec.structs.replace(view, endpoints=(*view.endpoints, *self._own))
+            self._deliver(msgspec.structs.replace(letter, body=respelled))
+        await asyncio.sleep(AGAIN_S)
+
+
+async def _resolved(endpoints: tuple[str, ...]) -> set[tuple[object, ...]]:
+    """Return the IP address and port of each endpoint whose name can be resolved now."""
+    loop = asyncio.get_running_loop()
+    addresses: set[tuple[object, ...]] = set()
+    for endpoint in endpoints:
+        try:
+            found = await loop.getaddrinfo(*host_and_port(endpoint), type=socket.SOCK_STREAM)
+        except (OSError, ValueError):
+            # The other agent's next letter brings another try.
+            continue
+        addresses.update(address[:2] for *_, address in found)
+    return addresses
