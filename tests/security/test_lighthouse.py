@@ -32,12 +32,14 @@ def test_the_lighthouse_of_everstep_run_obeys_its_user_and_nobody_else(
 ) -> None:
     script = tmp_path / "looks.py"
     script.write_text(LOOKS)
-    agent = spawn(["-m", "everstep.cli", "run", "--no-standby", str(script)])
+    command = ["-m", "everstep.cli", "run", "--no-standby", str(script)]
+    agent = spawn(command, env={"TMPDIR": str(tmp_path)})
     keys, refused = json.loads(agent.expect_line("uptime_s"))
     assert "jobs" in keys
     assert refused == 401
     assert agent.wait() == 0
-    assert not local_lighthouses.running()
+    left = (tmp_path / f"everstep-{os.getuid()}").iterdir()
+    assert [file.name for file in left if file.suffix != ".html"] == ["token"]
 
 
 def test_a_users_agents_have_one_token_and_find_each_others_lighthouses() -> None:

@@ -84,8 +84,10 @@ class LeakWatch:
 
 
 def _is_interpreters(path: Path) -> bool:
-    if path.name == f"everstep-{os.getuid()}":  # where agents note their lighthouses
-        return all(file.suffix == ".html" or file.name == "token" for file in path.iterdir())
+    # Agents keep reports and known nodes there on purpose. A killed one also leaves the entry of
+    # its lighthouse, until some later command happens to look for jobs.
+    if path.name == f"everstep-{os.getuid()}":
+        return True
     return path.name.startswith(INTERPRETER_TEMP) or (path / TORCHS_OWN_FILE).exists()
 
 
