@@ -37,6 +37,7 @@ NOTHING = Work(range(0), is_check=False)
 class _Donor:
     # These chunks are still to come from the donor, in order.
     work: Work = NOTHING
+    claimed_at: float = 0.0
     # When the donor claimed its work, or delivered its latest chunk.
     since: float = 0.0
     # How long its latest chunk took.
@@ -110,6 +111,7 @@ class ChunkPlan:
         else:
             return None
         self._donors[donor].work = work
+        self._donors[donor].claimed_at = now
         self._donors[donor].since = now
         return work
 
@@ -146,6 +148,9 @@ class ChunkPlan:
         """Return a donor whose chunks the idle `donor` would fetch much sooner, or None."""
         number = max(range(len(self._donors)), key=lambda other: self._donors[other].needed_s(now))
         slowest = self._donors[number]
+        # So early, a short stall would look like a slow donor, since it counts for every chunk.
+        if now - slowest.claimed_at < SLOW_S:
+            return None
         # A donor that has sent nothing yet is assumed to need a second for each chunk.
         idle_chunk_s = self._donors[donor].chunk_s or 1.0
         limit_s = SLOW_RATIO * len(slowest.work.chunks) * idle_chunk_s + SLOW_S
