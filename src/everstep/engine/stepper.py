@@ -517,6 +517,10 @@ class Stepper:
         # If some groups differ from a majority, only those groups tell the lighthouse of it.
         is_in_majority = finding.verdict is Verdict.SOME_DIFFER and difference is Difference.NONE
         self._presence.feed(Compared(quorum.id, difference, "" if is_in_majority else finding.text))
+        if difference is Difference.NO_MAJORITY:
+            # Nobody may leave before all have noted the verdict. A slower member would take that
+            # for an ordinary departure, and train on.
+            group.least("that all stop", [0])
 
     def _level_settings(self, quorum: Quorum) -> None:
         """Take over the optimizers' settings of the group that has been in the job for longest."""
