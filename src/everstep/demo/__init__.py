@@ -207,8 +207,12 @@ def main() -> None:
 def train(manager: es.Manager, story: Story) -> dict[str, object]:
     """Train until the killed group has been back for a while, and return a summary of the run."""
     training = Training(manager)
-    losses = []
+    losses: list[float] = []
     for result, loss in training.steps():
+        # A returning group counts only once it contributes. Until then it may be left behind in a
+        # step, which the others commit all the same.
+        if result.ran_along or (result.is_left_out and not losses):
+            continue
         if not result:
             story.seen.steps_lost += 1
             story.say(f"group {story.group} has lost step {result.step + 1}: {result.why}")
