@@ -13,7 +13,7 @@ from everstep.core.lighthouse.lighthouse import (
     LinkMessage,
 )
 from everstep.core.member.replica_events import ReadyToJoin
-from everstep.core.messages import JournalRecord
+from everstep.core.messages import Hello, JournalRecord, Refused, Send
 from everstep.core.rendezvous.node_messages import WorkerEnded
 from everstep.core.types import Lineage, RefusalCode
 from tests.core.stage import Stage
@@ -336,6 +336,38 @@ def test_people_are_told_who_is_missed_since_when_and_the_command_that_gives_it_
     assert [(missed["group"], missed["for_s"]) for missed in job.status["missed"]] == [("b", 30.0)]
 
 
+def test_a_joiner_is_not_advised_to_give_state_up_while_groups_may_still_connect() -> None:
+    job = Job("a", "b")
+    job.blackout(DAMAGED, dead="a")
+    job.do("start a'", "wait 9")
+    assert "`everstep" not in job.actors["a'"].replica.waiting_for
+    job.do("wait 1.5")
+    assert "`everstep new-history" in job.actors["a'"].replica.waiting_for
+
+
+def test_a_stranger_is_not_advised_to_give_up_peers_that_may_still_connect() -> None:
+    job = Job("a", "b")
+    job.blackout(GONE)
+    job.ask("a")
+    assert "has just started or moved" in job.actors["a"].replica._stranger_because
+    job.do("wait 10")
+    job.ask("a")
+    assert "`everstep drain b" in job.actors["a"].replica._stranger_because
+
+
+def test_a_member_without_state_is_advised_only_once_the_holder_has_had_its_time() -> None:
+    job = Job("a")
+    job.do("start b")
+    job.train("a")
+    job.blackout()
+    # A successor gives up on a member this soon, unless its agent reports it as running.
+    job.lighthouse._state.expect_back(job.actors["a"].replica.member, job.now + 3)
+    job.do("connect b", "wait 9")
+    assert "`everstep" not in job.actors["b"].replica.waiting_for
+    job.do("wait 1.5")
+    assert "`everstep drain a" in job.actors["b"].replica.waiting_for
+
+
 # ---- rivals
 
 
@@ -421,6 +453,58 @@ def test_new_history_wins_over_a_group_that_is_heard_only_later(journal: str) ->
     job.do("start a'", "wait 30", "new_history", "wait 6")
     job.train("a'")
     assert_takes_over(job, "b", "a'", job.held("a'"))
+
+
+def hello_from_elsewhere(name: str) -> Hello:
+    """Return the Hello of a group that has trained under a lighthouse of its own."""
+    elsewhere = Job(name)
+    elsewhere.blackout(GONE, dead=name)
+    elsewhere.do(f"start {name}'")
+    elsewhere.train(f"{name}'", steps=9)
+    return elsewhere.actors[f"{name}'"].replica.hello()
+
+
+def refusal_of(job: Job, hello: Hello) -> RefusalCode | None:
+    effects = job.lighthouse.receive(LinkMessage(999, hello), job.now)
+    sent = (effect.message for effect in effects if isinstance(effect, Send))
+    return next((message.code for message in sent if isinstance(message, Refused)), None)
+
+
+def after_a_new_history(journal: str) -> Job:
+    """The operator has given up whatever b holds, and a' trains."""
+    job = Job("a", "b")
+    job._clock = 1000
+    job.blackout(journal, dead="a b")
+    if journal == WHOLE:
+        # The record is out of date, so the lighthouse misses b outside of any quorum.
+        job.blackout(msgspec.structs.replace(job.record, current=None, forgotten=("b",)))
+    job.do("start a'", "wait 30", "new_history", "wait 6")
+    job.train("a'")
+    return job
+
+
+@pytest.mark.parametrize("journal", [WHOLE, DAMAGED])
+def test_new_history_does_not_reach_a_group_that_has_started_anew_since(journal: str) -> None:
+    job = after_a_new_history(journal)
+    job.join("b'", "a'")
+    job.do("kill b'", "wait 1")
+    job.train("a'")
+    assert refusal_of(job, hello_from_elsewhere("b")) is RefusalCode.STRANGER
+
+
+@pytest.mark.parametrize("journal", [WHOLE, DAMAGED])
+def test_new_history_does_not_reach_beyond_the_end_of_the_job(journal: str) -> None:
+    job = after_a_new_history(journal)
+    job.do("leave a'", "wait 1")
+    hello = hello_from_elsewhere("b")
+    refusal_of(job, hello)
+    assert not job.status["ended"]
+
+
+def test_new_history_reaches_only_the_groups_that_were_missed() -> None:
+    job = after_a_new_history(WHOLE)
+    assert refusal_of(job, hello_from_elsewhere("c")) is RefusalCode.STRANGER
+    assert refusal_of(job, hello_from_elsewhere("b")) is RefusalCode.EVICTED
 
 
 def test_an_epoch_that_no_vote_could_carry_closes_the_link_and_changes_nothing() -> None:

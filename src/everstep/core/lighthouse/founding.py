@@ -105,6 +105,8 @@ class Founding:
         state = self._state
         if state.current is not None or not self._may_be_held():
             return ""
+        if way_out.has_just_begun(state, now):
+            return way_out.JUST_BEGUN
         if missed := way_out.waiting(state, now):
             return f"{missed}. Nothing begins beside them"
         if state.strangers:

@@ -123,6 +123,8 @@ class LighthouseMachine:
         self._books = Books()
         # Once every member has left or is gone, the job ends at this time unless one comes back.
         self._ends_at: float | None = None
+        # At this time the members that were told way_out.JUST_BEGUN get the advice in its place.
+        self._advises_at: float | None = None
         # A failed collective has named these members.
         self._witnessed: dict[MemberId, None] = {}
         # Until this time, a group that has not sent Hello yet is assumed to be reading the state of
@@ -139,6 +141,7 @@ class LighthouseMachine:
         The members that the journal names have `return_timeout_s` to connect.
         """
         self._state.begin(now)
+        self._advises_at = now + self._config.return_timeout_s
         started = JobEvent(kind=EventKind.LIGHTHOUSE_STARTED, evidence=f"epoch {self._state.epoch}")
         return [self._state.persist(), Publish(started)]
 
@@ -178,6 +181,10 @@ class LighthouseMachine:
                 out += self._lost(finding, now)
         if self._state.round is not None and now >= self._state.round.deadline:
             out += self._changes.give_up_waiting(now)
+        if self._advises_at is not None and now >= self._advises_at:
+            self._advises_at = None
+            if self._is_advice_withheld:
+                out += self._changes.try_grant(now)
         put_off_until = self._changes.next_deadline()
         is_proposal_due = put_off_until is not None and now >= put_off_until
         if self._state.paths.end_pauses(now) or is_proposal_due:
@@ -201,12 +208,19 @@ class LighthouseMachine:
         cause = Cause.LEFT if is_departed else suspicion.cause
         return self._changes.suspect(member, cause, suspicion.detail, now)
 
+    @property
+    def _is_advice_withheld(self) -> bool:
+        round_ = self._state.round
+        said = round_.reported_why if round_ is not None else self._founding.waits
+        return said == way_out.JUST_BEGUN
+
     def next_deadline(self) -> float | None:
         round_ = self._state.round
         deadlines = [
             self._detector.next_deadline(),
             self._founding.next_deadline(),
             self._ends_at,
+            self._advises_at if self._is_advice_withheld else None,
             self._changes.next_deadline(),
             self._state.paths.next_deadline(),
             round_.deadline if round_ is not None else self._progress.next_deadline(),

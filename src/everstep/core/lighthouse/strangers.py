@@ -34,6 +34,22 @@ from everstep.core.types import Quorum, QuorumId, RefusalCode
 Verdict = tuple[Refused | None, list[Effect]]
 
 
+class _Unheard(msgspec.Struct):
+    """The groups whose state the operator has given up before anybody had seen it.
+
+    No branch identifies that state, so it is recognised by the group's name alone.
+    """
+
+    # The groups that were missed at the order, or None if nobody knew which groups exist.
+    missed: frozenset[str] | None
+    # These groups have started anew. State that turns up under their names may be any other.
+    started_anew: set[str]
+
+    def has(self, group: str) -> bool:
+        was_missed = self.missed is None or group in self.missed
+        return was_missed and group not in self.started_anew
+
+
 class Strangers:
     """Judges every Hello before admission.py places its sender. Changes the shared JobState."""
 
@@ -42,7 +58,8 @@ class Strangers:
         self._roster = state.roster
         self._changes = changes
         # The operator started a new history while absent groups might still have held state.
-        self._is_unheard_state_given_up = False
+        # The order holds until the job ends.
+        self._given_up_unheard: _Unheard | None = None
         self._has_operator_given_up = False
         # `tidy` last ran in this quorum.
         self._tidied_in: QuorumId | None = None
@@ -58,6 +75,8 @@ class Strangers:
         state = self._state
         branch = _branch_of(hello)
         if branch is None:
+            if self._given_up_unheard is not None:
+                self._given_up_unheard.started_anew.add(hello.report.member.replica_id)
             out = self._doubt_the_record(hello, None, now) + self._hear_of_peers(hello, now)
             self._note_ids(hello)
             return None, out
@@ -113,7 +132,8 @@ class Strangers:
         if state.gives_up and (is_known or self._has_operator_given_up):
             return True
         if not is_known:
-            return self._is_unheard_state_given_up
+            unheard = self._given_up_unheard
+            return unheard is not None and unheard.has(hello.report.member.replica_id)
         return self._is_in_checkpoint(hello, branch)
 
     def _is_in_checkpoint(self, hello: Hello, branch: Branch) -> bool:
@@ -251,6 +271,8 @@ class Strangers:
         if quorum_id == self._tidied_in:
             return
         self._tidied_in = quorum_id
+        if state.ended:
+            self._given_up_unheard = None
         past = list(state.closed)
         if state.served is not None and state.missed and state.has_holder():
             past.append(state.served)
@@ -437,7 +459,10 @@ class Strangers:
         state = self._state
         self._has_operator_given_up = True
         if state.is_clueless or state.missed:
-            self._is_unheard_state_given_up = True
+            self._given_up_unheard = _Unheard(
+                missed=None if state.is_clueless else frozenset(state.missed),
+                started_anew={joiner.replica_id for joiner in state.joiners},
+            )
         branches = [state.issued, *(missed.branch for missed in state.missed.values())]
         branches += [stranger.branch for stranger in state.strangers.values()]
         for branch in dict.fromkeys(filter(None, branches)):

@@ -70,11 +70,16 @@ def has_just_begun(state: JobState, now: float) -> bool:
 
 
 def waiting(state: JobState, now: float) -> str:
-    """Return which groups are missed and what to do about it; "" if nobody is."""
+    """Return which groups are missed and what to do about it; "" if nobody is.
+
+    While those groups still have time to connect, the text names no command.
+    """
     config = state.config
     missed = missed_groups(state, now)
     if not missed:
         return ""
+    if has_just_begun(state, now):
+        return JUST_BEGUN
     names = list(missed)
     since = _time_of_day(config, max(missed.values()))
     if len(names) == 1:
