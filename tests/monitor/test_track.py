@@ -52,3 +52,10 @@ def test_what_an_earlier_process_saw_counts_from_the_start_and_fades_from_then_o
     assert track.observed == Observed(100 + ENOUGH, 60.0)
     beats(track, SOON + 1, 6_000, 1.0, now)
     assert 29.0 < track.observed.longest_s < 32.0
+
+
+def test_a_second_thread_that_counts_from_one_takes_no_interval_away() -> None:
+    track = Track(lambda *_: None)
+    now = beats(track, 1, SOON, 0.5, S)
+    beats(track, 1, WARM_UP + 1, 0.5, now)
+    assert track.observed.count == ENOUGH

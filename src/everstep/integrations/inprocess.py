@@ -269,6 +269,14 @@ def _first(count: Callable[[int], int]) -> Callable[[Sequence[int]], Sequence[in
     return lambda ranks: ranks[: count(len(ranks))]
 
 
+def _max_active_world_size(
+    max_active_world_size: int | None = None, *, most: int | None = None
+) -> Callable[[Sequence[int]], Sequence[int]]:
+    """Keep at most so many ranks active. `most` is the name that the argument had in 0.2.0."""
+    limit = most if max_active_world_size is None else max_active_world_size
+    return _first(lambda count: count if limit is None else min(count, limit))
+
+
 class _Hooks(SimpleNamespace):
     """Stands for one of NVIDIA's modules of hooks. Any hook that it does not list does nothing."""
 
@@ -284,8 +292,6 @@ abort = completion = terminate = nested_restarter = _Hooks()
 rank_assignment = SimpleNamespace(
     ActivateAllRanks=_Hook,
     ShiftRanks=_Hook,
-    MaxActiveWorldSize=lambda most=None: _first(
-        lambda count: count if most is None else min(count, most)
-    ),
+    MaxActiveWorldSize=_max_active_world_size,
     ActiveWorldSizeDivisibleBy=lambda divisor=1: _first(lambda count: count // divisor * divisor),
 )

@@ -29,6 +29,7 @@ from everstep.launcher.option_table import (
 )
 from everstep.settings import receiver, spelling
 from everstep.settings.spelling import Written
+from everstep.settings.worker_environment import without_job
 
 COMMAND_LINE = "command line"
 # These loggers report protocol details. Below WARNING they are shown only with `--log-level debug`.
@@ -145,7 +146,7 @@ def _check_that_nodes_can_meet(values: Values, environ: Mapping[str, str]) -> No
 
 def show(arguments: Sequence[str], environ: Mapping[str, str]) -> None:
     """Print each value as `everstep run` would understand it, and where it came from."""
-    values = read(arguments, environ, command_line.SHOW)
+    values = read(arguments, without_job(environ), command_line.SHOW)
     switches = command_line.parse(arguments, command_line.SHOW)
     if "json" in switches:
         _show_as_json(values, with_origin="origin" in switches)

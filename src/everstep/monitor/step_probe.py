@@ -35,7 +35,12 @@ class StepProbe:
         """Tell the worker to count its steps. Raises OSError."""
         self._pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         # Keep a duplicate, since the monitor closes its own descriptor when the worker ends.
-        self._page_fd = os.dup(self._page_fd)
+        try:
+            self._page_fd = os.dup(self._page_fd)
+        except OSError:
+            for fd in self._pipe:
+                os.close(fd)
+            raise
         self._words[page.W_STEP_PIPE] = self._pipe[0]
 
     def close(self) -> None:

@@ -48,7 +48,9 @@ class Track:
         if number <= WARM_UP:
             self._warm_up_ns = max(self._warm_up_ns, duration_ns)
             return NO_CEILING, 0
-        self._count = self._seeded_count + number - WARM_UP
+        # Threads share the Track of the time outside of sections, and each numbers its own
+        # intervals. The one that has seen the most sets the count.
+        self._count = max(self._count, self._seeded_count + number - WARM_UP)
         self._peak_at = self._peak_at or now
         self._longest_ns = int(faded(self._peak_ns / 1e9, (now - self._peak_at) / 1e9) * 1e9)
         if duration_ns >= self._longest_ns:
