@@ -64,7 +64,12 @@ from everstep.errors import ConfigError, RendezvousEnded
 from everstep.exit_codes import ExitCode
 from everstep.launcher import automatic_groups
 from everstep.launcher.cordon import cordon_if_excluded
-from everstep.launcher.embedded import url_for_workers, wait_for_other_nodes, with_token
+from everstep.launcher.embedded import (
+    url_for_named_groups,
+    url_for_workers,
+    wait_for_other_nodes,
+    with_token,
+)
 from everstep.launcher.failover import Access, access_to_lighthouse
 from everstep.launcher.failover_news import say_which_node_is_needed
 from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
@@ -132,6 +137,9 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         if not settings.has_automatic_groups:
             if settings.replica_groups:
                 say_which_node_is_needed(settings)
+            if settings.replica_groups and access.hosted is not None:
+                with automatic_groups.leaving_on_signals(settings):
+                    lighthouse = url_for_named_groups(settings, lighthouse, access.hosted)
             code = _run_agent(settings, budget, lighthouse, notifier)
             if code is not None:
                 return code

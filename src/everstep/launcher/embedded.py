@@ -8,6 +8,7 @@ from what the clients report. When the job ends, its web page is saved for `ever
 import contextlib
 import dataclasses
 import logging
+import socket
 import time
 from collections.abc import Iterator
 from urllib.parse import quote, urlsplit
@@ -29,6 +30,8 @@ from everstep.settings.config import LighthouseSettings, is_loopback
 OTHERS_S = 5.0
 # How long a finished node keeps its lighthouse up for nodes that still work. torchrun waits too.
 LAST_NODES_S = 300.0
+# How long a node that does not know its own address waits for another node to connect to it.
+FIRST_CONTACT_S = 30.0
 LOOK_S = 0.02
 
 # A lighthouse that runs in this agent or, under failover, may do so later.
@@ -182,3 +185,38 @@ def url_for_workers(url: str, hosted: Hosted, local_addr: str | None) -> str:
     if host is None or port is None or is_loopback(urlsplit(url).hostname or ""):
         return url
     return f"http://{joined((host, port))}"
+
+
+def url_for_named_groups(settings: JobSettings, url: str, hosted: Hosted) -> str:
+    """Do as `url_for_workers`, for groups that start without a rendezvous with other nodes.
+
+    If this machine knows its name only as loopback, first wait for another node to connect.
+    """
+    host = urlsplit(url).hostname or ""
+    if is_loopback(host) or not _resolves_to_loopback(host):
+        return url
+    found = url_for_workers(url, hosted, settings.said.local_addr)
+    has_all_groups = settings.replica_groups_total == len(settings.replica_groups)
+    if found != url or has_all_groups:
+        return found
+    log.info("waiting up to %.0f s for another node, to learn this one's address", FIRST_CONTACT_S)
+    deadline = time.monotonic() + FIRST_CONTACT_S
+    while time.monotonic() < deadline:
+        if (found := url_for_workers(url, hosted, None)) != url:
+            return found
+        time.sleep(LOOK_S)
+    log.warning(
+        "%s is a loopback address on this machine, and no other node has connected to show a "
+        "better one. Groups on other machines cannot reach the workers here: start this node with "
+        "--local-addr ADDRESS",
+        host,
+    )
+    return url
+
+
+def _resolves_to_loopback(host: str) -> bool:
+    try:
+        return is_loopback(str(socket.getaddrinfo(host, None)[0][4][0]))
+    except (OSError, UnicodeError):
+        # The links to the lighthouse report a name that is unknown.
+        return False
