@@ -55,6 +55,14 @@ def test_a_job_with_half_its_groups_and_a_third_of_its_speed_is_degraded():
     )
 
 
+def test_a_job_whose_saves_fail_is_degraded_and_says_why():
+    shown = seen(job(member("0"), member("1"), pace=PACE | {"save_failure": "the disk is full"}))
+    text = explanation.of_job(shown, HERE)
+    assert "DEGRADED: checkpoints fail  2 of 2 groups" in text
+    assert "\nthe latest checkpoint was not written: the disk is full" in text
+    assert "All is well" not in text
+
+
 def test_a_job_that_is_well_says_so():
     shown = seen(job(member("0"), member("1"), agents=book_of("0", "1").status(0.0)))
     text = explanation.of_job(shown, HERE)

@@ -4,6 +4,7 @@ from typing import Any
 
 from everstep.core.lighthouse.pace import POINTS_MAX, Pace
 from everstep.core.messages import Heartbeat
+from everstep.core.status.full_pace import FullPace
 
 
 def after(seconds: int, rate: int = 4, stalled_s: int = 0) -> dict[str, Any]:
@@ -71,3 +72,26 @@ def test_the_usual_speed_is_that_of_all_groups_however_long_some_have_been_missi
         pace.heard(Heartbeat(step=step), float(second), groups=4 if second < 20 else 2)
     status = pace.status(199.0)
     assert (status["steps_per_s"], status["usual_steps_per_s"]) == (3.0, 10.0)
+
+
+def test_a_failed_save_is_shown_until_any_member_has_written_a_later_checkpoint() -> None:
+    pace = Pace()
+    pace.heard(Heartbeat(step=1, saved_s_ago=9.0, failed_save=(2.0, "the disk is full")), 10.0)
+    pace.heard(Heartbeat(step=1, saved_s_ago=9.0), 10.0)
+    assert pace.status(10.0)["save_failure"] == "the disk is full"
+    pace.heard(Heartbeat(step=2, saved_s_ago=1.0), 20.0)
+    pace.heard(Heartbeat(step=2, failed_save=(12.0, "the disk is full")), 20.0)
+    assert pace.status(20.0)["save_failure"] == ""
+
+
+def test_a_new_lighthouse_learns_the_usual_speed_from_the_members_until_it_has_seen_all() -> None:
+    before = FullPace()
+    for groups, took_s in [(2, 9.0), (3, 9.0), *[(3, 0.25)] * 40, *[(2, 1.0)] * 40]:
+        before = before.after(groups, took_s)
+    pace = Pace()
+    for second in range(30):
+        pace.heard(Heartbeat(step=100 + second, full_pace=before), second, groups=2)
+    assert (pace.status(29.0)["steps_per_s"], pace.status(29.0)["usual_steps_per_s"]) == (1.0, 4.0)
+    for second in range(1, 30):
+        pace.heard(Heartbeat(step=129 + 5 * second, full_pace=before), 29 + second, groups=3)
+    assert pace.status(58.0)["usual_steps_per_s"] == 5.0

@@ -13,6 +13,7 @@ import pytest
 from everstep.exit_codes import ExitCode
 from tests.failover.moments import MOMENTS, bring_back, lose, others
 from tests.failover.nodes import DEADLINE_S, MEETING, Nodes
+from tests.support.waiting import wait_until
 from tests.train.namespaces import why_not
 
 pytestmark = [pytest.mark.soak, pytest.mark.skipif(bool(why_not()), reason=why_not())]
@@ -160,11 +161,49 @@ def test_without_failover_the_first_node_goes_on_alone_and_a_line_says_that_it_i
 ):
     options = f"--replica-groups 1 --num-replica-groups 3 {MEETING}"
     with Nodes(spawn, tmp_path, 3, options) as nodes:
-        nodes.options = options.replace("node0", nodes.hosts.address("node0"))
         for rank, name in enumerate(nodes.names):
             nodes.start(name, f"--node-rank {rank}")
         nodes.until_all_train()
         assert "give --failover" in nodes.log("node1")
         nodes.lose_power("node1", "node2")
         nodes.until_all_train()
+        nodes.finish()
+
+
+def test_a_night_in_which_the_first_node_dies_and_comes_back(spawn, tmp_path):
+    mail = tmp_path / "mail"
+    with Nodes(spawn, tmp_path, 3, EVERSTEP_NOTIFY=f"cat >> {mail}") as nodes:
+        nodes.start_all()
+        nodes.until_any_may_fail()
+        wait_until(lambda: "(usual " in nodes.ask("node1", "status")[1], DEADLINE_S)
+        lose(nodes, "node0")
+        wait_until(lambda: mail.exists() and "page: " in mail.read_text(), DEADLINE_S)
+        assert "DEGRADED: 2 of 3 groups" in mail.read_text()
+        assert "its node cannot be reached" in mail.read_text()
+        bring_back(nodes, "node0")
+        nodes.until_logged("node0", "this group is back")
+        nodes.finish()
+    titles = re.findall("^Everstep: (.*)", mail.read_text(), re.MULTILINE)
+    assert titles == ["a group is given up", "the job has finished"]
+
+
+@pytest.mark.parametrize(
+    "added",
+    [
+        "--lighthouse node0:29400,node1:29400 --rdzv-id default --replica-group-id 3",
+        f"--failover {MEETING} --rdzv-id default --replica-group-id 3",
+    ],
+    ids=["without a vote", "with failover"],
+)
+def test_a_group_that_is_added_trains_on_when_the_first_node_dies(spawn, tmp_path, added):
+    options = f"--failover --replica-groups 1 --num-replica-groups 3 {MEETING}"
+    with Nodes(spawn, tmp_path, 3, options, spare=1) as nodes:
+        for rank, name in enumerate(nodes.names):
+            nodes.start(name, f"--node-rank {rank}")
+        nodes.until_all_train()
+        nodes.until_any_may_fail()
+        nodes.options = added
+        nodes.start("node3")
+        nodes.until_all_train()
+        lose(nodes, "node0")
         nodes.finish()

@@ -1,5 +1,7 @@
 """Real jobs that nobody watches: who is told, what they read, and what their commands then do."""
 
+import contextlib
+import os
 import re
 import signal
 
@@ -112,6 +114,8 @@ def test_a_kill_is_survived_and_a_resume_is_told_though_the_receiver_hangs(
         summary_when(
             lighthouse, lambda it: training(2)(it) and "back after" in it["incidents"][0]["text"]
         )
+        wait_for(agent, r"plain 1/0 .* this group is back, and contributes again from step \d+")
+        assert stderr_of(agent).count("this group is back") == 1
         assert hook.posts == []
 
         for group in "01":
@@ -205,5 +209,48 @@ def test_the_sibling_of_a_killed_worker_says_one_line(spawn, tmp_path, lighthous
     ask(lighthouse, "kill", group="1")
     summary_when(lighthouse, lambda summary: summary["groups"][1]["is_given_up"])
     assert "Traceback" not in stderr_of(agent)
+    assert "step boundary" not in stderr_of(agent)
+    ask(lighthouse, "stop")
+    agent.wait(PATIENCE_S)
+
+
+def test_the_status_says_why_saves_fail_until_the_folder_is_back(spawn, tmp_path, lighthouse):
+    agent = start_two_groups(spawn, tmp_path, lighthouse)
+    folder = tmp_path / "checkpoints"
+    claims = {path.name for path in folder.glob(".owner-*")}
+
+    def take_the_folder_away():
+        """A save may make the folder anew between the two steps."""
+        away = folder.rename(tmp_path / f"away {len([*tmp_path.glob('away *')])}")
+        claims.update(path.name for path in away.glob(".owner-*"))
+        with contextlib.suppress(FileExistsError):
+            folder.symlink_to(os.devnull)
+        return folder.is_symlink()
+
+    wait_until(take_the_folder_away, PATIENCE_S)
+    summary_when(lighthouse, lambda summary: summary["save_failure"])
+    for command in ("status", "why"):
+        text = everstep(spawn, tmp_path, command, "--lighthouse", lighthouse.url, "--job", "plain")
+        assert re.search("DEGRADED: .*checkpoints fail", text)
+        assert f"the latest checkpoint was not written: {folder}" in text
+    folder.unlink()
+    summary_when(lighthouse, lambda summary: not summary["save_failure"])
+    ask(lighthouse, "stop")
+    assert agent.wait(PATIENCE_S) == 0
+    assert len([*folder.glob(".owner-*")]) == 1
+
+
+def test_the_status_tells_that_an_operator_has_restarted_a_plain_script(
+    spawn, tmp_path, lighthouse
+):
+    path = script(tmp_path, "import signal; print('up'); signal.pause()")
+    agent = start(spawn, tmp_path, lighthouse, "--no-standby", path)
+    place = ("--lighthouse", lighthouse.url, "--job", "plain")
+    agent.expect_line("up", PATIENCE_S)
+    everstep(spawn, tmp_path, "restart", *place)
+    agent.expect_line("up", PATIENCE_S)
+    for command in ("status", "why"):
+        assert "an operator restarted the workers" in everstep(spawn, tmp_path, command, *place)
+    assert summary_when(lighthouse, bool)["resumed"] is None
     ask(lighthouse, "stop")
     agent.wait(PATIENCE_S)

@@ -12,12 +12,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from aiohttp.test_utils import make_mocked_request
 
 import everstep as es
 from everstep.core.messages import Cause, Goodbye, Switch
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
 from everstep.lighthouse.app import Lighthouse
+from everstep.lighthouse.event_stream import EventStreams
 from everstep.link.auth import http_key
 from everstep.link.operate import Subscription
 from everstep.settings.config import LighthouseSettings
@@ -245,3 +247,15 @@ def test_a_reader_that_reads_nothing_costs_the_others_nothing() -> None:
                 assert events.next(DEADLINE_S).kind is EventKind.RESYNC
                 cut(b)
                 assert until(events, EventKind.MEMBER_FAILED)[-1].replica_id == "b"
+
+
+def test_a_reader_that_is_gone_before_its_stream_opens_leaves_no_feed_behind() -> None:
+    async def feeds_left() -> list[str]:
+        streams = EventStreams(lambda _: None, kept_max=10)
+        request = make_mocked_request("GET", "/api/v1/events?job=nobody")
+        request.writer.write_headers.side_effect = ConnectionResetError
+        with pytest.raises(ConnectionResetError):
+            await streams.handle(request)
+        return list(streams._feeds)
+
+    assert asyncio.run(feeds_left()) == []

@@ -18,6 +18,7 @@ import msgspec
 from everstep.core.branches import Branch, Gap
 from everstep.core.recovery import RecoveryReport
 from everstep.core.rendezvous.node_messages import ToNode
+from everstep.core.status.full_pace import FullPace
 from everstep.core.status.ledger import JobTime, Spent
 from everstep.core.types import (
     NO_ROUND,
@@ -243,6 +244,9 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     # The group has rejoined after a failure, and its loop has its own step counter. So it may be
     # waiting in a step beyond the job's last one (core/lighthouse/ending.py).
     may_overrun: bool = False
+    # If the member's newest save has failed: how many seconds ago it began, and the reason.
+    failed_save: tuple[Seconds, str] | None = None
+    full_pace: FullPace = FullPace()
 
 
 class Drain(msgspec.Struct, frozen=True, tag="drain"):

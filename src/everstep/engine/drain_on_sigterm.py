@@ -7,6 +7,8 @@ import threading
 from collections.abc import Callable
 from types import FrameType
 
+from everstep.settings.worker_environment import agent_folder
+
 _SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 _STDERR = 2
 
@@ -49,7 +51,12 @@ class DrainOnSigterm:
             return
         self._ask()
         name = signal.Signals(number).name
-        line = f"everstep: {name}: this group leaves at the next step boundary\n"
+        # `everstep run` also signals the ranks of a group that has failed, which reach no further
+        # boundary. Its own log gives the reason.
+        then = "this group leaves at the next step boundary"
+        if agent_folder():
+            then = "this worker is asked to end"
+        line = f"everstep: {name}: {then}\n"
         # The write fails if nobody reads stderr any more.
         with contextlib.suppress(OSError):
             os.write(_STDERR, line.encode())

@@ -628,8 +628,10 @@ class Engine:
         is_first = self._main_rank.step_committed(presence, tuple(decision.contributions))
         checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first)
         all_groups = max(decision.participants, self.announced_groups)
-        self.times.step_committed(decision.participants / all_groups)
+        self.times.step_committed(decision.participants / all_groups, decision.participants)
         presence.replica.saved_at = checkpoints.saved_at
+        presence.replica.failed_save = checkpoints.failed_save
+        presence.say_if_back(decision.step, decision.contributions)
 
     def script_differs(self, text: str) -> None:
         """Raise ConfigError with this text. A group that only runs along steps aside instead."""

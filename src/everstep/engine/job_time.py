@@ -37,10 +37,14 @@ class JobTimes:
         self._added = Spent()
         self._publish()
 
-    def step_committed(self, share: float) -> None:
-        """Add the time up to this step, which the fraction `share` of the job's groups has made."""
+    def step_committed(self, share: float, groups: int = 1) -> None:
+        """Add the time up to this step. It was made by `groups`, the fraction `share` of all."""
         self._share = share
-        self._stepped_at.append(time.monotonic())
+        now = time.monotonic()
+        if self._stopwatch is not None:
+            took_s = now - self._stepped_at[-1] if self._stepped_at else 0.0
+            self._stopwatch.full_pace = self._stopwatch.full_pace.after(groups, took_s)
+        self._stepped_at.append(now)
         if self._time.began_at:
             self._add_up()
         else:

@@ -49,6 +49,8 @@ class Checkpoints:
     """Whether this group writes a checkpoint before the next step."""
     saved_at: float | None = None
     """The monotonic time of the newest checkpoint that this process has written or resumed from."""
+    failed_save: tuple[float, str] | None = None
+    """If this process's newest save has failed: its monotonic time, and the reason."""
 
     saves_to = ""
     """The folder of the checkpoints, or "" if it is not known."""

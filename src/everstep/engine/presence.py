@@ -18,7 +18,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -71,7 +71,7 @@ from everstep.core.messages import (
     Tell,
     ToMember,
 )
-from everstep.core.types import Quorum, QuorumId, RefusalCode, host_and_port
+from everstep.core.types import MemberId, Quorum, QuorumId, RefusalCode, host_and_port
 from everstep.engine.siblings import Siblings
 from everstep.engine.timekeeper import Timekeeper
 from everstep.engine.transports import open_transport, transport_for
@@ -181,6 +181,8 @@ class Presence:
         self._fetch: Fetching | None = None
         self._severed: QuorumId | None = None
         self._open_round: _OpenRound | None = None
+        # The incarnation as which this process has last contributed to a step.
+        self._contributed_as: MemberId | None = None
         # This error has ended the process's part in the job. `check` raises it.
         self._error: Exception | None = None
         # The process was asked to leave, and has no lighthouse to tell.
@@ -387,6 +389,20 @@ class Presence:
                 )
             case RoundOpened() | RoundDecided():
                 self._log_round(line)
+
+    def say_if_back(self, step: int, contributors: Collection[MemberId]) -> None:
+        """Log it if this committed step is the first of a group that has come back."""
+        member = self.replica.member
+        if member == self._contributed_as or member not in contributors:
+            return
+        self._contributed_as = member
+        if self.group_rank == 0 and self.replica.has_returned:
+            # A warning shows even if nobody has set up logging, as the failure did.
+            self.log.warning(
+                "this group is back, and contributes again from step %d on (%d groups)",
+                step,
+                len(contributors),
+            )
 
     def _log_round(self, line: RoundOpened | RoundDecided) -> None:
         """Log one line for each failure, unless an agent does that for all its workers."""

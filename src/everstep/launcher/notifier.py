@@ -51,6 +51,8 @@ class Notifier:
         self._thread = threading.Thread(target=self._run, name="everstep-alarms", daemon=True)
         # The lighthouse's latest answer. It is kept during an outage, for its turn and its summary.
         self._answer: Answer | None = None
+        # Whether any lighthouse has answered. A successor may not know the job, if that has ended.
+        self._was_answered = False
         # `time.monotonic()` when the lighthouse stopped answering, and the latest error.
         self._gone_since: float | None = None
         self._why_gone = ""
@@ -115,6 +117,7 @@ class Notifier:
             self._note_failure(error)
             return False
         self._gone_since = None
+        self._was_answered = True
         if turn_before != self._answer.turn:
             log.debug("if the lighthouse goes, this agent's turn to tell is %d", self._answer.turn)
         for alarm in self._answer.alarms:
@@ -124,7 +127,8 @@ class Notifier:
     def _note_failure(self, error: EverstepError) -> None:
         if self._gone_since is None:
             self._gone_since = time.monotonic()
-        if isinstance(error, ConfigError) and str(error) != self._why_gone:
+        is_news = str(error) != self._why_gone
+        if isinstance(error, ConfigError) and is_news and not self._is_end_left_to_others:
             log.warning("--notify gets no alarms from the lighthouse: %s", error)
         self._why_gone = str(error)
         if not isinstance(error, LighthouseUnreachable):
@@ -174,6 +178,11 @@ class Notifier:
 
     # ---- the end
 
+    @property
+    def _is_end_left_to_others(self) -> bool:
+        """Whether a lighthouse that hands out alarms has heard how the group here has ended."""
+        return self._is_end_known and self._was_answered
+
     def _ask_at_end(self) -> None:
         deadline = time.monotonic() + OTHERS_S
         is_answered = self._ask(is_last=False)
@@ -187,7 +196,7 @@ class Notifier:
             return
         # The lighthouse does not answer, so only the agent with turn 0 notifies. Even that agent
         # skips it if the lighthouse knew of this end, and so has already had a notification sent.
-        if self._code is None or self._turn or (self._is_end_known and self._answer is not None):
+        if self._code is None or self._turn or self._is_end_left_to_others:
             return
         how = {CODE_OK: "has finished", CODE_DRAINED: "was stopped"}.get(self._code, "has failed")
         alarm = Alarm(AlarmCause.ENDED, f"the job {how} on a node that has no lighthouse to ask")

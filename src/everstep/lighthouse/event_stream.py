@@ -13,6 +13,7 @@ next event, the reader gets a `resync` event with the job's present state.
 """
 
 import asyncio
+import contextlib
 import secrets
 import time
 from collections.abc import Callable
@@ -87,6 +88,10 @@ class EventStreams:
         if feed is not None and feed.log is not None:
             feed.append(event)
 
+    def note_restart(self, job_id: str, group: str) -> None:
+        """Note that an operator restarts a group of a served job."""
+        self._feeds[job_id].chronicle.note_restart(group, time.time())
+
     def summary(
         self, job_id: str, status: dict[str, object], rows_max: int | None = None
     ) -> dict[str, object]:
@@ -134,14 +139,14 @@ class EventStreams:
                 text=f"{READERS_MAX} readers are subscribed; this is the limit\n"
             )
         feed = self._feeds.setdefault(job_id, Feed())
-        response = await open_stream(request)
+        # The reader counts before the first wait, so that nobody deletes its feed meanwhile.
         self._readers += 1
         feed.readers += 1
         try:
-            await self._stream(feed, job_id, response, cursor, follow)
-        except (ConnectionError, asyncio.TimeoutError):
-            # The reader went away, or does not read.
-            pass
+            response = await open_stream(request)
+            # These errors mean that the reader went away, or does not read.
+            with contextlib.suppress(ConnectionError, asyncio.TimeoutError):
+                await self._stream(feed, job_id, response, cursor, follow)
         finally:
             self._readers -= 1
             feed.readers -= 1

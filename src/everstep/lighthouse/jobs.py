@@ -76,8 +76,8 @@ class Jobs:
         self._job_of: dict[int, LighthouseJob] = {}
         # Without journals, a job that crashed starts anew from its last record, which is kept here.
         self._memory: dict[str, JournalRecord] = {}
-        # The jobs that were started from a record. Their nodes may be about to come back.
-        self.returned: set[str] = set()
+        # The jobs that were started from a record, and when. Their nodes may be about to come back.
+        self.returned_at: dict[str, float] = {}
         self.rendezvous = RendezvousServer(settings, self)
         # The tasks that close dropped jobs. Such a job cannot start again until its task has ended.
         self._closing: dict[str, asyncio.Task[None]] = {}
@@ -177,7 +177,9 @@ class Jobs:
             case "kill":
                 return orders.kill(name, status, is_forced=is_forced)
             case "restart":
-                return orders.restart(name, status, is_forced=is_forced)
+                answer = orders.restart(name, status, is_forced=is_forced)
+                self.streams.note_restart(job_id, name)
+                return answer
             case "drain" if name not in members:
                 if ended := orders.drain_outsider(name, status, grace_s):
                     return ended
@@ -200,6 +202,7 @@ class Jobs:
                 said = f"the state of group {name} is kept; the other groups take it over"
             case "drain":
                 job.receive(DrainGroup(name))
+                orders.watch_drain(name, functools.partial(self._status_of, job_id), grace_s)
                 said = (
                     f"group {name} leaves at a step boundary; if it is the last one, it waits a "
                     "minute by default for a group to take its state over, and else the job ends"
@@ -288,7 +291,7 @@ class Jobs:
         machine = self._new_machine(job_id, self._settings, record, is_doubtful)
         publish = functools.partial(self._publish, job_id, self.streams.begin(job_id))
         if record is not None:
-            self.returned.add(job_id)
+            self.returned_at[job_id] = time.monotonic()
         job = Job(job_id, machine, self._server, self._crashed, publish, journal, self._executor)
         self._jobs[job_id] = job
         job.start()
@@ -316,7 +319,7 @@ class Jobs:
             return False
         job = next((job for job in idle if job.is_over), idle[0])
         del self._jobs[job.job_id]
-        self.returned.discard(job.job_id)
+        self.returned_at.pop(job.job_id, None)
         self.streams.forget(job.job_id)
         self.rendezvous.forget(job.job_id)
         self._alarms.pop(job.job_id, None)

@@ -20,6 +20,7 @@ Status = Mapping[str, Any]
 Send = Callable[[Order, list[int]], None]
 
 STOPPED = "an operator has stopped the job"
+DRAINED = "an operator has drained it"
 OUTLIVED = "the job has ended while this group hung in its first steps"
 
 
@@ -30,8 +31,12 @@ class Orders:
         self.book = NodeBook()
         self._send = send
         self._sweep: asyncio.TimerHandle | None = None
+        # For each drained group, the timer of `watch_drain`.
+        self._drains: dict[str, asyncio.TimerHandle] = {}
 
     def close(self) -> None:
+        while self._drains:
+            self._drains.popitem()[1].cancel()
         if self._sweep is not None:
             self._sweep.cancel()
 
@@ -80,9 +85,29 @@ class Orders:
         links = self.book.links_of(name)
         if not name or not links or name in _strangers(status):
             return None
-        order = Order(OrderKind.END, name, "an operator has drained it", _short_s(status, grace_s))
+        order = Order(OrderKind.END, name, DRAINED, _short_s(status, grace_s))
         self._send(order, links)
         return f"group {name} does not train now: it is ended, and not started again"
+
+    def watch_drain(self, name: str, look: Callable[[], Status | None], grace_s: float) -> None:
+        """Start a timer that ends a drained member, if it is still there and holds no state.
+
+        A group that runs along and hangs drops out of the quorum, and never reaches the boundary at
+        which it would leave.
+        """
+        links = self.book.links_of(name)
+
+        def end_if_it_lingers() -> None:
+            del self._drains[name]
+            status = look()
+            # Other links mean that the group has left, and was started again.
+            if status is None or self.book.links_of(name) != links:
+                return
+            if _is_outside(name, status) and name not in _strangers(status):
+                self._send(Order(OrderKind.END, name, DRAINED, 0.0), links)
+
+        if links and name not in self._drains:
+            self._drains[name] = asyncio.get_running_loop().call_later(grace_s, end_if_it_lingers)
 
     def _links_of(self, name: str) -> list[int]:
         links = self.book.links_of(name)

@@ -9,6 +9,7 @@ import functools
 import itertools
 import logging
 import secrets
+import time
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -233,11 +234,15 @@ class RendezvousServer:
         config = RendezvousConfig(
             group=group,
             life=secrets.token_hex(4),
-            is_return=job_id in self._jobs.returned,
             heartbeat_interval_s=self._settings.node_timeout_s / 4,
             heartbeat_timeout_s=self._settings.node_timeout_s,
             link_grace_s=self._settings.link_grace_s,
         )
+        # Nodes that live come back in the first seconds of the job here. A group whose first node
+        # connects later has no others to wait for, unless that node names an earlier round.
+        returned_at = self._jobs.returned_at.get(job_id)
+        if returned_at is not None and time.monotonic() < returned_at + config.return_timeout_s:
+            config = msgspec.structs.replace(config, is_return=True)
         assert self._links is not None
         shared = self._shared.setdefault(job_id, (Exclusions(), Vacancies()))
         publish = functools.partial(self._jobs.streams.publish, job_id)

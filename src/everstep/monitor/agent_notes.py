@@ -30,9 +30,12 @@ def leave_last_line(text: str) -> bool:
     return _write(_LAST_LINE, text)
 
 
-def note_unsaved(text: str) -> None:
-    """Record why the job's last checkpoint is missing. Pass "" once the checkpoint is written."""
-    _write(_UNSAVED, text)
+def note_unsaved(text: str) -> bool:
+    """Record why the job's last checkpoint is missing. Return False if that fails.
+
+    Pass "" once the checkpoint is written.
+    """
+    return _write(_UNSAVED, text)
 
 
 def note_saved(step: int) -> None:

@@ -5,10 +5,13 @@ methods here through `Checkpoints` (engine/live_state.py), which documents them.
 unbroken run of the job's steps, which begins at step 0 or at a checkpoint.
 """
 
+import atexit
 import contextlib
 import logging
 import numbers
+import re
 import secrets
+import sys
 import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping
@@ -41,9 +44,13 @@ TIMEOUT_BYTES_PER_S = 10e6
 # A warning is logged when a checkpoint that is due has waited this long for the previous one.
 SAY_BEHIND_S = 10.0
 SECTION = "everstep:checkpoint"
+# The reason for a failed save travels in every heartbeat, and is cut to this length.
+FAILURE_CHARS_MAX = 400
 
 # The history of every script that trains without a lighthouse.
 _ALONE = "alone"
+# The user and password in a URL. They must not reach the status, or a notification.
+_LOGIN = re.compile(r"(?<=://)[^/\s]*@")
 _WRONG_FOLDER = (PermissionError, NotADirectoryError, FileExistsError, FileNotFoundError)
 
 # torch warns needlessly when a script reads a checkpoint with torch's own `load`, in one process.
@@ -71,7 +78,8 @@ class Checkpointer(Checkpoints):
     tried up to eight times within `retry_s`.
 
     Raises ConfigError if the folder cannot be written at the start. A later error is logged, and
-    training goes on.
+    training goes on. If the last checkpoint fails, the script runs to its end, and `failure` says
+    why.
     """
 
     def __init__(
@@ -118,7 +126,17 @@ class Checkpointer(Checkpoints):
         self._save: BackgroundSave | None = None
         # The number of saves in a row that timed out. Each doubles the next one's default timeout.
         self._given_up = 0
+        self._failure: str | None = None
         engine.set_checkpoints(self)
+
+    @property
+    def failure(self) -> str | None:
+        """Why this process could not write the job's last checkpoint, or None.
+
+        Read it after the `with` block. `everstep run` exits with 1 in that case. A script that is
+        started in another way does so if it ends with `sys.exit(checkpointer.failure)`.
+        """
+        return self._failure
 
     # ---- the start
 
@@ -320,17 +338,22 @@ class Checkpointer(Checkpoints):
             while self._save is not None and not self._save.wait(WAIT_SLICE_S):
                 here.heartbeat()
         if state is not None and self._step is not None and self._rank == 0:
-            self._tell_agent()
+            self._tell_outcome()
 
-    def _tell_agent(self) -> None:
+    def _tell_outcome(self) -> None:
         """Tell `everstep run` whether the last step is saved. If it is not, that command fails.
 
         Nothing is raised here, since the script may still save its model after the `with` block.
+        Without `everstep run`, the failure is repeated when the process exits.
         """
         if self._save is not None:
             why = self._save.failure
             text = f"the job's last checkpoint, of step {self._step}, was not written: {why}"
-            agent_notes.note_unsaved(text if why else "")
+            self._failure = f"everstep: {text}" if why else None
+            is_left_with_agent = agent_notes.note_unsaved(text if why else "")
+            atexit.unregister(_say_last)
+            if self._failure and not is_left_with_agent:
+                atexit.register(_say_last, self._failure)
         if self._step is not None and (self._save is None or not self._save.failure):
             agent_notes.note_saved(self._step)
 
@@ -357,11 +380,20 @@ class Checkpointer(Checkpoints):
             previous=previous,
             is_last=is_last,
             on_complete=self._note_saved,
+            on_failure=self._note_failed,
         )
         self._save.start()
 
     def _note_saved(self, started_at: float) -> None:
         self.saved_at = started_at
+        self.failed_save = None
+
+    def _note_failed(self, started_at: float, why: str) -> None:
+        self.failed_save = started_at, _LOGIN.sub("", why)[:FAILURE_CHARS_MAX]
+
+
+def _say_last(line: str) -> None:
+    sys.stderr.write(f"{line}\n")
 
 
 def _probe_name(session: str) -> str:

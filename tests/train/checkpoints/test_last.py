@@ -12,7 +12,7 @@ import everstep as es
 
 with es.Manager() as manager:
     manager.register("model", torch.nn.Linear(4, 1))
-    es.Checkpointer(manager, sys.argv[1], every_steps=int(sys.argv[2]), retry_s=0)
+    checkpointer = es.Checkpointer(manager, sys.argv[1], every_steps=int(sys.argv[2]), retry_s=0)
     for step in manager.steps(4):
         manager.should_commit()
 print("after the block")
@@ -43,3 +43,23 @@ def test_the_script_runs_to_its_end_and_the_exit_code_tells_of_the_last_checkpoi
     last_line = job.stderr_path.read_text().splitlines()[-1]
     is_told = last_line.startswith("everstep: the job's last checkpoint, of step 4, was not")
     assert is_told == bool(code)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("ending", "code"), [("", 0), ("sys.exit(checkpointer.failure)", 1)])
+def test_without_the_launcher_the_last_line_tells_and_the_script_chooses_its_exit_code(
+    spawn, tmp_path, ending, code
+):
+    script = tmp_path / "train.py"
+    script.write_text(SCRIPT + ending)
+    (tmp_path / "step-4").write_text("a file where a folder is to be")
+    job = spawn([str(script), str(tmp_path), "100"], env=QUIET)
+    assert job.wait(START_S) == code
+    job.expect_line("after the block")
+    last_line = job.stderr_path.read_text().splitlines()[-1]
+    assert last_line.startswith("everstep: the job's last checkpoint, of step 4, was not")
+
+    (tmp_path / "step-4").unlink()
+    again = spawn([str(script), str(tmp_path), "100"], env=QUIET)
+    assert again.wait(START_S) == 0
+    assert "was not written" not in again.stderr_path.read_text()

@@ -11,6 +11,7 @@ import msgspec
 
 from everstep.core.messages import MODEL, Effect, Heartbeat
 from everstep.core.status.events import EventKind, of_member
+from everstep.core.status.full_pace import FullPace
 from everstep.core.status.ledger import JobTime
 from everstep.core.types import MemberId, Quorum
 
@@ -61,7 +62,11 @@ class Pace:
         self._first_step = -1
         self._stepped_at = 0.0
         self._time = JobTime()
+        # Of the members' own measurements, the one with the most groups, and then the most steps.
+        self._full_pace = FullPace()
         self._saved_at: float | None = None
+        # When the newest save that has failed began, and why it failed.
+        self._failed_save: tuple[float, str] | None = None
         self._loss: tuple[int, float] | None = None
         # These are the samples of the last RECENT_S, each a time and a step.
         self._recent: collections.deque[tuple[float, int]] = collections.deque(
@@ -90,10 +95,10 @@ class Pace:
             self._stepped_at = now
         if beat.step == self._step:
             self._time = beat.job_time
-        if beat.saved_s_ago:
-            saved_at = now - beat.saved_s_ago
-            if self._saved_at is None or saved_at > self._saved_at:
-                self._saved_at = saved_at
+        self._note_saves(beat, now)
+        told, known = beat.full_pace, self._full_pace
+        if told.steps_per_s and (told.groups, told.steps) > (known.groups, known.steps):
+            self._full_pace = told
         if beat.loss is not None and (self._loss is None or beat.loss[0] >= self._loss[0]):
             self._loss = beat.loss
         if self._recent and now < self._recent[-1][0] + SAMPLE_S:
@@ -105,6 +110,25 @@ class Pace:
             if len(self._points) > POINTS_MAX:
                 del self._points[1::2]
                 self._interval_s *= 2
+
+    def _note_saves(self, beat: Heartbeat, now: float) -> None:
+        """Keep the newest checkpoint and the newest failure. Their writers may differ."""
+        if beat.saved_s_ago:
+            saved_at = now - beat.saved_s_ago
+            if self._saved_at is None or saved_at > self._saved_at:
+                self._saved_at = saved_at
+        if beat.failed_save is not None:
+            age_s, why = beat.failed_save
+            if self._failed_save is None or now - age_s > self._failed_save[0]:
+                self._failed_save = now - age_s, why
+
+    @property
+    def _save_failure(self) -> str:
+        """Why the job's newest save has failed, or "" if it has not."""
+        if self._failed_save is None:
+            return ""
+        began_at, why = self._failed_save
+        return why if self._saved_at is None or began_at > self._saved_at else ""
 
     def status(self, now: float) -> dict[str, object]:
         """Return the pace as plain JSON values.
@@ -122,6 +146,10 @@ class Pace:
             recent = [point for point in self._recent if now - point[0] <= RECENT_S]
             current = _rate(recent[0], recent[-1]) if len(recent) > 1 else None
             usual = _usual(history)
+        seen = sum(rate > 0 and point.groups >= self._full_pace.groups for point, rate in history)
+        if seen < POINTS_ENOUGH:
+            # This lighthouse has hardly seen the job with all its groups, but its members may have.
+            usual = self._full_pace.steps_per_s or usual
         return {
             "step": max(0, self._step),
             "step_s_ago": round(now - self._stepped_at, 1) if self._step >= 0 else None,
@@ -129,6 +157,7 @@ class Pace:
             "usual_steps_per_s": _rounded(usual),
             "loss": _plain(self._loss[1]) if self._loss is not None else None,
             "saved_s_ago": round(now - self._saved_at, 1) if self._saved_at is not None else None,
+            "save_failure": self._save_failure,
             "time": msgspec.structs.asdict(self._time),
             "history": [
                 [round(now - point.at, 1), round(rate, 3), _plain(point.loss)]

@@ -234,9 +234,11 @@ class ReplicaState:
         # The latest report of a fetch. Heartbeats carry it until `_recovery_until`.
         self._recovery: RecoveryReport | None = None
         self._recovery_until = 0.0
-        # The training thread sets these two without the lock: the time of the newest checkpoint,
-        # and the step and value of the last loss that the script has reported.
+        # The training thread sets these three without the lock: the time of the newest checkpoint,
+        # the time and reason of a save that has failed since, and the step and value of the last
+        # loss that the script has reported.
         self.saved_at: float | None = None
+        self.failed_save: tuple[float, str] | None = None
         self.loss: tuple[int, float] | None = None
         # The training thread sets this if the script's loop is a bare `range` (own_count.py).
         self.counts_by_itself = False
@@ -282,6 +284,7 @@ class ReplicaState:
             # A group reports its recovery until every rank has its part, and a little longer.
             self._recovery_until = now + SHOWN_S
         activity, activity_s = stopwatch.activity_at(now)
+        failed = self.failed_save
         return Heartbeat(
             step=max(0, self.step),
             phase=int(self.phase),
@@ -294,9 +297,11 @@ class ReplicaState:
             spent=stopwatch.ledger.spent(now),
             recovery=self._recovery if now < self._recovery_until else None,
             job_time=stopwatch.job_time,
+            full_pace=stopwatch.full_pace,
             saved_s_ago=max(0.0, now - self.saved_at) if self.saved_at is not None else 0.0,
+            failed_save=(max(0.0, now - failed[0]), failed[1]) if failed is not None else None,
             loss=self.loss,
-            may_overrun=self.counts_by_itself and self._has_returned,
+            may_overrun=self.counts_by_itself and self.has_returned,
             is_partial=self.is_partial,
             is_away=self.is_away,
             stays_out_for=self._setbacks.stays_out_for,
@@ -367,7 +372,8 @@ class ReplicaState:
         return self.quorum.rank_of(self.member) if self.quorum is not None else None
 
     @property
-    def _has_returned(self) -> bool:
+    def has_returned(self) -> bool:
+        """Whether this member's group has failed before, and has joined the quorum again."""
         rank = self.rank
         return (
             self.quorum is not None and rank is not None and self.quorum.members[rank].has_returned
@@ -389,7 +395,9 @@ class ReplicaState:
         if self.quorum is None:
             return Return() if self.is_away and not self.stays_out else Wait(self.waiting_for)
         if self.is_frozen:
-            return Wait(f"failure round {self.round}")
+            return Wait(
+                "a group may have failed; the lighthouse asks each, and decides who goes on"
+            )
         if self._doubt_at is not None:
             return Wait("a collective failed; the lighthouse decides")
         if not self.is_settled:

@@ -13,6 +13,7 @@ that belong together are kept in a tuple, which is replaced in one assignment.
 import dataclasses
 
 from everstep.core.messages import BETWEEN, EVALUATION, LOADING, MODEL, OF_THE_SCRIPT, Activity
+from everstep.core.status.full_pace import FullPace
 from everstep.core.status.ledger import Account, JobTime, Ledger
 
 # The first steps of a process compile, allocate and fill caches. They say nothing about later ones.
@@ -42,6 +43,8 @@ class Stopwatch:
     ledger: Ledger = dataclasses.field(default_factory=Ledger)
     # The time of the whole job, as heartbeats report it. engine/job_time.py adds the ledger to it.
     job_time: JobTime = dataclasses.field(default_factory=JobTime)
+    # The job's speed with all its groups. engine/job_time.py keeps it up to date too.
+    full_pace: FullPace = dataclasses.field(default_factory=FullPace)
     # A failure has struck since the script last began to compute.
     is_disturbed: bool = False
 

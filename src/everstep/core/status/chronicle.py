@@ -99,7 +99,7 @@ class GroupRecord(msgspec.Struct):
 
 
 class Incident(msgspec.Struct):
-    """A group's failure, and how it went on."""
+    """A group's failure and how it went on, or a restart that an operator has ordered."""
 
     at: float
     group: str
@@ -110,9 +110,13 @@ class Incident(msgspec.Struct):
     then: str = ""
     log: str = ""  # HOST:PATH
     back_after_s: float | None = None
+    is_ordered: bool = False
 
     @property
     def sentence(self) -> str:
+        if self.is_ordered:
+            whom = f"group {self.group}" if self.group else "the workers"
+            return f"an operator restarted {whom}"
         who = f"group {self.group}" if self.group else "a worker"
         failed = f"{who} failed: {self.cause or 'cause unknown'}"
         afterwards = self.then
@@ -182,6 +186,10 @@ class Chronicle:
                         record.enter(GroupState.FINISHED, at)
             case kind if kind in _STATE_AFTER and event.replica_id:
                 self._record(event.replica_id).enter(_STATE_AFTER[kind], at, event.evidence)
+
+    def note_restart(self, name: str, at: float) -> None:
+        """Note an operator's `everstep restart`. It is no failure, so no event tells of it."""
+        self.incidents.append(Incident(at, name, cause="", is_ordered=True))
 
     def agree(self, states: dict[str, GroupState], at: float) -> None:
         """Take over the states that the lighthouse's machine knows, which outrank the events."""

@@ -60,6 +60,8 @@ def _shortfalls(shown: Job, share: float | None) -> list[str]:
     found = [f"{shown['training']} of {shown['wanted']} groups"] if lacks_groups else []
     if share is not None and share < (NAMED_SHARE if lacks_groups else DEGRADED_SHARE):
         found.append(f"{100 * share:.0f} % of the usual speed")
+    if shown.get("save_failure"):
+        found.append("checkpoints fail")
     return found
 
 

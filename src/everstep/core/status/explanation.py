@@ -24,8 +24,16 @@ def headline(summary: Summary) -> str:
     slow = [
         f"group {one['group']} is slow: {one['why']}" for one in summary["slow"][:SLOW_SHOWN_MAX]
     ]
-    lines = ("  ".join(_progress(summary)), reason, "  ".join(_figures(summary)), *slow)
+    figures = "  ".join(_figures(summary))
+    lines = ("  ".join(_progress(summary)), reason, _failed_save(summary), figures, *slow)
     return "\n".join(one_line(line) for line in lines if line)
+
+
+def _failed_save(summary: Summary) -> str:
+    """Say why saves fail. Once the job is over no heartbeat tells how its last save went."""
+    if not summary.get("save_failure") or summary["state"] == "finished":
+        return ""
+    return f"the latest checkpoint was not written: {summary['save_failure']}"
 
 
 def _progress(summary: Summary) -> list[str]:
@@ -96,7 +104,8 @@ def of_group(summary: Summary, group: Summary, from_here: str) -> str:
 def _last_failure(summary: Summary, group: Summary) -> str:
     """Tell of the failure from which a group has come back."""
     # The incident also says how the job went on, but the summary has only the newest ones.
-    told = (it["text"] for it in summary["incidents"] if it["group"] == group["name"])
+    failures = (it for it in summary["incidents"] if not it.get("is_ordered"))
+    told = (it["text"] for it in failures if it["group"] == group["name"])
     text = next(told, f"it failed: {group['failure']}")
     log = f" (log: {group['host']}:{group['log']})" if group["log"] else ""
     return f"{span(summary['at'] - group['failed_at'])} ago, {text}{log}"

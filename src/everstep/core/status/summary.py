@@ -98,6 +98,7 @@ def summary(
                 "group": incident.group,
                 "text": incident.sentence,
                 "log": incident.log,
+                "is_ordered": incident.is_ordered,
             }
             for incident in newest_incidents
         ],

@@ -241,6 +241,8 @@ function showJob(now) {
     headline(now),
     now.script && h("p", { class: "dim" }, h("code", {}, now.script), `, started ${dayAndTime(now.started_at)}`),
     reasonOf(now) && h("p", { class: isStepping(now) ? "busy" : toneOfJob(now) }, marked(reasonOf(now))),
+    now.save_failure && now.state !== "finished" &&
+      h("p", { class: "bad" }, `The latest checkpoint was not written: ${now.save_failure}`),
     goodput(now),
     now.slow.slice(0, 5).map(({ group, why: how }) => h("p", { class: "busy" }, `Group ${group} is slow: ${how}`)),
     now.state !== "finished" && inTrouble.slice(0, 5).map((group) => trouble(group, now)),

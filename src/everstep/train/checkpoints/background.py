@@ -29,7 +29,9 @@ class BackgroundSave:
         previous: "BackgroundSave | None",
         is_last: bool,
         on_complete: Callable[[float], None],
+        on_failure: Callable[[float, str], None],
     ) -> None:
+        """Both callbacks get the time at which the save began, and `on_failure` also the reason."""
         self.was_given_up = False
         # If the checkpoint was not written, this says why.
         self.failure = ""
@@ -40,6 +42,7 @@ class BackgroundSave:
         self._previous = previous
         self._is_last = is_last
         self._on_complete = on_complete
+        self._on_failure = on_failure
         self._started_at = time.monotonic()
         self._is_complete = False
         self._has_said_late = False
@@ -130,6 +133,7 @@ class BackgroundSave:
             log.warning("old checkpoints cannot be deleted now (%s)", why)
             return
         self.failure = why
+        self._on_failure(self._started_at, why)
         if self._is_last:
             log.error("%s was not written (%s), and the job ends without it", self._what, why)
         else:

@@ -1,0 +1,36 @@
+"""How fast a job has stepped with all its groups, as one member has seen it.
+
+A lighthouse that takes over after a node's death only sees the job without that node's group. So
+the members remember the job's usual speed, and their heartbeats carry it.
+"""
+
+import msgspec
+
+from everstep.core.types import Seconds
+
+# Fewer steps or seconds than these say too little about the speed.
+STEPS_ENOUGH = 3
+SECONDS_ENOUGH = 3.0
+
+
+class FullPace(msgspec.Struct, frozen=True, array_like=True):
+    """The steps that were made by the largest number of groups so far, and the time they took."""
+
+    groups: int = 0
+    steps: int = 0
+    seconds: Seconds = 0.0
+
+    def after(self, groups: int, took_s: float) -> "FullPace":
+        """Return the totals after one more step, which `groups` groups have made in `took_s`."""
+        if groups > self.groups:
+            # This step is not counted, since it includes the start or a join.
+            return FullPace(groups)
+        if groups < self.groups:
+            return self
+        return FullPace(groups, self.steps + 1, self.seconds + took_s)
+
+    @property
+    def steps_per_s(self) -> float | None:
+        """The average speed, or None if too little was seen."""
+        is_enough = self.steps >= STEPS_ENOUGH and self.seconds >= SECONDS_ENOUGH
+        return self.steps / self.seconds if is_enough else None
