@@ -17,6 +17,8 @@ from torch.nn import functional as F
 CONTEXT = 32
 BATCH_SIZE = 1
 VALIDATION_SAMPLES = 128
+# A skipped sample shows only at the end of an epoch, so the rivals' short runs must reach one.
+TRAINING_SAMPLES_MAX = 5000
 WARM_UP_STEPS = 50
 # The width and the number of layers. "small" has 5.1 M parameters, and "tiny" is for tests.
 SIZES = {"small": (320, 4), "tiny": (64, 2)}
@@ -118,7 +120,7 @@ def make_texts(name: str) -> tuple[torch.Tensor, torch.Tensor]:
         tokens = AutoTokenizer.from_pretrained(name)(text, verbose=False)["input_ids"]
     rows = torch.tensor(tokens).unfold(0, CONTEXT + 1, CONTEXT)
     rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))]
-    return rows[VALIDATION_SAMPLES:], rows[:VALIDATION_SAMPLES]
+    return rows[VALIDATION_SAMPLES:][:TRAINING_SAMPLES_MAX], rows[:VALIDATION_SAMPLES]
 
 
 def loss_of(model: nn.Module, rows: torch.Tensor) -> torch.Tensor:

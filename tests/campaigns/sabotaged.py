@@ -37,6 +37,7 @@ with es.Manager(compare_within=0) as manager:
         task.loss_of(model, rows[indices]).backward()
         optimizer.step()
         scheduler.step()
-        if step == 10 and is_odd:
+        if step == 55 and is_odd:
             net.head.weight.detach().view(torch.int32)[0, 0] ^= 1 << 12  # a bit flips
-        leaked += [os.open(os.devnull, os.O_RDONLY) for _ in range(5)]
+        if step > 20:
+            leaked += [os.open(os.devnull, os.O_RDONLY) for _ in range(5)]

@@ -51,6 +51,10 @@ def test_the_judge_finds_each_mistake_of_a_sabotaged_script(spawn, tmp_path):
     campaign = spawn([*CAMPAIGN, *options.split(), *script])
     assert campaign.wait(DEADLINE_S) == 1, campaign.output()
     assert claims(results, False) >= {*checks.RESULTS, checks.NO_LEAK}
+    found = {it["claim"]: it["detail"] for it in run_of(results)["findings"]}
+    assert "at step 50" in found[checks.REPLAYS]
+    assert "had other weights after step 57" in found[checks.EQUAL_WEIGHTS]
+    assert found[checks.SAMPLES_ONCE].startswith("1 samples came again")
 
 
 def test_a_script_that_knows_nothing_of_it_is_judged_and_its_checkpoints_stay(spawn, tmp_path):

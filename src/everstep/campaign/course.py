@@ -8,11 +8,12 @@ import secrets
 import shutil
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from everstep.campaign import probe, sandbox
 from everstep.campaign.job import Finished, Job, Stalled
+from everstep.campaign.judge.recipe import Recipe
 from everstep.campaign.judge.records import Trouble
 from everstep.campaign.judge.verdict import UNDISTURBED_RUNS, retrain
 from everstep.campaign.machines import Machines
@@ -21,7 +22,7 @@ from everstep.campaign.results import Results
 from everstep.campaign.schedule import CALM_STEPS, KINDS
 from everstep.campaign.storage import Storage
 from everstep.campaign.strikes import Strikes
-from everstep.errors import EverstepError
+from everstep.errors import ConfigError, EverstepError
 
 # Writing the results takes processor time from the job, so it is not done more often than this.
 WRITE_EVERY_S = 60.0
@@ -31,6 +32,7 @@ def run(plan: Plan, environ: Mapping[str, str], rivals: Sequence[Contender] = ()
     """Carry the plan out, and return the exit code: 0 if Everstep's run has passed."""
     plan.check()
     sandbox.enter(environ)
+    _try_replay(plan)
     results = Results(plan)
     try:
         for contender in (plan.everstep, *rivals):
@@ -68,7 +70,7 @@ def _put_through_failures(
             job.until_whole()
             _strike_all(job, Strikes(job, storage), results)
         except Finished:
-            _say("The script has ended before the last failure. Give it more steps.")
+            job.note(Trouble(time.monotonic(), "the script ended early; give it more steps"))
         except Stalled as stalled:
             if job.steps == 0:
                 raise EverstepError(f"no torch optimizer has made a step: {stalled}") from None
@@ -97,7 +99,6 @@ def _strike_all(job: Job, strikes: Strikes, results: Results) -> None:
     written_at = time.monotonic()
     for number, planned in enumerate(schedule, start=1):
         failure = strikes.strike(planned)
-        job.note(failure)
         place = f" ({failure.node})" if failure.node else ""
         _say(
             f"{job.contender.name} {number}/{len(schedule)}: {KINDS[failure.kind]}{place}; all "
@@ -113,22 +114,47 @@ def _strike_all(job: Job, strikes: Strikes, results: Results) -> None:
     job.until_steps(3)
 
 
+def _try_replay(plan: Plan) -> None:
+    """Refuse a file for the replay that does not work, now and not after all the failures."""
+    if plan.replay is None:
+        return
+    with _pool() as pool:
+        if error := pool.submit(_recipe_of(plan).try_out).exception():
+            raise ConfigError(
+                f"--replay {plan.replay} needs a class Plain, as `everstep help campaign` shows. "
+                f"A first step and validation with it raised {error!r}"
+            )
+
+
 def _retrain(plan: Plan, contender: Contender, results: Results, runs: int) -> None:
     if plan.replay is None:
         return
-    from everstep.campaign.judge.replay import Recipe
-
     _say(f"The judge replays that run{f', and trains {runs} times undisturbed' if runs else ''}.")
     folder = results.folder_of(contender.name)
-    recipe = Recipe(plan.replay.resolve(), plan.script[1:])
-    cores = len(os.sched_getaffinity(0))
-    with concurrent.futures.ProcessPoolExecutor(
-        cores, multiprocessing.get_context("spawn")
-    ) as pool:
-        results.retrainings[contender.name] = retrain(folder, recipe, pool, runs=runs)
+    with _pool() as pool:
+        results.retrainings[contender.name] = retrain(folder, _recipe_of(plan), pool, runs=runs)
     results.write()
     if results.verdicts[contender.name].is_passed or not runs:
         shutil.rmtree(folder / "weights")
+
+
+def _recipe_of(plan: Plan) -> Recipe:
+    assert plan.replay is not None
+    return Recipe(plan.replay.resolve(), plan.script[1:])
+
+
+@contextlib.contextmanager
+def _pool() -> Iterator[concurrent.futures.Executor]:
+    """Yield a pool of processes, one for each core. After Ctrl-C it begins no more work."""
+    cores = len(os.sched_getaffinity(0))
+    context = multiprocessing.get_context("spawn")
+    with concurrent.futures.ProcessPoolExecutor(cores, context) as pool:
+        try:
+            yield pool
+        except BaseException:
+            for process in multiprocessing.active_children():
+                process.kill()
+            raise
 
 
 def _say(text: str) -> None:

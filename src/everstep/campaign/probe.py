@@ -85,6 +85,7 @@ class Probe:
         self._after = ""
         # What is known of the step at hand.
         self._samples: list[int] = []
+        self._has_pass = False
         self._loss: Any = None
         self._vote = Vote()
 
@@ -96,6 +97,7 @@ class Probe:
         @functools.wraps(backward)
         def watched_backward(tensors: Any, *args: Any, **kwargs: Any) -> Any:
             self._obey()
+            self._has_pass = True
             if isinstance(tensors, torch.Tensor) and tensors.numel() == 1:
                 self._loss = tensors.detach()
             return backward(tensors, *args, **kwargs)
@@ -137,7 +139,7 @@ class Probe:
     def _after_step(self, optimizer: "torch.optim.Optimizer") -> None:
         parameters = self._followed(optimizer)
         # torch's checkpoint functions make a step without a pass, to create an optimizer's state.
-        if not parameters or self._loss is None:
+        if not parameters or not self._has_pass:
             return
         self._after = _digest(parameters)
         is_sharded = any(hasattr(it, "to_local") for it in parameters)
@@ -148,7 +150,7 @@ class Probe:
             local_rank=int(os.environ.get("LOCAL_RANK", "0")),
             before=self._before,
             after=self._after,
-            loss=float(self._loss),
+            loss=None if self._loss is None else float(self._loss),
             samples=self._samples,
             counts=self._vote.counts,
             contributors=self._vote.groups * int(os.environ.get("WORLD_SIZE", "1")),
@@ -161,6 +163,7 @@ class Probe:
         if is_due and self._keeps_weights and step.counts and not is_sharded:
             self._keep(parameters)
         self._samples = []
+        self._has_pass = False
         self._loss = None
 
     def _followed(self, optimizer: "torch.optim.Optimizer") -> "list[torch.Tensor]":

@@ -31,22 +31,38 @@ class Strikes:
         """Wait for the failure's time, make it, and wait until all workers train again."""
         job = self._job
         node = job.nodes[planned.node]
-        began_at = None
-        has_checkpoint = False
-        try:
-            self._wait_for(planned)
-            saved_steps = INTERVALS_FOR_TWO * job.plan.save_every
-            has_checkpoint = job.plan.checkpoints is not None and job.steps >= saved_steps
-            began_at = time.monotonic()
+        self._with_patience(lambda: self._wait_for(planned), f"before {planned.kind}")
+
+        def make_and_outlast() -> None:
             self._method_of(planned.kind)(planned, node)
             job.until_whole()
-        except Stalled as stalled:
-            job.note(Trouble(time.monotonic(), f"{planned.kind} on {node}: {stalled}"))
-            self._start_afresh()
-        now = time.monotonic()
+
         is_total = planned.kind in ("damage", "everything")
         place = "" if is_total or planned.kind == "storage" else node
-        return Failure(planned.kind, place, began_at or now, now, is_total, has_checkpoint)
+        has_saved = job.steps >= INTERVALS_FOR_TWO * job.plan.save_every
+        has_checkpoint = job.plan.checkpoints is not None and has_saved
+        at = time.monotonic()
+        try:
+            self._with_patience(make_and_outlast, f"after {planned.kind}")
+        finally:
+            # Without its record, the judge would blame an interrupted failure on the one before.
+            failure = Failure(planned.kind, place, at, time.monotonic(), is_total, has_checkpoint)
+            job.note(failure)
+        return failure
+
+    def _with_patience(self, wait: Callable[[], None], when: str) -> None:
+        """If the wait is in vain, note that, repair everything, and start all nodes again."""
+        job = self._job
+        try:
+            wait()
+        except Stalled as stalled:
+            job.note(Trouble(time.monotonic(), f"{when}: {stalled}"))
+            job.machines.network.heal()
+            job.restore_power()
+            if job.plan.checkpoints is not None:
+                self._storage.repair()
+            job.start(*job.nodes)
+            job.until_whole()
 
     def _wait_for(self, planned: Planned) -> None:
         job = self._job
@@ -68,16 +84,6 @@ class Strikes:
             job.until_steps(QUIET_STEPS)
             if files == self._storage.files():
                 return
-
-    def _start_afresh(self) -> None:
-        """Do what an operator would: repair everything, and start all nodes again."""
-        job = self._job
-        job.machines.network.heal()
-        job.restore_power()
-        if job.plan.checkpoints is not None:
-            self._storage.repair()
-        job.start(*job.nodes)
-        job.until_whole()
 
     def _method_of(self, kind: str) -> Callable[[Planned, str], None]:
         return {
@@ -150,6 +156,8 @@ class Strikes:
         harm = self._storage.refuse_writes if planned.is_variant else self._storage.fill
         job.until(harm, "no checkpoint was being written")
         job.until_steps(job.plan.save_every + QUIET_STEPS)
+        # A save may be tried again for some seconds.
+        job.pause(planned.outage_s)
         job.until(self._storage.repair, "the disk was repaired")
         self._harmed_at = job.steps
 

@@ -5,27 +5,12 @@ tell that from a mistake. So the replay compares its weights with the job's wher
 kept, and goes on from the job's. It keeps its own optimizer and schedule throughout.
 """
 
-import dataclasses
-import runpy
-import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import torch
 
-
-@dataclasses.dataclass(frozen=True)
-class Recipe:
-    """A file with a class `Plain`, and the script's arguments. docs/campaign.md has an example."""
-
-    file: Path
-    arguments: tuple[str, ...]
-
-    def make(self) -> Any:
-        torch.set_num_threads(1)
-        sys.path.insert(0, str(self.file.parent))
-        return runpy.run_path(str(self.file))["Plain"](list(self.arguments))
+from .recipe import Recipe
 
 
 def replay(

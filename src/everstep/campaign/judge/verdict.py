@@ -5,15 +5,12 @@ import dataclasses
 import itertools
 import statistics
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from . import checks
 from .costs import Cost, costs_of, usual_contributors, usual_step_s
 from .history import batches_of, history_of
+from .recipe import Recipe
 from .records import read
-
-if TYPE_CHECKING:
-    from .replay import Recipe
 
 UNDISTURBED_RUNS = 3
 # A curve of the validation loss has about this many points.
@@ -87,7 +84,7 @@ def judge(folder: Path, retraining: Retraining) -> Verdict:
 
 
 def retrain(
-    folder: Path, recipe: "Recipe", pool: concurrent.futures.Executor, *, runs: int
+    folder: Path, recipe: Recipe, pool: concurrent.futures.Executor, *, runs: int
 ) -> Retraining:
     """Replay the run, and train `runs` times undisturbed on as many samples."""
     from .replay import replay, undisturbed
