@@ -16,7 +16,8 @@ from everstep.cli import FOREIGN_PREFIXES
 from everstep.errors import EverstepError
 
 HERE = Path(__file__).parent
-SAVE_EVERY = 20
+# A job that always goes back must still reach its next checkpoint between two failures.
+SAVE_EVERY = 10
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
 
 

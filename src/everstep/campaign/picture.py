@@ -6,17 +6,17 @@ import itertools
 import math
 import statistics
 
+from everstep.campaign.judge.costs import Cost
 from everstep.campaign.judge.verdict import Point, Verdict
-from everstep.campaign.table import shared_failures
 
 # People with the common kinds of colour blindness can tell these apart.
 COLOURS = ("#0072b2", "#e69f00", "#cc79a7")
 GREY = "#8c959f"
 INK = "#1f2328"
 PANEL_WIDTH = 330
-HEIGHT = 340
+HEIGHT = 360
 # The margins of a panel's plot.
-LEFT, RIGHT, TOP, BOTTOM = 48, 14, 72, 44
+LEFT, RIGHT, TOP, BOTTOM = 48, 14, 92, 44
 # The training loss is drawn as its mean over this many steps.
 SMOOTHED_STEPS = 30
 
@@ -28,29 +28,25 @@ class Line:
     points: list[Pair]
     colour: str
     width: float = 2.0
-    # The failures, as values of x.
-    marks: list[float] = dataclasses.field(default_factory=list)
+    failures: list[Cost] = dataclasses.field(default_factory=list)
 
 
 def picture(verdicts: dict[str, Verdict]) -> str:
-    count = shared_failures(verdicts)
+    first, *rivals = verdicts.values()
+    # Everstep's run has more failures than the rivals', and is shown for as long as theirs.
+    end_s = max(verdict.curve[-1].at_s for verdict in rivals or [first])
     losses: list[Line] = []
     progress: list[Line] = []
     for verdict, colour in zip(verdicts.values(), itertools.cycle(COLOURS)):
-        end_s = verdict.costs[count].at_s if count < len(verdict.costs) else math.inf
         curve = [point for point in verdict.curve if point.at_s <= end_s]
-        marks = [cost.at_s / 60 for cost in verdict.costs[:count]]
+        failures = [cost for cost in verdict.costs if cost.at_s <= end_s]
         steps = [(point.at_s / 60, float(point.step)) for point in curve]
         # Everstep is drawn last, so that it lies on top.
-        losses.insert(0, Line(_stairs(_smoothed(curve)), colour, marks=marks))
-        progress.insert(0, Line(_stairs(steps), colour, marks=marks))
-    panels = [
-        (f"Training loss through {count} failures", "minutes", losses),
-        (f"Steps through {count} failures", "minutes", progress),
-    ]
+        losses.insert(0, Line(_stairs(_smoothed(curve)), colour, failures=failures))
+        progress.insert(0, Line(_stairs(steps), colour, failures=failures))
+    panels = [("Training loss", "minutes", losses), ("Steps made", "minutes", progress)]
     legend = dict(zip(verdicts, itertools.cycle(COLOURS)))
 
-    first = next(iter(verdicts.values()))
     if first.retraining.losses:
         samples = [count / 1000 for count in first.retraining.samples]
         runs = [*first.retraining.undisturbed, first.retraining.losses]
@@ -100,7 +96,12 @@ def _legend(colours: dict[str, str]) -> list[str]:
         parts.append(f'<path d="M{x} 19h22" stroke="{colour}" stroke-width="4"/>')
         parts.append(_text(x + 28, 24, name, 'font-size="14"'))
         x += 56 + round(7.5 * len(name))
-    return [*parts, _mark(x + 4, 19, INK), _text(x + 14, 24, "a failure", 'font-size="14"')]
+    for x, fill, meaning in (
+        (LEFT, "white", "a failure"),
+        (LEFT + 90, INK, "a failure of all nodes at once"),
+    ):
+        parts += [_mark(x + 4, 41, INK, fill), _text(x + 14, 45, meaning, "")]
+    return parts
 
 
 def _panel(title: str, unit: str, lines: list[Line]) -> list[str]:
@@ -126,9 +127,11 @@ def _panel(title: str, unit: str, lines: list[Line]) -> list[str]:
         path = " ".join(f"{x},{y}" for (x, y), _ in itertools.groupby(drawn))
         style = f'fill="none" stroke="{line.colour}" stroke-width="{line.width}"'
         parts.append(f'<polyline points="{path}" {style} stroke-linejoin="round"/>')
-        for mark in line.marks:
-            heights = [y for x, y in drawn if x <= across(mark)]
-            parts += [_mark(across(mark), y, line.colour) for y in heights[-1:]]
+        for failure in line.failures:
+            at = across(failure.at_s / 60)
+            heights = [y for x, y in drawn if x <= at]
+            fill = line.colour if failure.is_total else "white"
+            parts += [_mark(at, y, line.colour, fill) for y in heights[-1:]]
     return parts
 
 
@@ -141,8 +144,8 @@ def _ticks(low: float, high: float) -> list[float]:
     return [number * gap for number in range(first, max(first + 1, math.ceil(high / gap)) + 1)]
 
 
-def _mark(x: float, y: float, colour: str) -> str:
-    return f'<circle cx="{x}" cy="{y}" r="2.6" fill="white" stroke="{colour}" stroke-width="1.4"/>'
+def _mark(x: float, y: float, colour: str, fill: str) -> str:
+    return f'<circle cx="{x}" cy="{y}" r="3" fill="{fill}" stroke="{colour}" stroke-width="1.4"/>'
 
 
 def _text(x: float, y: float, text: str, style: str) -> str:

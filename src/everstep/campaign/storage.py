@@ -42,7 +42,7 @@ class Storage:
         return self._remount(f"rw,{USUAL_SIZE}")
 
     def files(self) -> dict[Path, tuple[int, float]]:
-        """Return the size of each file, and when it was last written."""
+        """Return the size of each large file, and when it was last written."""
         found = {}
         # The job deletes old checkpoints meanwhile.
         with contextlib.suppress(FileNotFoundError):
@@ -50,16 +50,23 @@ class Storage:
                 if file.is_file():
                     status = file.stat()
                     found[file] = status.st_size, status.st_mtime
-        return found
+        largest = max((size for size, _ in found.values()), default=0)
+        return {file: it for file, it in found.items() if it[0] > largest / 2}
+
+    def count_saves(self, *, since: float = 0.0) -> int:
+        """Count the checkpoints, whole or not. Each is a large file, or a folder that has some."""
+        files = [file for file, (_, written) in self.files().items() if written > since]
+        return len({file if file.parent == self._folder else file.parent for file in files})
+
+    def last_written(self) -> float:
+        return max((written for _, written in self.files().values()), default=0.0)
 
     def damage(self) -> None:
         """Flip a bit in each byte of a block of the newest large file, if there is one."""
         files = self.files()
-        largest = max((size for size, _ in files.values()), default=0)
-        large = [file for file, (size, _) in files.items() if size > largest / 2]
-        if not large:
+        if not files:
             return
-        newest = max(large, key=lambda file: files[file][1])
+        newest = max(files, key=lambda file: files[file][1])
         with newest.open("r+b") as stream:
             # A checkpoint with Adam's state has the weights in its first third.
             offset = stream.seek(files[newest][0] // 6)

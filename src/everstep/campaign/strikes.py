@@ -14,8 +14,8 @@ from everstep.campaign.storage import Storage
 # A slow node needs this many usual steps longer, for so many steps.
 LAG_STEPS = 2
 SLOW_STEPS = 4
-# After this many intervals between saves, a job has two intact checkpoints.
-INTERVALS_FOR_TWO = 3
+# A job is expected to have saved twice after this many intervals between saves.
+INTERVALS_MAX = 10
 # A checkpoint counts as complete when its files have not changed for this many steps.
 QUIET_STEPS = 2
 
@@ -24,8 +24,8 @@ class Strikes:
     def __init__(self, job: Job, storage: Storage) -> None:
         self._job = job
         self._storage = storage
-        # The job's count of steps when its checkpoints were last harmed.
-        self._harmed_at = 0
+        # Files that were written up to this time may be damaged or incomplete.
+        self._harmed_at = 0.0
 
     def strike(self, planned: Planned) -> Failure:
         """Wait for the failure's time, make it, and wait until all workers train again."""
@@ -39,8 +39,7 @@ class Strikes:
 
         is_total = planned.kind in ("damage", "everything")
         place = "" if is_total or planned.kind == "storage" else node
-        has_saved = job.steps >= INTERVALS_FOR_TWO * job.plan.save_every
-        has_checkpoint = job.plan.checkpoints is not None and has_saved
+        has_checkpoint = self._should_have_checkpoint()
         at = time.monotonic()
         try:
             self._with_patience(make_and_outlast, f"after {planned.kind}")
@@ -49,6 +48,13 @@ class Strikes:
             failure = Failure(planned.kind, place, at, time.monotonic(), is_total, has_checkpoint)
             job.note(failure)
         return failure
+
+    def _should_have_checkpoint(self) -> bool:
+        plan = self._job.plan
+        if plan.checkpoints is None:
+            return False
+        # Of two checkpoints, one at least is complete.
+        return self._storage.count_saves() >= 2 or self._job.steps > INTERVALS_MAX * plan.save_every
 
     def _with_patience(self, wait: Callable[[], None], when: str) -> None:
         """If the wait is in vain, note that, repair everything, and start all nodes again."""
@@ -78,11 +84,12 @@ class Strikes:
     def _wait_for_checkpoints(self) -> None:
         """Wait until the newest checkpoint is complete, and there is an intact one before it."""
         job = self._job
-        job.until_steps(self._harmed_at + INTERVALS_FOR_TWO * job.plan.save_every - job.steps)
-        for _ in range(job.plan.save_every):
+        last_step = job.steps + INTERVALS_MAX * job.plan.save_every
+        while job.steps < last_step:
             files = self._storage.files()
             job.until_steps(QUIET_STEPS)
-            if files == self._storage.files():
+            is_quiet = files == self._storage.files()
+            if is_quiet and self._storage.count_saves(since=self._harmed_at) >= 2:
                 return
 
     def _method_of(self, kind: str) -> Callable[[Planned, str], None]:
@@ -159,13 +166,13 @@ class Strikes:
         # A save may be tried again for some seconds.
         job.pause(planned.outage_s)
         job.until(self._storage.repair, "the disk was repaired")
-        self._harmed_at = job.steps
+        self._harmed_at = self._storage.last_written()
 
     def _damage_checkpoint(self, _planned: Planned, _node: str) -> None:
         """Only a job that reads a checkpoint can notice damage, so all nodes lose power too."""
         self._job.cut_power(*self._job.nodes)
         self._storage.damage()
-        self._harmed_at = self._job.steps
+        self._harmed_at = self._storage.last_written()
         self._job.restore_power()
 
 

@@ -33,18 +33,14 @@ def tables(verdicts: dict[str, Verdict]) -> str:
     return "\n".join(parts)
 
 
-def shared_failures(verdicts: dict[str, Verdict]) -> int:
-    """Return how many failures every contender has met."""
-    return min(len(verdict.costs) for verdict in verdicts.values())
-
-
 def _side_by_side(verdicts: dict[str, Verdict]) -> str:
-    count = shared_failures(verdicts)
+    """Compare the contenders on the failures that all of them have met."""
+    count = min(len(verdict.costs) for verdict in verdicts.values())
     columns = []
     for verdict in verdicts.values():
         costs = verdict.costs[:count]
-        total = [cost for cost in costs if cost.kind in ("damage", "everything")]
-        partial = [cost for cost in costs if cost not in total]
+        total = [cost for cost in costs if cost.is_total]
+        partial = [cost for cost in costs if not cost.is_total]
         broken = [it.claim for it in verdict.findings if it.holds is False]
         wrong = [text for claim, text in WRONG_RESULTS.items() if claim in broken]
         column = {

@@ -18,6 +18,7 @@ from .records import Failure, Records
 class Cost:
     kind: str
     node: str
+    is_total: bool
     # The job's step when the failure began, and the seconds since its first step.
     step: int
     at_s: float
@@ -67,6 +68,7 @@ def costs_of(history: History, records: Records) -> list[Cost]:
         cost = Cost(
             kind=failure.kind,
             node=failure.node,
+            is_total=failure.is_total,
             step=first.number,
             at_s=failure.at - history.heads[0].at,
             window_s=last.at - first.at,
