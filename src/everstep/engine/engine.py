@@ -527,7 +527,7 @@ class Engine:
         self.step_so_far.reduces_itself = True
         if self._steps_to_sit_out:
             return AllReduce(None, reduction)
-        self.stepper.append(reduction)
+        self.stepper.append(reduction, is_scripts_own=True)
         self.stepper.end_unit(is_awaited=False)
         return AllReduce(self.stepper, reduction)
 

@@ -44,6 +44,8 @@ class RunningAlong:
         # The current step if its quorum has partial members, and else None.
         self._begun: Beginning | None = None
         self._has_met = False
+        # The members' operations have differed since this group began to run along.
+        self.has_differed = False
 
     @property
     def is_partial(self) -> bool:
@@ -107,6 +109,7 @@ class RunningAlong:
             self._catch_up.step_ended(outcome, is_whole=is_whole)
             if is_whole:
                 self._recovery.note_whole()
+                self.has_differed = False
         self._begun = None
 
     def step_aside(self, detail: str, setback: Setback = Setback.ELSEWHERE) -> None:
@@ -127,6 +130,7 @@ class RunningAlong:
         rows = group.allgather(torch.frombuffer(text, dtype=torch.uint8)).tolist()
         operations = [bytes(row).decode(errors="ignore").strip() for row in rows]
         if begun.is_partial:
+            self.has_differed = True
             theirs = operations[begun.donors[begun.rank]]
             if theirs != operations[begun.rank]:
                 place = {"step": begun.batch.step, "line": script_line()}

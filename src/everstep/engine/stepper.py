@@ -96,6 +96,8 @@ class _Attempt:
     headers: list[StepHeader] = dataclasses.field(default_factory=list)
     # The digest of the weights that the step began with, once it is computed.
     weights: int | None = None
+    # How many tensors of its own the script has begun to reduce.
+    own_reductions: int = 0
     # The script has all results, and wants the step decided.
     is_at_vote: bool = False
     # Why this rank votes no, or "".
@@ -219,9 +221,11 @@ class Stepper:
         self.begin()
         self._drive(lambda move: isinstance(move, Reduce))
 
-    def append(self, reduction: Reduction) -> None:
+    def append(self, reduction: Reduction, *, is_scripts_own: bool = False) -> None:
         """Add a reduction to the step. Issue it at once, unless a failure is being handled."""
         self.begin()
+        if is_scripts_own:
+            self._attempt.own_reductions += 1
         headers = self._attempt.headers
         # A bucket of gradients may carry the header along, which saves a collective.
         carrier = reduction if isinstance(reduction, GradientReduction) else None
@@ -395,19 +399,26 @@ class Stepper:
                 if isinstance(error, OperationsDiffer):
                     # Several ranks of one group could learn of the mismatch at different times.
                     if self._presence.group_size == 1:
-                        self._give_up_optional()
+                        self._give_up_optional(quorum)
                     self._blame(quorum, str(error))
                 raise
 
-    def _give_up_optional(self) -> None:
+    def _give_up_optional(self, quorum: Quorum) -> None:
         """Stop making optional reductions, if one of the operations that differ is optional.
 
         In that case this raises StepInterrupted: some members may have begun their operation, and
         only a new process group gets them out of it.
+
+        For a group that runs along, the members give them up only if that lets it join: it differs
+        not just once, as after a warm-up, and not in the script's own reductions.
         """
         is_needed = int(not self._journal.awaits_optional)
-        (are_all_needed,) = self._presence.group.least("which operations are needed", [is_needed])
-        if are_all_needed:
+        is_repeated = int(not self.along.is_partial or self.along.has_differed)
+        numbers = [is_needed, is_repeated, *extremes(self._attempt.own_reductions)]
+        least = self._presence.group.least("which operations are needed", numbers)
+        are_all_needed, is_repeated_for_all, *own_reductions = least
+        helps_joiners = is_repeated_for_all and are_equal(*own_reductions)
+        if are_all_needed or (self.along.has_partial_members(quorum) and not helps_joiners):
             return
         self.makes_optional = False
         self._journal.withdraw_optional()
