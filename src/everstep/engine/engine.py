@@ -43,7 +43,7 @@ from everstep.engine.header import Contribution
 from everstep.engine.holdings import Holdings
 from everstep.engine.job_time import JobTimes
 from everstep.engine.journal import Reduction, TensorReduction
-from everstep.engine.live_state import Checkpoints, LiveState
+from everstep.engine.live_state import Checkpoints, LiveState, Load, Save
 from everstep.engine.main_rank import MainRank, is_main_before_first_step
 from everstep.engine.own_count import OwnCount
 from everstep.engine.presence import Presence
@@ -79,6 +79,8 @@ _ENDS_WITHOUT_STATE = (
 class StepSoFar:
     """What the script has done since the last vote."""
 
+    # A wrapped module has begun a forward pass with gradients.
+    has_forward: bool = False
     # A wrapped module has reduced gradients.
     has_gradients: bool = False
     # The script has reduced a tensor of its own.
@@ -315,6 +317,24 @@ class Engine:
 
     # ---- what the script hands over
 
+    def register(self, name: str, save: Save, load: Load, *, owner: object = None) -> None:
+        """Add a part to the job's state. The weights of its `owner`, or of `save`, are compared.
+
+        If the job's state has come already, the part gets it at the next forward pass or vote.
+        """
+        self.comparison.watch(name, save if owner is None else owner)
+        self.live_state.register(name, save, load, may_replace=self.has_begun)
+
+    def load_unless_forward_follows(self, name: str) -> None:
+        """Give the job's state to a part that the script has just registered, and may use at once.
+
+        Before the step's forward pass the script may still set the part up, as by making a
+        scheduler for an optimizer. That pass loads it then.
+        """
+        so_far = self.step_so_far
+        if so_far.has_forward or so_far.has_gradients or not self.modules.wrapped_so_far:
+            self.live_state.load_if_late(name)
+
     def add_optimizer(self, name: str, prepare: Callable[[], object]) -> str:
         """Return the name of this optimizer's turn, for `decide`.
 
@@ -366,6 +386,7 @@ class Engine:
         self._begin_unless_entrance_follows()
         if not self._awaits_entrance:
             self._entrances.forward()
+            self.step_so_far.has_forward = True
 
     def _begin_unless_entrance_follows(self) -> None:
         """Begin the step, unless a transfer of state is due and an entrance is about to come.

@@ -243,7 +243,11 @@ class LiveState:
     def load_late(self) -> None:
         """Give the recovered state to the parts that have not loaded it yet."""
         while self._late:
-            name = next(iter(self._late))
+            self.load_if_late(next(iter(self._late)))
+
+    def load_if_late(self, name: str) -> None:
+        """Give this part its recovered state, if it has not loaded that yet."""
+        if name in self._late:
             del self._late[name]
             part = self._recovered[name]
             assert isinstance(part, dict)
@@ -255,6 +259,7 @@ class LiveState:
 
         A group that still catches up (`runs_along`) gets more steps to make them, and no error.
         """
+        self.load_late()
         unknown = [name for name in self._recovered if name not in self._parts]
         self._recovered = {}
         self.is_from_checkpoint = False

@@ -88,9 +88,9 @@ class DistributedDataParallel(torch.nn.Module):
             flat = FlatState(module)
             self._save_state = flat.state_dict
             self._load_state = flat.load_state_dict
-        manager.register_state_dict_fn(name, self._load, self._save_state)
-        manager.register(f"{name}.buffers", self._reducer.buffers.all)
-        manager.register(f"{name}.trained", self._reducer)
+        engine.register(name, self._save_state, self._load)
+        for suffix, part in (("buffers", self._reducer.buffers.all), ("trained", self._reducer)):
+            engine.register(f"{name}.{suffix}", part.state_dict, part.load_state_dict)
         engine.modules.add(name, self._reducer)
         engine.modules.share_batches |= is_tensor_parallel(module)
 

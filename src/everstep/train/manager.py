@@ -293,9 +293,8 @@ class Manager(FormerMethods):
         load: Callable[[Any], object] = stateful.load_state_dict
         if isinstance(stateful, torch.optim.Optimizer):
             load = functools.partial(load_exactly, stateful)
-        engine = self._engine
-        engine.comparison.watch(name, stateful)
-        engine.live_state.register(name, stateful.state_dict, load, may_replace=engine.has_begun)
+        self._engine.register(name, stateful.state_dict, load, owner=stateful)
+        self._engine.load_unless_forward_follows(name)
 
     def register_state_dict_fn(
         self,
@@ -307,9 +306,8 @@ class Manager(FormerMethods):
 
         `state_dict()` returns the values, and `load_state_dict(values)` sets them.
         """
-        engine = self._engine
-        engine.comparison.watch(key, state_dict)
-        engine.live_state.register(key, state_dict, load_state_dict, may_replace=engine.has_begun)
+        self._engine.register(key, state_dict, load_state_dict)
+        self._engine.load_unless_forward_follows(key)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the job's step and counts, for a checkpoint that the script writes by itself.

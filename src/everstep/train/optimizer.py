@@ -95,7 +95,7 @@ class Optimizer(torch.optim.Optimizer):
         self._watch_unaveraged()
         engine.modules.add_optimizer(name, optimizer)
         self._turn = engine.add_optimizer(name, self._prepare)
-        manager.register_state_dict_fn(name, self._load_as_joiner, self._state_for_joiners)
+        engine.register(name, self._state_for_joiners, self._load_as_joiner)
         for index, scheduler in enumerate(self._schedulers):
             manager.register(f"{name}.scheduler.{index}", scheduler)
 
@@ -116,6 +116,8 @@ class Optimizer(torch.optim.Optimizer):
             return StepResult(
                 False, self._engine.current_step(), self._engine.num_participants(), why, loss
             )
+        # The script may have made or changed this optimizer since the forward pass.
+        self._engine.live_state.load_late()
         self._check_kind()
         if self._before_step is not None:
             run_before_step(self._engine, self._before_step)

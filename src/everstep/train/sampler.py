@@ -660,10 +660,10 @@ def add_source(manager: Manager, source: Any, name: str | None, kind: str) -> st
     given: object = name
     if not isinstance(given, str | None):
         raise ConfigError(f"name={name!r} must be a text, such as 'unlabelled'")
-    samples = engine_of(manager).samples
-    name = name or samples.name_for(kind)
-    manager.register_state_dict_fn(name, source.load_state_dict, source.state_dict)
-    samples.add(name, source)
+    engine = engine_of(manager)
+    name = name or engine.samples.name_for(kind)
+    engine.register(name, source.state_dict, source.load_state_dict)
+    engine.samples.add(name, source)
     return name
 
 
