@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import everstep as es
-from tests.kit.loop import assert_same_weights, sgd, wrap
+from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
 from tests.train.returns import with_a_return
 
 X = torch.ones(2, 4)
@@ -130,4 +130,27 @@ def test_a_part_that_is_registered_after_the_backward_pass_is_taken_over(join):
         return counter.count
 
     stayed, returned = with_a_return(script, join=join)
+    assert returned.seen == stayed.seen
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("replaces_one", [False, True])
+def test_plain_values_that_a_group_registers_after_its_first_step_are_taken_over(replaces_one):
+    def script(run):
+        manager = run.manager
+        model, optimizer = wrap(manager, linear())
+        if replaces_one:
+            manager.register("counter", Counter())
+        counter = None
+        while manager.current_step() < run.end:
+            result = run.note(make_step(model, optimizer, X))
+            if manager.current_step() >= 2 and counter is None:
+                counter = Counter()
+                manager.register("counter", counter)
+            if result and counter is not None:
+                counter.count += 1
+        return counter.count
+
+    stayed, returned = with_a_return(script)
+    assert returned.steps_along
     assert returned.seen == stayed.seen

@@ -242,10 +242,11 @@ class CatchUp:
         self._count(run, pieces)
         if not pieces.unknown_parts:
             # A value other than a tensor that was right at the entry, and differs now, is one that
-            # each group keeps for itself.
-            values_count = not run.was_exact or bool(pieces.repairs)
+            # each group keeps for itself. A part that was made later may never have been right.
+            all_values_count = not run.was_exact or bool(pieces.repairs)
+            unsure = own.keys() if all_values_count else self._state.new_parts
             shared = (name for name in own if name in theirs)
-            differing = [it for it in shared if _differs(own[it], theirs[it], pieces, values_count)]
+            differing = [it for it in shared if _differs(own[it], theirs[it], pieces, it in unsure)]
             self._state.load_parts(theirs, differing)
         if lacking := pieces.unknown_parts or self._state.lacking_modules():
             self._wait_for_script(run, begun.quorum_id, lacking)

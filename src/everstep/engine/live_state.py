@@ -134,6 +134,8 @@ class LiveState:
         self._recovered: dict[str, object] = {}
         # These parts have yet to load `_recovered`: they were made or changed after the recovery.
         self._late: dict[str, None] = {}
+        # These parts were registered after the last `load`, and may have their initial values.
+        self.new_parts: set[str] = set()
         self.checkpoints = Checkpoints()
         # Exchanges values among the ranks of this group. It is None until the Manager has started.
         self.ranks: RankExchange | None = None
@@ -148,6 +150,7 @@ class LiveState:
         if name in self._parts and not may_replace:
             raise ConfigError(_GIVE_NAMES.format(name))
         self._parts[name] = (save, load)
+        self.new_parts.add(name)
         self.load_again(name)
 
     @property
@@ -212,6 +215,7 @@ class LiveState:
         """Apply a state whose every byte is verified."""
         self.is_from_checkpoint = is_from_checkpoint
         self._recovered = state
+        self.new_parts.clear()
         self._late = dict.fromkeys(self._parts)
         self.load_late()
 
