@@ -51,8 +51,6 @@ class Notifier:
         self._thread = threading.Thread(target=self._run, name="everstep-alarms", daemon=True)
         # The lighthouse's latest answer. It is kept during an outage, for its turn and its summary.
         self._answer: Answer | None = None
-        # Whether any lighthouse has answered. A successor may not know the job, if that has ended.
-        self._was_answered = False
         # `time.monotonic()` when the lighthouse stopped answering, and the latest error.
         self._gone_since: float | None = None
         self._why_gone = ""
@@ -117,7 +115,6 @@ class Notifier:
             self._note_failure(error)
             return False
         self._gone_since = None
-        self._was_answered = True
         if turn_before != self._answer.turn:
             log.debug("if the lighthouse goes, this agent's turn to tell is %d", self._answer.turn)
         for alarm in self._answer.alarms:
@@ -132,9 +129,9 @@ class Notifier:
             log.warning("--notify gets no alarms from the lighthouse: %s", error)
         self._why_gone = str(error)
         if not isinstance(error, LighthouseUnreachable):
-            # The lighthouse answers, but it is of release 0.2.0 or does not know the job yet.
+            # The lighthouse answers, but it is of release 0.2.0 or does not know the job. A
+            # successor never learns of a job that has ended, so the last answer's turn is kept.
             self._gone_since = None
-            self._answer = None
 
     def _send(self, alarm: Alarm, body: str) -> None:
         assert self._sender is not None
@@ -181,7 +178,7 @@ class Notifier:
     @property
     def _is_end_left_to_others(self) -> bool:
         """Whether a lighthouse that hands out alarms has heard how the group here has ended."""
-        return self._is_end_known and self._was_answered
+        return self._is_end_known and self._answer is not None
 
     def _ask_at_end(self) -> None:
         deadline = time.monotonic() + OTHERS_S
