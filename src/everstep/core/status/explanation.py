@@ -62,6 +62,10 @@ def _figures(summary: Summary) -> list[str]:
         found.append(f"checkpoint {span(summary['saved_s_ago'])} ago")
     if summary["goodput"] is not None:
         found.append(_goodput(summary))
+    # A failure shows in its group's row. A restart by order has no other place in the status.
+    newest = next(iter(summary["incidents"]), {})
+    if newest.get("is_ordered") and not summary.get("ending"):
+        found.append(f"{newest['text']} {span(summary['at'] - newest['at'])} ago")
     return found
 
 
