@@ -1,5 +1,8 @@
+import atexit
+
 import pytest
 
+from everstep.train import checkpointer
 from tests.train.checkpoints.faulty import FAULTS
 
 
@@ -8,3 +11,10 @@ def faulty():
     """The hooks of `faulty://`."""
     yield FAULTS
     FAULTS.reset()
+
+
+@pytest.fixture(autouse=True)
+def no_last_line():
+    """A last checkpoint that a test lets fail is not reported again when pytest exits."""
+    yield
+    atexit.unregister(checkpointer._say_last)

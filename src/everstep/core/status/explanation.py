@@ -63,7 +63,7 @@ def _figures(summary: Summary) -> list[str]:
     if summary["goodput"] is not None:
         found.append(_goodput(summary))
     # A failure shows in its group's row. A restart by order has no other place in the status.
-    newest = next(iter(summary["incidents"]), {})
+    newest: Summary = next(iter(summary["incidents"]), {})
     if newest.get("is_ordered") and not summary.get("ending"):
         found.append(f"{newest['text']} {span(summary['at'] - newest['at'])} ago")
     return found
