@@ -17,6 +17,8 @@ class Recipe:
     # None: every process draws initial weights of its own.
     seed: int | None = 0
     batches_a_step: int = 1
+    # False: the gradients are averaged after every pass.
+    no_sync: bool = True
     batch_norm: bool = False
     # A branch that only some batches take, and one that none does.
     unused: bool = False
@@ -56,10 +58,11 @@ def make_data():
     return TensorDataset(x, x.sum(1, keepdim=True).sin(), torch.arange(len(x)))
 
 
-def accumulate(model, batches):
+def accumulate(model, batches, no_sync=True):
     """Make the backward passes of one step. `model` is Everstep's DDP, or torch's."""
     for number, (x, y, _) in enumerate(batches, start=1):
-        with contextlib.nullcontext() if number == len(batches) else model.no_sync():
+        is_averaged = number == len(batches) or not no_sync
+        with contextlib.nullcontext() if is_averaged else model.no_sync():
             (nn.functional.mse_loss(model(x), y) / len(batches)).backward()
 
 

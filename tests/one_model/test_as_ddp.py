@@ -28,6 +28,7 @@ from tests.one_model.recipe import (
 
 PLAIN = Recipe()
 EVERYTHING = Recipe(seed=None, batches_a_step=2, batch_norm=True, unused=True, width=600)
+EACH_PASS_AVERAGED = Recipe(batches_a_step=2, no_sync=False, batch_norm=True)
 
 
 def readme_loop(manager, group, recipe, folder, dies_in_step=None, victim=""):
@@ -49,7 +50,7 @@ def readme_loop(manager, group, recipe, folder, dies_in_step=None, victim=""):
             if step == dies_in_step and name == victim and not (folder / "killed").exists():
                 (folder / "killed").touch()
                 net.first.weight.register_hook(lambda _: os.kill(os.getpid(), signal.SIGKILL))
-            accumulate(model, batches)
+            accumulate(model, batches, recipe.no_sync)
             result = optimizer.step()
             if result.committed:
                 ids = [batch[2].tolist() for batch in batches]
@@ -73,7 +74,7 @@ def with_torchs_ddp(manager, group, recipe, initial, steps):
     optimizer = make_optimizer(model)
     for ranks in steps:
         optimizer.zero_grad()
-        accumulate(model, [data[ids] for ids in ranks[dist.get_rank()]])
+        accumulate(model, [data[ids] for ids in ranks[dist.get_rank()]], recipe.no_sync)
         optimizer.step()
     state = copy.deepcopy(net.state_dict())
     dist.barrier()
@@ -99,6 +100,9 @@ def sizes():
     for groups, ranks, name in itertools.product(range(5), range(1, 5), recipes):
         marks = () if (groups, ranks, name) in sample else pytest.mark.soak
         yield pytest.param(groups, ranks, recipes[name], marks=marks, id=f"{groups}x{ranks}-{name}")
+    yield pytest.param(
+        2, 2, EACH_PASS_AVERAGED, marks=pytest.mark.soak, id="2x2-each pass averaged"
+    )
 
 
 @pytest.mark.parametrize(("groups", "ranks", "recipe"), list(sizes()))

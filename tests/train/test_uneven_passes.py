@@ -43,6 +43,9 @@ def leftover(manager, group, folder):
     dies = group == 1 and not marker.exists()
     marker.touch()
     net = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Tanh(), torch.nn.Linear(4, 1))
+    if manager._engine.group_place()[1] > 1:
+        # Its buffers are sent before each pass, which several ranks must stop in time.
+        net.insert(1, torch.nn.BatchNorm1d(4))
     model, optimizer = wrap(manager, net)
     weights = {}
     batch = 0

@@ -640,11 +640,10 @@ class Engine:
         checkpoints = self.live_state.checkpoints
         self.batches_committed += decision.participants
         self._evaluations_since_step = 0
-        if presence.group_size > 1 and self.uneven_passes.are_announced:
-            # A group that has returned may make more passes than the others. Groups of one rank
-            # find that out when it happens, but several ranks could not agree on it then.
-            has_returned = any(member.incarnation > 1 for member in decision.contributions)
-            self.stepper.makes_optional &= not has_returned
+        if presence.group_size > 1 and self.uneven_passes.may_be_uneven(decision.contributions):
+            # A group that returns may make more passes than the others. Groups of one rank find
+            # that out when it happens, but several ranks could not agree on it then.
+            self.stepper.makes_optional = False
         self._listeners = decision.listeners
         is_first = self._main_rank.step_committed(presence, tuple(decision.contributions))
         checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first)
@@ -883,6 +882,7 @@ class Engine:
             "entrances": self._entrances.state_dict(),
             "time": self.times.state_dict(),
             "announces_passes": self.uneven_passes.are_announced,
+            "first_members": self.uneven_passes.first_members,
             "makes_optional": self._stepper is None or self._stepper.makes_optional,
         }
 
@@ -890,8 +890,10 @@ class Engine:
         self.comparison.load_state_dict(state["comparison"])
         self.holdings.state_replaced()
         self._turns.load_state_dict(state["turns"])
+        self.uneven_passes.first_members = []
         if not self.live_state.is_from_checkpoint:
             self._entrances.load_state_dict(state.get("entrances", {}))
+            self.uneven_passes.first_members = state.get("first_members", [])
         self.uneven_passes.are_announced = state.get("announces_passes", False)
         self.batches_committed = state["batches_committed"]
         self.times.load_state_dict(state["time"])

@@ -15,13 +15,13 @@ end of their passes. Loops with one pass in a step never pay for that.
 """
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Protocol
 
 import torch
 
 from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work
-from everstep.core.types import Quorum
+from everstep.core.types import MemberId, Quorum
 from everstep.engine.header import Contribution
 from everstep.engine.journal import TensorReduction
 
@@ -94,7 +94,20 @@ class UnevenPasses:
         self._announce = announce
         # This is the same on all members: it changes with a commit, and joiners take it over.
         self.are_announced = False
+        # These describe the members of the history's first step: how many they were, and their
+        # highest incarnation. Joiners take them over. The list is empty before that step.
+        self.first_members: list[int] = []
         self._step = _Step()
+
+    def may_be_uneven(self, members: Collection[MemberId]) -> bool:
+        """Return whether groups may make different numbers of passes from now on.
+
+        That is so once a group has come or gone, in a loop with several passes in a step. Call this
+        after every commit with the step's members, so that all of them get the same answer.
+        """
+        description = [len(members), max((member.incarnation for member in members), default=0)]
+        self.first_members = self.first_members or description
+        return self.are_announced and description != self.first_members
 
     def pass_begins(self, module: Passes) -> None:
         """Announce the pass before its first bucket is reduced."""
