@@ -25,6 +25,7 @@ from everstep.core.rendezvous.rendezvous import (
     NodeMessage,
     RendezvousConfig,
     RendezvousMachine,
+    StopSeating,
 )
 from everstep.core.rendezvous.seats import Seats
 
@@ -87,6 +88,13 @@ class World:
             node.machine.link_down()
             soonest = self.now + self.random.uniform(0.0, RECONNECT_S)
             node.connects_at = max(node.connects_at, soonest)
+
+    def stop(self):
+        self._perform(self._lighthouse.receive(StopSeating("stopped"), self.now))
+
+    def leave(self, node):
+        self.say(node, node.machine.leave(""))
+        self.nodes.remove(node)
 
     def wait(self, seconds):
         for _ in range(round(seconds / TICK_S)):
@@ -198,6 +206,51 @@ class DoesNotWaitForTheLiving(RendezvousMachine):
 def test_a_sabotaged_lighthouse_is_caught(sabotaged, found):
     with pytest.raises(AssertionError, match=found):
         [run(seed, sabotaged) for seed in range(40)]
+
+
+def run_and_stop(seed, lighthouse=RendezvousMachine):
+    """Stop a job that has too few nodes, enough, or spares. Then run it again."""
+    world = World(3, 3, lighthouse, seed)
+    for _ in range(2 + seed % 4):
+        world.start()
+    world.wait(1.0)
+    world.cut(world.random.choice(world.nodes), world.random.choice([TICK_S, 1.0]))
+    world.stop()
+    world.start(as_world=world.random.random() < 0.5)
+    unseated = [node for node in world.nodes if not node.seat]
+    world.wait(2.0)
+    while world.nodes:
+        assert not any(node.seat for node in unseated), "a stopped job gives a seat"
+        told = [node.machine.closed for node in world.nodes]
+        assert all(closed and closed.is_stopped for closed in told), "a node is not told"
+        world.leave(world.random.choice(world.nodes))
+        world.wait(1.0)
+    for _ in range(3):
+        world.start()
+    world.wait(1.0)
+    assert world.seated() == [0, 1, 2], "the stop holds for the next run"
+
+
+def test_a_stop_reaches_every_node_and_no_seat_is_given_until_all_have_gone():
+    for seed in range(24):
+        run_and_stop(seed)
+
+
+class ForgetsTheEnd(Seats):
+    def end(self, why, *, is_stopped=False):
+        out = super().end(why, is_stopped=is_stopped)
+        self._end = None
+        return out
+
+
+class StopsOnlyWhoIsConnected(RendezvousMachine):
+    def _make_seats(self):
+        return ForgetsTheEnd(self._roster)
+
+
+def test_a_lighthouse_that_forgets_a_stop_is_caught():
+    with pytest.raises(AssertionError, match=r"gives a seat|is not told"):
+        [run_and_stop(seed, StopsOnlyWhoIsConnected) for seed in range(24)]
 
 
 def test_no_node_begins_before_as_many_are_here_as_torchrun_would_wait_for():

@@ -180,7 +180,7 @@ def _run_as_group(
             lighthouse = url_for_workers(lighthouse, access.hosted, world.said.local_addr)
         of_node = automatic_groups.group_of_node(world, seat)
         code = _run_agent(of_node, budget, lighthouse, notifier, seats)
-        access.is_complete = seats.closed is not None
+        access.is_complete = seats.closed is not None and not seats.closed.is_stopped
         return code
 
 
@@ -320,7 +320,7 @@ class Agent:
         self._finished: list[str] = []
         self._code: int | None = None
         self._is_regrouped = False
-        # True if the other nodes finished the job while this node was still starting.
+        # True if the job was finished or stopped while this node was still starting.
         self._is_too_late = False
         # These exceptions have been reported for workers that had not made a step yet.
         self._reported_causes: set[str] = set()
@@ -414,14 +414,18 @@ class Agent:
         if self._seats is None:
             return
         group = self.settings.replica_groups[0]
-        if self._seats.closed is not None:
+        if (closed := self._seats.closed) is not None:
             self._perform(self._machine.receive(JobFinished(), time.monotonic()))
             if not self._is_too_late and not self._has_manager():
                 # Workers that are still loading would find no job, and begin a new one.
                 self._is_too_late = True
-                why = "the other nodes have finished the job while this one was starting"
-                log.info("%s", why)
-                self._queue.put(Closed.with_code(group, CODE_OK, why))
+                if closed.is_stopped:
+                    # The operator's order misses a group whose link was not open yet.
+                    self._queue.put(EndAsked(group, closed.reason))
+                else:
+                    why = "the other nodes have finished the job while this one was starting"
+                    log.info("%s", why)
+                    self._queue.put(Closed.with_code(group, CODE_OK, why))
         # The seat changes if a spare took over this node's group while this node was cut off.
         seat = self._seats.seat
         if seat is not None and str(seat.number) != group:

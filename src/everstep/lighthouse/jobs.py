@@ -29,7 +29,7 @@ from everstep.errors import ConfigError
 from everstep.lighthouse.event_stream import EventStreams
 from everstep.lighthouse.job import Job, make_machine
 from everstep.lighthouse.journal import Journals
-from everstep.lighthouse.orders import Orders
+from everstep.lighthouse.orders import STOPPED, Orders
 from everstep.lighthouse.rendezvous import RendezvousServer
 from everstep.link.server import LinkServer
 from everstep.settings.config import LighthouseSettings
@@ -209,11 +209,14 @@ class Jobs:
                 )
             case "stop":
                 orders.stop(members, status, grace_s)
+                was_seating = self.rendezvous.stop_seating(job_id, STOPPED)
                 for group in members:
                     job.receive(DrainGroup(group, is_stop=True))
                 said = "every group leaves at a step boundary, and the job ends"
                 if not members and orders.book.groups():
                     said = "the workers get SIGTERM, and the job ends"
+                elif not members and was_seating:
+                    said = "no group runs, and the nodes that wait end"
                 if waits := job.machine.status(time.monotonic())["waits"]:
                     said += f"; but just now the job waits: {waits}"
             case "admit-node":

@@ -33,6 +33,7 @@ from everstep.core.rendezvous.rendezvous import (
     NodeMessage,
     RendezvousConfig,
     RendezvousMachine,
+    StopSeating,
 )
 from everstep.core.rendezvous.vacancies import Vacancies
 from everstep.core.types import REPLICA_ID_CHARS_MAX
@@ -116,6 +117,17 @@ class RendezvousServer:
         # Lift the exclusion here too, since the job may have no rendezvous left to do it.
         exclusions, _ = self._shared[job_id]
         exclusions.admit(node)
+
+    def stop_seating(self, job_id: str, why: str) -> bool:
+        """Tell the nodes of `--replica-groups auto` of a stop. Return False if there are none."""
+        seating = [
+            rendezvous
+            for (job, _), rendezvous in self._open.items()
+            if job == job_id and rendezvous.machine.is_seating
+        ]
+        for rendezvous in seating:
+            rendezvous.receive(StopSeating(why))
+        return bool(seating)
 
     async def logs(self, job_id: str, group: str) -> str:
         """Return the end of what the group's running workers have written. Raises LookupError."""

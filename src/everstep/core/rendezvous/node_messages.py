@@ -339,6 +339,8 @@ class RendezvousClosed(msgspec.Struct, frozen=True, tag="rendezvous_closed"):
     is_regrouped: bool = False
     # This is the code that CloseRendezvous gave.
     exit_code: int | None = None
+    # An operator has stopped the job, whose training is not complete. No seat is given any more.
+    is_stopped: bool = False
 
 
 class Seated(msgspec.Struct, frozen=True, tag="seated"):

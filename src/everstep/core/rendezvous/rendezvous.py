@@ -87,7 +87,13 @@ class AdmitNode(msgspec.Struct, frozen=True):
     node: str
 
 
-RendezvousEvent = NodeMessage | LinkClosed | AdmitNode
+class StopSeating(msgspec.Struct, frozen=True):
+    """The operator stops the job, so all nodes are told, and none gets a seat any more."""
+
+    why: str
+
+
+RendezvousEvent = NodeMessage | LinkClosed | AdmitNode | StopSeating
 
 
 class RendezvousMachine:
@@ -140,6 +146,11 @@ class RendezvousMachine:
             # Every group's machine gets this event, but `admit` succeeds only for the first one.
             if self._exclusions.admit(event.node):
                 out.append(Publish(JobEvent(kind=EventKind.NODE_ADMITTED, node=event.node)))
+        elif isinstance(event, StopSeating):
+            # If no node is here, the stop would only hit the next run of the job.
+            if self.is_seating:
+                assert self._seats is not None
+                out += self._seats.end(event.why, is_stopped=True)
         else:
             self._roster.link_closed(event.link, event.detail or "its link closed", now)
         return out + self._tell_excluded() + self.tick(now)
@@ -181,6 +192,11 @@ class RendezvousMachine:
     def is_idle(self) -> bool:
         """Whether no node is here, and nothing is remembered that a node could ask for."""
         return not self._roster.nodes and self._closed is None and self._return_until is None
+
+    @property
+    def is_seating(self) -> bool:
+        """Whether nodes are here that hold a seat, wait for one, or are about to ask for one."""
+        return self._seats is not None and bool(self._roster.nodes)
 
     def status(self) -> dict[str, object]:
         """Return what people are shown of this rendezvous, as plain JSON values."""

@@ -34,7 +34,7 @@ class Seats:
         self._taken: set[int] = set()
         # The job has begun with this many groups. It is 0 until the job begins.
         self._groups = 0
-        # The message that every node gets once the training is complete.
+        # The message that every node gets once the training is complete, or the job is stopped.
         self._end: RendezvousClosed | None = None
 
     def has(self, node_id: str) -> bool:
@@ -67,9 +67,12 @@ class Seats:
         if node_id in self._number_of:
             self._taken.remove(self._number_of.pop(node_id))
 
-    def end(self, why: str) -> list[Effect]:
-        """Tell all nodes that the training is complete, so that none starts a group any more."""
-        self._end = RendezvousClosed(why, was_spare=True)
+    def end(self, why: str, *, is_stopped: bool = False) -> list[Effect]:
+        """Tell all nodes that the job is over, so that none starts a group any more.
+
+        The training is complete, unless `is_stopped` says that an operator has ended it.
+        """
+        self._end = self._end or RendezvousClosed(why, was_spare=True, is_stopped=is_stopped)
         links = self._roster.links([*self._number_of, *self._barrier.clear()])
         return [SendToNodes(self._end, links)]
 

@@ -435,7 +435,9 @@ class RestartMachine:
         if asked.is_by_themselves and (group.is_in_round or was_stopping):
             group.is_last_start = True
             return []
-        out: list[RestartAction] = [Report(asked.why, {"group": group.name})]
+        # A stop reaches a node with a seat on two links, and is logged once.
+        is_ending = was_stopping and group.outcome is not None
+        out: list[RestartAction] = [] if is_ending else [Report(asked.why, {"group": group.name})]
         out += self._stop_for_good(group, group.outcome or _Outcome(CODE_OK, asked.why), now)
         if not was_stopping or asked.within_s is not None:
             self._limit_stop(group, asked.within_s, now)
