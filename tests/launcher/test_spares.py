@@ -4,7 +4,7 @@ import pytest
 
 from everstep.link.operate import ask
 from tests.launcher.agents import script, stderr_of
-from tests.launcher.test_step_watch import PATIENCE_S, lighthouse, start, wait_for
+from tests.launcher.test_step_watch import PATIENCE_S, lighthouse, start, summary_when, wait_for
 
 __all__ = ["lighthouse"]
 
@@ -14,6 +14,28 @@ LOADS_FOR_EVER = """
 import threading
 print("loading", flush=True)
 threading.Event().wait()
+"""
+
+# `leave_with_script()` is how accelerate and torchft's names leave the job.
+TRAIN = """
+import contextlib, sys, time
+import torch
+import everstep as es
+
+manager = es.Manager()
+with contextlib.ExitStack() as stack:
+    if sys.argv[1] == "with":
+        stack.enter_context(manager)
+    else:
+        manager.start().leave_with_script()
+    net = torch.nn.Linear(4, 1)
+    model = es.DistributedDataParallel(manager, net)
+    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.01))
+    for step in manager.steps(1_000_000):
+        optimizer.zero_grad()
+        model(torch.randn(2, 4)).square().mean().backward()
+        optimizer.step()
+        time.sleep(0.05)
 """
 
 
@@ -47,3 +69,24 @@ def test_a_stop_ends_a_node_that_waits_for_the_others(spawn, tmp_path, lighthous
     answer = ask(lighthouse, "stop")
     assert "step boundary" not in str(answer)
     assert waiting.wait(PATIENCE_S) == 0
+
+
+@pytest.mark.parametrize("leaves", ["with", "leave_with_script"])
+def test_a_spare_takes_the_place_of_a_drained_node(spawn, tmp_path, lighthouse, leaves):
+    command = (script(tmp_path, TRAIN), leaves)
+    stays = start_node(spawn, tmp_path, lighthouse, 2, *command)
+    wait_for(stays, "nodes are missing")
+    drained = start_node(spawn, tmp_path, lighthouse, 2, *command)
+    wait_for(drained, "this node is replica group 1")
+    spare = start_spare(spawn, tmp_path, lighthouse, 2, *command)
+    summary_when(lighthouse, lambda summary: summary["training"] == 2 and summary["step"] > 5)
+
+    ask(lighthouse, "drain", group="1")
+    assert drained.wait(PATIENCE_S) == 0
+    summary_when(lighthouse, lambda summary: summary["training"] == 1)
+    summary_when(lighthouse, lambda summary: summary["training"] == 2 or not spare.is_alive())
+    assert spare.is_alive(), spare.output()
+
+    ask(lighthouse, "stop")
+    for node in (stays, spare):
+        assert node.wait(PATIENCE_S) == 0, node.output()

@@ -272,7 +272,12 @@ class Presence:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         """Leave the job in order, or tell the lighthouse that the script has failed."""
         farewell = None
-        if error is None:
+        with self.changed:
+            is_departing = self.replica.is_departing
+        # A drained script may end without an error too, as with `leave_with_script`.
+        if is_departing:
+            self.steps_file.depart()
+        elif error is None:
             self.steps_file.finish()
         try:
             if error is None:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 log = logging.getLogger("everstep")
 
-# The file holds the fields of a Progress.
+# The file holds the first three fields of a Progress. One more byte stands for `has_departed`.
 STEPS = struct.Struct("<QQ?")
 _DONE_OFFSET = STEPS.size - 1
 
@@ -25,16 +25,20 @@ class Progress(NamedTuple):
     steps: int
     # The job's step number at this process's last commit.
     reached: int
-    # The script has left its Manager without an error.
+    # The script has left its Manager without an error, and nobody had asked it to.
     is_done: bool
+    # The group was drained or sent away, so this worker's end does not end the training.
+    has_departed: bool
 
 
 def read_progress(path: Path) -> Progress | None:
     """Return what an ended worker has written, or None if it had no Manager or the file is gone."""
     try:
-        return Progress(*STEPS.unpack(path.read_bytes()))
+        data = path.read_bytes()
+        steps, reached, is_done = STEPS.unpack_from(data)
     except (OSError, struct.error):
         return None
+    return Progress(steps, reached, is_done, has_departed=len(data) > STEPS.size)
 
 
 class StepsFile:
@@ -63,6 +67,10 @@ class StepsFile:
     def finish(self) -> None:
         """Note that the training is done: the script has left its Manager without an error."""
         self._write(b"\1", _DONE_OFFSET)
+
+    def depart(self) -> None:
+        """Note that the script ends because its group was drained or sent away."""
+        self._write(b"\1", STEPS.size)
 
     def _write(self, data: bytes, offset: int) -> None:
         if self._fd >= 0:

@@ -73,6 +73,8 @@ class Follower(ReplicaState):
         # The leader's first View has come.
         self.has_view = False
         self.has_everyone_left = False
+        # The group is asked to leave or has left, as the leader says.
+        self.is_departing = False
         # How the leader has begun and ended batches, by their number. The leader may be a batch
         # ahead, after an eviction that this rank's script has yet to notice.
         self._began: dict[int, Beginning] = {}
@@ -223,6 +225,7 @@ class Follower(ReplicaState):
         self.is_frozen = view.is_frozen
         self.plan = view.plan
         self.has_left = view.has_left
+        self.is_departing = view.is_departing
         self.others_stay = view.others_stay
         self.refusal = view.refusal
         self.waiting_for = view.waiting_for

@@ -336,6 +336,7 @@ class Leader(Replica):
             needs_all_at_once=self.needs_all_at_once,
             donor=self.donor,
             donors_named=self.donors_named,
+            is_departing=self.is_departing,
         )
 
 

@@ -119,6 +119,11 @@ class Replica(ReplicaState):
     # When a partial member next checks whether its slow first steps keep the others waiting.
     _look_at = 0.0
 
+    @property
+    def is_departing(self) -> bool:
+        """Whether the group is asked to leave or has left, so its script ends early."""
+        return self.wants_to_leave or self.has_left
+
     def receive(self, event: ToMember | ReplicaEvent, now: float) -> list[Effect]:
         """Handle a lighthouse's message, a change of the link, or a training thread's result."""
         if isinstance(event, ToMember):
@@ -157,7 +162,7 @@ class Replica(ReplicaState):
                     return self._leave("drained before it had joined")
                 return self._send(Drain())
             case Leave(reason, has_finished):
-                is_departure = self.wants_to_leave or self.has_left or not self.holds_state
+                is_departure = self.is_departing or not self.holds_state
                 goodbye = self._leave(reason, has_finished=has_finished and not is_departure)
                 # A last heartbeat lets people see the step that this member has reached.
                 return self._send(self.heartbeat(now)) + goodbye

@@ -454,6 +454,8 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     needs_all_at_once: bool = False
     donor: Donor = Donor()
     donors_named: int = 0
+    # This is Replica.is_departing. `has_left` is also set once the leader's script is at its end.
+    is_departing: bool = False
 
 
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):

@@ -49,6 +49,8 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
     reached: int = 0
     # The script has left its es.Manager by itself.
     is_done: bool = False
+    # The script has ended because its group was drained or sent away.
+    has_departed: bool = False
     # Why the worker ended, as text for logs. It may describe the failure of another worker.
     detail: str = ""
     # The cause is a mistake in the script, or in how the script was called.

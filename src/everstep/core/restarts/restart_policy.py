@@ -148,6 +148,8 @@ class _Group(msgspec.Struct):
     steps: int = 0
     reached: int = 0
     is_killed: bool = False
+    # A worker has ended because the group was drained or sent away.
+    has_departed: bool = False
 
     # The number of the first start that has trained, or 0. A start has trained if it has committed
     # a step or, if its script counts no steps, has run for at least the budget's `quick_s`.
@@ -293,6 +295,7 @@ class RestartMachine:
         group.steps = 0
         group.reached = 0
         group.is_killed = False
+        group.has_departed = False
         group.kill_at = None
         group.abandon_at = None
         return [StartWorkers(group.name, group.start_number, self._budget.restarts(group.name))]
@@ -328,6 +331,7 @@ class RestartMachine:
     def _note_progress(self, group: _Group, gone: WorkerGone, now: float) -> None:
         group.steps = max(group.steps, gone.steps or 0)
         group.reached = max(group.reached, gone.reached)
+        group.has_departed |= gone.has_departed
         has_run_long = now - group.started_at >= self._config.budget.quick_s
         has_trained = has_run_long if gone.steps is None else gone.steps > 0
         if has_trained and not group.first_trained_in:
@@ -337,6 +341,9 @@ class RestartMachine:
         if group.alive or group.failures:
             return []
         if group.is_closed:
+            return self._end(group, _SUCCESS)
+        if group.nodes_in_round == 1 and group.has_departed:
+            # The rendezvous stays open, so that a spare or a new node can run this group.
             return self._end(group, _SUCCESS)
         if group.nodes_in_round == 1:
             group.is_closed = True
