@@ -127,3 +127,11 @@ def test_the_agent_that_would_die_with_the_lighthouse_never_has_the_first_turn_b
     assert night.ask(asker="host", is_beside_lighthouse=True).turn == 2
     night.at += 60
     assert night.ask(asker="b").turn == 0
+
+
+def test_the_first_turn_goes_to_an_agent_that_may_outlive_all_voters():
+    night = Night()
+    assert [night.ask(asker=name, is_voter=True).turn for name in "ab"] == [0, 1]
+    assert [night.ask(asker=name).turn for name in "cd"] == [0, 1]
+    assert night.ask(asker="c", is_voter=True).turn == 3
+    assert night.ask(asker="d").turn == 0

@@ -42,7 +42,7 @@ def test_a_successor_that_knows_no_job_does_not_make_every_agent_tell_of_the_end
                 agents.until_voters(first, [first, *others])
                 for access in others:
                     target = target_of(settings, access.url)
-                    notifier = Notifier(settings, target, is_beside_lighthouse=False)
+                    notifier = Notifier(settings, target, hosted=lambda: None)
                     stack.enter_context(notifier.running())
                     notifier.group_ended(0, "", is_known=is_known)
                 wait_until(lambda: caplog.text.count("turn to tell") >= 2, DEADLINE_S)

@@ -128,7 +128,7 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         access_to_lighthouse(settings) as access,
         cordon_if_excluded(settings, lambda: _link_target(settings, access.url)),
         Notifier(
-            settings, _link_target(settings, access.url), is_beside_lighthouse=access.is_at_endpoint
+            settings, _link_target(settings, access.url), hosted=lambda: access.hosted
         ).running() as notifier,
     ):
         lighthouse = access.url

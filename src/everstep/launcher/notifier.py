@@ -4,6 +4,9 @@ The lighthouse (the job's coordinating server) gives each alarm to only one of t
 (core/status/alarms.py). It also gives each agent a *turn*: a number that says when to report an
 outage of the lighthouse itself. The agent with turn 0 sends the first notification of an outage,
 the agent with turn 1 sends a reminder an hour later, and so on.
+
+Under failover an outage means that most *voters* (the agents that elect the lighthouse) are lost,
+and probably the agent with turn 0 too. So each voter that is left notifies without regard to turns.
 """
 
 import contextlib
@@ -13,15 +16,17 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
 from everstep.core.status import explanation
 from everstep.core.status.alarms import ASK_S, HOUR_S, Alarm, AlarmCause, Answer, Ask
 from everstep.errors import ConfigError, EverstepError, LighthouseUnreachable
+from everstep.launcher.embedded import Hosted
 from everstep.launcher.launched import script_line
 from everstep.launcher.settings import JobSettings
+from everstep.lighthouse.failover import FailoverNode
 from everstep.link.dial import LinkTarget
 from everstep.link.notify import Notification, Sender, explained, page_line
 from everstep.link.operate import due_alarms
@@ -37,14 +42,17 @@ log = logging.getLogger("everstep.notify")
 
 
 class Notifier:
-    """Notifies for one agent, on a thread of its own. Without `--notify` it does nothing."""
+    """Notifies for one agent, on a thread of its own. Without `--notify` it does nothing.
+
+    `hosted` returns the lighthouse that runs in this agent or may do so later, if there is one.
+    """
 
     def __init__(
-        self, settings: JobSettings, target: LinkTarget, *, is_beside_lighthouse: bool
+        self, settings: JobSettings, target: LinkTarget, *, hosted: Callable[[], Hosted | None]
     ) -> None:
         self._settings = settings
         self._target = dataclasses.replace(target, connect_timeout_s=REQUEST_S)
-        self._is_beside_lighthouse = is_beside_lighthouse
+        self._hosted = hosted
         self._asker = secrets.token_hex(8)
         self._sender = Sender(settings.notify) if settings.notify is not None else None
         self._is_ending = threading.Event()
@@ -105,7 +113,8 @@ class Notifier:
             receiver=self._settings.notify.digest,
             asker=self._asker,
             goodput_min=self._settings.said.notify_goodput,
-            is_beside_lighthouse=self._is_beside_lighthouse,
+            is_beside_lighthouse=self._is_beside_lighthouse(),
+            is_voter=self._is_voter(),
             is_last=is_last,
         )
         turn_before = self._answer.turn if self._answer is not None else None
@@ -120,6 +129,14 @@ class Notifier:
         for alarm in self._answer.alarms:
             self._send(alarm, explained(self._answer.summary, self._target))
         return True
+
+    def _is_beside_lighthouse(self) -> bool:
+        hosted = self._hosted()
+        return hosted.leads if isinstance(hosted, FailoverNode) else hosted is not None
+
+    def _is_voter(self) -> bool:
+        hosted = self._hosted()
+        return isinstance(hosted, FailoverNode) and hosted.standing().is_voter
 
     def _note_failure(self, error: EverstepError) -> None:
         if self._gone_since is None:
@@ -151,7 +168,8 @@ class Notifier:
         # Each agent reports an outage only once. Agents with later turns send the hourly reminders.
         told_at = self._told_gone_at
         has_told = told_at is not None and (told_at > self._gone_since or now < told_at + HOUR_S)
-        if has_told or gone_s < GONE_S + self._turn * HOUR_S:
+        turn = 0 if self._is_voter() else self._turn
+        if has_told or gone_s < GONE_S + turn * HOUR_S:
             return
         self._told_gone_at = now
         title = f"the lighthouse has been gone for {explanation.exact_span(gone_s)}"
@@ -159,6 +177,9 @@ class Notifier:
             "Groups that train go on, but no failure is handled, and no group joins, until the "
             "lighthouse is back. Start it, or the node that ran it, again."
         )
+        if isinstance(self._hosted(), FailoverNode):
+            # This agent's own door has answered with the missing nodes and the remedy.
+            advice = ""
         self._send(
             Alarm(AlarmCause.LIGHTHOUSE_GONE, title), self._compose_body(self._why_gone, advice)
         )

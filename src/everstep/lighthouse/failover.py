@@ -54,6 +54,8 @@ class Standing:
     council: str
     leader: Peer | None
     voters: tuple[Peer, ...]
+    # This agent is one of the `voters`.
+    is_voter: bool
     phase: JobPhase
     without_leader_s: float
     # A message for the operator: why there is no leader, and what to do. It is "" while there is a
@@ -282,6 +284,7 @@ class FailoverNode:
             council=council.id,
             leader=council.raft.leader,
             voters=council.voters,
+            is_voter=council.me in council.voters,
             phase=council.phase,
             without_leader_s=0.0 if has_leader else time.monotonic() - council.led_at,
             why_nobody_leads="" if has_leader else self._why_nobody_leads(),

@@ -66,6 +66,8 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     goodput_min: float = GOODPUT_MIN
     # The asker would die with the lighthouse.
     is_beside_lighthouse: bool = False
+    # Under failover, the asker elects the lighthouse. It reports an outage whatever its turn is.
+    is_voter: bool = False
     # The asker ends now, and will not ask again.
     is_last: bool = False
 
@@ -90,6 +92,11 @@ class _Sample(NamedTuple):
     share: float
 
 
+class _LastAsk(NamedTuple):
+    at: float
+    is_voter: bool
+
+
 class _Receiver:
     """The alarms that were handed out for one receiver, and the agents that poll for it."""
 
@@ -97,7 +104,7 @@ class _Receiver:
         self.told_at: dict[AlarmCause, float] = {}
         # The one-time events that were reported: the cause, the group's name or "", and the time.
         self.told: dict[tuple[AlarmCause, str, float], None] = Newest(ASKERS_MAX)
-        self.asked_at: dict[str, float] = Newest(ASKERS_MAX)
+        self.askers: dict[str, _LastAsk] = Newest(ASKERS_MAX)
 
 
 class Alarms:
@@ -133,7 +140,7 @@ class Alarms:
             for happening in untold:
                 receiver.told[happening] = None
             alarms.append(alarm)
-        again_s = max(ASK_S, len(receiver.asked_at) / ASKS_PER_S)
+        again_s = max(ASK_S, len(receiver.askers) / ASKS_PER_S)
         turn = _turn(receiver, ask, at, again_s)
         return Answer(alarms=tuple(alarms), summary=dict(summary), again_s=again_s, turn=turn)
 
@@ -235,13 +242,17 @@ def _how_resumed(step: int | None) -> str:
 
 
 def _turn(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
-    """Return the asker's index among the askers that are likely to outlive the lighthouse."""
-    asked_at = receiver.asked_at
-    for asker in [it for it, last_at in asked_at.items() if at > last_at + 5 * again_s]:
-        del asked_at[asker]
+    """Return the asker's index among the askers that are likely to outlive the lighthouse.
+
+    Voters come last, so that somebody has turn 0 even if no voter survives.
+    """
+    askers = receiver.askers
+    for asker in [it for it, last in askers.items() if at > last.at + 5 * again_s]:
+        del askers[asker]
     if not ask.is_beside_lighthouse:
-        asked_at[ask.asker] = at
-    turn = list(asked_at).index(ask.asker) if ask.asker in asked_at else len(asked_at)
+        askers[ask.asker] = _LastAsk(at, ask.is_voter)
+    in_turn = sorted(askers, key=lambda asker: askers[asker].is_voter)
+    turn = in_turn.index(ask.asker) if ask.asker in askers else len(askers)
     if ask.is_last:
-        asked_at.pop(ask.asker, None)
+        askers.pop(ask.asker, None)
     return turn
