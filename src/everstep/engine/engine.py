@@ -371,6 +371,7 @@ class Engine:
         """Do as `be_in_step`, at a place where an iteration may begin (entrances.py)."""
         if not self.has_open_step:
             self._entrances.passed()
+        self.save_after_epoch()
         self.be_in_step()
 
     def step_for_script(self) -> int:
@@ -482,6 +483,23 @@ class Engine:
             return False
         self.stepper.recovery.save_if_due()
         return True
+
+    def ends_epoch(self, is_over: bool) -> bool:
+        """Do as `ends_loop`, but keep a checkpoint that is due for `save_after_epoch`.
+
+        The script may yet step a scheduler for this epoch, or note its best loss. A job that
+        resumes begins with the next epoch, so the checkpoint must hold those changes.
+        """
+        if not is_over or not self._has_made_last_step:
+            return False
+        self.stepper.postpones_checkpoint = True
+        return True
+
+    def save_after_epoch(self) -> None:
+        """Write the checkpoint that has waited for the script's code at the end of an epoch."""
+        if self.is_running and self.stepper.postpones_checkpoint:
+            self.stepper.postpones_checkpoint = False
+            self.stepper.recovery.save_if_due()
 
     # ---- reductions
 
@@ -640,6 +658,8 @@ class Engine:
         checkpoints = self.live_state.checkpoints
         self.batches_committed += decision.participants
         self._evaluations_since_step = 0
+        # A script may go on without a sampler after its epochs, and never call `start_step`.
+        self.stepper.postpones_checkpoint = False
         if presence.group_size > 1 and self.uneven_passes.may_be_uneven(decision.contributions):
             # A group that returns may make more passes than the others. Groups of one rank find
             # that out when it happens, but several ranks could not agree on it then.

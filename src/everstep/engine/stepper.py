@@ -150,6 +150,9 @@ class Stepper:
         # It becomes False when the members' scripts turn out to ask for optional reductions at
         # different places. From then on none is made.
         self.makes_optional = True
+        # The Engine sets this while the script runs its code for the end of an epoch. A batch that
+        # begins meanwhile does not write the checkpoint that is due.
+        self.postpones_checkpoint = False
         # These keep warnings from being repeated: the reason that was logged last for the current
         # wait, and the group whose settings have last overruled this script's.
         self._logged_wait = ""
@@ -197,7 +200,8 @@ class Stepper:
                 raise GroupDrained
         if not self.has_begun:
             self._get_ready()
-        self.recovery.save_if_due()
+        if not self.postpones_checkpoint:
+            self.recovery.save_if_due()
         self._drive(lambda move: isinstance(move, Reduce) or replica.has_begun)
         self._begun = self._presence.begin_batch()
         self.along.step_begun(self._begun)

@@ -187,6 +187,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                     self._skip_to(epoch)
                     self._engine.start_step()
                     epoch = max(epoch, self._job_epoch)
+            self._engine.save_after_epoch()
         finally:
             self._epochs = 0
 
@@ -556,7 +557,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _ends_here(self) -> bool:
         """Return whether the epoch is over. It ends only between two steps."""
-        return not self._used and self._engine.ends_loop(self._job_epoch > self._epoch)
+        return not self._used and self._engine.ends_epoch(self._job_epoch > self._epoch)
 
     def _is_current(self, block: list[int]) -> bool:
         """Return whether this is the block that this member takes next."""
