@@ -295,7 +295,7 @@ class Evaluation:
         return found
 
     def _settle_after_failure(self) -> None:
-        """Enter a new quorum if one is due. The awaited member may be blocked until then."""
+        """Enter a new quorum if a step has begun. The awaited member may be blocked until then."""
         if len(self._members) > 1 and not self._presence.replica.is_settled:
             self._settle()
             self._presence.timekeeper.mark(Activity.WAITING)

@@ -218,12 +218,14 @@ class Stepper:
         self._presence.feed(ReadyToJoin(newest, self.runs_along, self._presence.own_recovery))
 
     def settle(self) -> None:
-        """Begin a batch, and settle again if a failure has come since it was begun.
+        """Settle again if a failure has come since the batch at hand was begun.
 
-        The other members may be waiting for this one to build the new process group.
+        Other members may be blocked in that batch until this one builds the new process group.
+        Between two batches nobody is, and this does nothing. To begin a batch would save the state
+        and lend it to joiners, while the script may have other weights swapped in.
         """
-        self.begin()
-        self._drive(lambda move: isinstance(move, Reduce))
+        if self._begun is not None:
+            self._drive(lambda move: isinstance(move, Reduce))
 
     def append(self, reduction: Reduction, *, is_scripts_own: bool = False) -> None:
         """Add a reduction to the step. Issue it at once, unless a failure is being handled."""

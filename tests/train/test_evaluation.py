@@ -1,0 +1,92 @@
+"""What becomes of `manager.evaluate()` when a group dies, leaves or returns."""
+
+import threading
+
+import pytest
+import torch
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+
+import everstep as es
+from everstep.engine.evaluation import LOOK_S
+from tests.kit.groups import run_groups
+from tests.kit.loop import make_step, wrap
+from tests.support.waiting import wait_until
+from tests.train.returns import with_a_return
+
+pytestmark = pytest.mark.soak
+
+
+def compute_for(seconds):
+    """Stand for a batch that takes long. The tests pass however long it really takes."""
+    threading.Event().wait(seconds)
+    return 1.0
+
+
+def train(manager, count):
+    model, optimizer = wrap(manager, torch.nn.Linear(1, 1))
+    for _ in manager.steps(count):
+        make_step(model, optimizer, torch.ones(2, 1))
+
+
+# ---- the state stays where it is
+
+
+def test_a_checkpoint_does_not_hold_the_weights_that_were_swapped_in_for_a_validation(tmp_path):
+    def script(manager, group):
+        net = torch.nn.Linear(1, 1)
+        model, optimizer = wrap(manager, net)
+        es.Checkpointer(manager, tmp_path / "checkpoints", every_steps=2)
+
+        def measure(_):
+            wait_until(lambda: manager.num_participants() == 2, 60.0)
+            return compute_for(20 * LOOK_S * group)
+
+        for step in manager.steps(3):
+            make_step(model, optimizer, torch.ones(2, 1))
+            if step == 1:
+                trained = net.weight.detach().clone()
+                if group == 2:
+                    break
+                net.weight.data.fill_(7.0)
+                manager.evaluate(range(3), measure)
+                net.weight.data.copy_(trained)
+        return trained
+
+    trained = run_groups(3, script, join="run_along")[0]
+    dcp_to_torch_save(tmp_path / "checkpoints" / "step-2", tmp_path / "all.pt")
+    assert torch.load(tmp_path / "all.pt", weights_only=False)["model"]["weight"] == trained
+
+
+@pytest.mark.parametrize("join", ["run_along", "wait"])
+def test_a_joiner_gets_what_the_script_has_made_of_the_result(join):
+    def script(run):
+        model, optimizer = wrap(run.manager, torch.nn.Linear(1, 1))
+        plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1 << 20)
+        while run.manager.current_step() < run.end:
+            if run.note(make_step(model, optimizer, run.batch(2, 1))):
+                seconds = 4 * LOOK_S if run.group == 1 else 0
+                plateau.step(run.manager.evaluate([seconds] * 3, compute_for))
+        return plateau.last_epoch, run.end
+
+    for life in with_a_return(script, groups=3, victims=(2,), join=join):
+        validations, steps = life.seen
+        assert validations == steps
+
+
+def test_a_group_that_begins_a_step_before_the_validation_is_not_left_waiting():
+    """Group 1 begins its step after a failure, and needs group 0 for the new process group."""
+    has_begun = threading.Event()
+
+    def script(manager, group):
+        train(manager, 1)
+        if group > 0:
+            assert has_begun.wait(60.0)
+        if group == 2:
+            return None
+        if group == 1:
+            wait_until(lambda: manager.num_participants() == 2, 60.0)
+        manager.start_step()
+        has_begun.set()
+        return manager.evaluate(range(3), lambda _: torch.eye(2)[group]).tolist()
+
+    assert run_groups(3, script, join="run_along") == [[2, 1], [1, 2], None]
