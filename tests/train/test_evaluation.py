@@ -7,8 +7,8 @@ import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import everstep as es
-from everstep.engine.evaluation import LOOK_S
-from tests.kit.groups import run_groups
+from everstep.engine.evaluation import LOOK_S, SHARE_TIMEOUT_S
+from tests.kit.groups import Crash, Processes, run_groups
 from tests.kit.loop import make_step, wrap
 from tests.support.waiting import wait_until
 from tests.train.returns import with_a_return
@@ -90,3 +90,58 @@ def test_a_group_that_begins_a_step_before_the_validation_is_not_left_waiting():
         return manager.evaluate(range(3), lambda _: torch.eye(2)[group]).tolist()
 
     assert run_groups(3, script, join="run_along") == [[2, 1], [1, 2], None]
+
+
+# ---- the main rank
+
+
+def dies_in_the_last_validation(manager, group, folder):
+    def measure(batch):
+        if group == 0:
+            raise Crash
+        return batch
+
+    if group == 0 and (folder / "died").exists():
+        return False
+    train(manager, 2)
+    (folder / "died").touch()
+    assert manager.evaluate([1.0, 2.0, 3.0], measure) == 6
+    return bool(manager.is_main)
+
+
+@pytest.mark.parametrize("on", [None, Processes()], ids=["by an error", "by SIGKILL"])
+def test_the_next_group_saves_the_model_if_the_main_one_dies_in_the_last_validation(tmp_path, on):
+    results = run_groups(3, dies_in_the_last_validation, tmp_path, on=on, join="run_along")
+    assert results == [False, True, False]
+
+
+def test_a_main_group_that_finishes_early_is_not_replaced():
+    def script(manager, group):
+        train(manager, 2)
+        manager.evaluate([1.0, 2.0], float)
+        if group == 1:
+            wait_until(lambda: manager.num_participants() == 1, 60.0)
+        return bool(manager.is_main)
+
+    assert run_groups(2, script, join="run_along") == [True, False]
+
+
+def test_a_drained_group_waits_for_nobody_and_one_group_is_the_main_one():
+    both = threading.Barrier(2, timeout=SHARE_TIMEOUT_S / 2)
+    last_step = []
+
+    def script(manager, group):
+        model, optimizer = wrap(manager, torch.nn.Linear(1, 1))
+        make_step(model, optimizer, torch.ones(2, 1))
+        if group == 0:
+            manager.drain()
+        while not last_step:
+            result = make_step(model, optimizer, torch.ones(2, 1))
+            if group == 1 and manager.num_participants() == 1:
+                last_step.append(result.step)
+            both.wait()
+        assert manager.evaluate([1.0, 2.0], float) == 3
+        both.wait()
+        return bool(manager.is_main)
+
+    assert run_groups(2, script, join="run_along") == [False, True]

@@ -732,9 +732,11 @@ class Engine:
                 buffers.take_first_ranks(copies)
             self.is_evaluating = runs_modules
             try:
-                return evaluation.run(batches, measure, buffers)
+                total = evaluation.run(batches, measure, buffers)
             finally:
                 self.is_evaluating = False
+        self._main_rank.evaluation_ended(self.presence, evaluation.is_first_survivor())
+        return total
 
     def _settle(self) -> None:
         if not self._steps_to_sit_out:

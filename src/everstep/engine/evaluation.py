@@ -120,6 +120,8 @@ class Evaluation:
         self._members = (*members, *listeners)
         self._shares = len(members)
         self._rank = self._members.index(self._me)
+        # The numbers of the members whose shares did not arrive.
+        self._missing: list[int] = []
 
     def run(
         self, loader: Iterable[Any], measure: Callable[[Any], Any], buffers: EvaluationBuffers
@@ -155,6 +157,7 @@ class Evaluation:
         for number, member in enumerate(self._members[: self._shares]):
             if number not in shares:
                 _warn_of_missing(member)
+                self._missing.append(number)
                 shares[number] = evaluate(number)
             elif shares[number].order != order:
                 raise ConfigError(
@@ -171,6 +174,18 @@ class Evaluation:
         if not totals:
             raise ConfigError("there is nothing to evaluate: the loader has no batch")
         return torch.stack(totals).sum(0)
+
+    def is_first_survivor(self) -> bool | None:
+        """Return whether this is the first member that `run` has not found lost.
+
+        Return None if this member has shared the work with nobody, and so has learned nothing. A
+        member whose share has arrived is never lost: it may have left because it has finished.
+        """
+        if self._shares == 1 or self._rank >= self._shares:
+            return None
+        if self._is_gone(self._rank):
+            return False
+        return all(it in self._missing and not self._is_alive(it) for it in range(self._rank))
 
     def _shares_of_living(
         self, evaluate: Callable[[int], Share], empty: Share, buffers: EvaluationBuffers
@@ -329,15 +344,9 @@ class Evaluation:
         Return a function `take(awaited member, deadline)`. It waits for the others, and returns all
         values by their `place`, or an empty list if the meeting has failed.
         """
-        rank = self._quorum.rank_of(self._members[host]) if self._quorum is not None else None
-        if self._quorum is None or rank is None:
-            return lambda *_: []
         key = f"{_KEYS}{self._name} {name}"
-        address = host_and_port(self._quorum.members[rank].store)
         try:
-            client = connect_store(
-                address, lambda: self._is_gone(host), token=self._presence.token, keys=_KEYS
-            )
+            client = self._connect(host)
             stack.callback(client.close)
             client.bring(key, place, size, value, BRING_S)
         except (StepInterrupted, TimeoutError):
@@ -351,6 +360,16 @@ class Evaluation:
 
         return take
 
+    def _connect(self, host: int) -> StoreClient:
+        """Connect to the store of the member `host`. Raises StepInterrupted if that is gone."""
+        rank = self._quorum.rank_of(self._members[host]) if self._quorum is not None else None
+        if self._quorum is None or rank is None:
+            raise StepInterrupted("the member is not in the quorum")
+        address = host_and_port(self._quorum.members[rank].store)
+        return connect_store(
+            address, lambda: self._is_gone(host), token=self._presence.token, keys=_KEYS
+        )
+
     def _comes(self, number: int, client: StoreClient, deadline: float) -> bool:
         """Wait for the member's value. Return False if the member is gone or late."""
         poll = select.poll()
@@ -363,9 +382,26 @@ class Evaluation:
         return True
 
     def _is_gone(self, number: int) -> bool:
+        """Return whether that member, or this one, has left the quorum."""
         with self._presence.changed:
-            quorum = self._presence.replica.quorum
-            return quorum is None or not quorum.is_member(self._members[number])
+            replica = self._presence.replica
+            # A drained member keeps its last quorum, while the others have entered a new one.
+            is_drained = replica.has_left and replica.others_stay
+            quorum = replica.quorum
+            return is_drained or quorum is None or not quorum.is_member(self._members[number])
+
+    def _is_alive(self, number: int) -> bool:
+        """Return whether a member whose share is missing is only late.
+
+        Its store is asked too, since the lighthouse may learn of a death later, or have died too.
+        """
+        if self._is_gone(number):
+            return False
+        try:
+            self._connect(number).close()
+        except StepInterrupted:
+            return False
+        return True
 
 
 def like(loader: Any, batches: Iterable[list[int]]) -> DataLoader[Any]:

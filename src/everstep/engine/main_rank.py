@@ -20,8 +20,9 @@ def is_main_before_first_step(settings: ManagerSettings) -> bool:
 class MainRank:
     """Tracks which groups made the last step, and so whether this rank is the main one.
 
-    `is_main` changes only where a step begins or ends. If it followed the quorum at once, the group
-    that finishes last would become the main one as the others leave, and save the model again.
+    `is_main` changes only where a step begins or ends, and where an evaluation ends. If it followed
+    the quorum at once, the group that finishes last would become the main one as the others leave,
+    and save the model again.
     """
 
     def __init__(self) -> None:
@@ -35,9 +36,12 @@ class MainRank:
     def step_begun(self, presence: Presence, begun: Beginning) -> None:
         """Update `is_main`. A new joiner does not know who made the last step, and is not main."""
         first = self.first_among(presence, begun.members)
-        # A relieved group is never main: the job has ended, and another has saved the final model.
-        may_be_main = presence.group_rank == 0 and not presence.replica.is_relieved
-        self.is_main = first == begun.member and may_be_main
+        self.is_main = first == begun.member and _may_be_main(presence)
+
+    def evaluation_ended(self, presence: Presence, is_first_survivor: bool | None) -> None:
+        """Replace a main group that was lost in the evaluation. No step may follow to do that."""
+        if is_first_survivor is not None:
+            self.is_main = is_first_survivor and _may_be_main(presence)
 
     def first_among(self, presence: Presence, members: Sequence[MemberId]) -> MemberId | None:
         """Return the first of these members that made the last step, or None if that is unknown."""
@@ -72,6 +76,11 @@ class MainRank:
                 return replica.rank if replica.is_settled else None
             made_it = [it for it in replica.quorum.member_ids if it in self.last_members]
             return made_it.index(replica.member) if replica.member in made_it else None
+
+
+def _may_be_main(presence: Presence) -> bool:
+    # A relieved group is never main: the job has ended, and another has saved the final model.
+    return presence.group_rank == 0 and not presence.replica.is_relieved
 
 
 def _has_no_step(lineage: Lineage) -> bool:

@@ -349,7 +349,8 @@ class Manager(FormerMethods):
         comes last. Reading it never joins or waits, and it may be stored: `is_main =
         manager.is_main` follows a failover, too.
 
-        It changes only where a step begins or ends, and keeps its last value after the job's end.
+        It changes only where a step begins or ends, and where `evaluate` returns. It keeps its last
+        value after the job's end.
         """
         return IsMain(self._engine.is_main)
 
