@@ -1,6 +1,8 @@
 """What becomes of `manager.evaluate()` when a group dies, leaves or returns."""
 
+import itertools
 import threading
+import time
 
 import pytest
 import torch
@@ -9,7 +11,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 import everstep as es
 from everstep.engine.evaluation import LOOK_S, SHARE_TIMEOUT_S
 from tests.kit.groups import Crash, Processes, run_groups
-from tests.kit.loop import make_step, wrap
+from tests.kit.loop import assert_same_weights, make_step, wrap
 from tests.support.waiting import wait_until
 from tests.train.returns import with_a_return
 
@@ -145,3 +147,64 @@ def test_a_drained_group_waits_for_nobody_and_one_group_is_the_main_one():
         return bool(manager.is_main)
 
     assert run_groups(2, script, join="run_along") == [False, True]
+
+
+# ---- a group that runs along
+
+
+def validates_by_its_own_count(run):
+    net = torch.nn.Linear(1, 1)
+    model, optimizer = wrap(run.manager, net)
+    own_count = itertools.count()
+    while run.manager.current_step() < run.end:
+        if run.note(make_step(model, optimizer, run.batch(2, 1))) and next(own_count) == 0:
+            began_at = time.monotonic()
+            assert run.manager.evaluate([1.0, 2.0], float) == 3
+            assert time.monotonic() - began_at < SHARE_TIMEOUT_S
+    return net.weight.detach()
+
+
+@pytest.mark.parametrize("on", [None, Processes(ranks=2)], ids=["one rank", "two ranks"])
+def test_a_group_that_runs_along_and_validates_alone_lets_the_others_go_on(on):
+    lives = with_a_return(validates_by_its_own_count, on=on, collective_timeout_s=70)
+    lives[0].assert_lost_no_step()
+    assert_same_weights([life.seen for life in lives])
+
+
+def test_a_group_that_runs_along_waits_for_a_long_validation_of_the_others():
+    def script(run):
+        model, optimizer = wrap(run.manager, torch.nn.Linear(1, 1))
+        heard = {}
+        while run.manager.current_step() < run.end:
+            result = run.note(make_step(model, optimizer, run.batch(2, 1)))
+            if result:
+                seconds = 3.0 if result.listeners else 0.0
+                total = run.manager.evaluate([seconds], lambda it: compute_for(it) + run.group)
+                heard[result.step] = float(total)
+        return heard
+
+    _, returned = with_a_return(script)
+    assert 1.0 in [returned.seen[step] for step in returned.steps_along]
+
+
+def test_a_group_that_has_stepped_aside_and_is_back_expects_nothing_of_its_former_step():
+    """It validates at the top of the loop, so before its first step after each entry."""
+    lives = {}
+
+    def script(run):
+        net = torch.nn.Linear(1, 1)
+        model, optimizer = wrap(run.manager, net)
+        lives[run.group] = run.life
+        for step in run.manager.steps(1 << 40):
+            if step >= run.end:
+                break
+            assert run.manager.evaluate([1.0, 2.0], float) == 3
+            objects = run.has_returned and not run.life.steps_along
+            if objects:
+                run.manager.report_error(ValueError("this makes the group step aside"))
+            run.note(make_step(model, optimizer, run.batch(2, 1)))
+            if objects:
+                wait_until(lambda left_at=step: len(lives[0].steps) > left_at + 3, 60.0)
+        return net.weight.detach()
+
+    assert_same_weights([life.seen for life in with_a_return(script)])

@@ -175,6 +175,10 @@ class Engine:
         self.is_evaluating = False
         # The groups that ran along in the last committed step. `evaluate` sends them its result.
         self._listeners: tuple[MemberId, ...] = ()
+        # The last committed step that this group took part in.
+        self._step_made: int | None = None
+        # How often this group has stepped aside, because it called `evaluate` alone.
+        self._evaluations_alone = 0
 
         self.live_state.register("everstep", self._save_own, self._load_own, may_replace=False)
 
@@ -665,6 +669,7 @@ class Engine:
             # that out when it happens, but several ranks could not agree on it then.
             self.stepper.makes_optional = False
         self._listeners = decision.listeners
+        self._step_made = decision.step
         is_first = self._main_rank.step_committed(presence, tuple(decision.contributions))
         checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first)
         all_groups = max(decision.participants, self.announced_groups)
@@ -722,9 +727,12 @@ class Engine:
         name = f"{self.current_step()}.{self._evaluations_since_step}"
         copies = self.holdings.copies_of_all()
         siblings = None if copies is None else copies.siblings
-        members = self._main_rank.last_members
+        # The others do not expect a group that has missed the last step and has joined again.
+        is_expected = self._step_made == self.known_step()
+        members = self._main_rank.last_members if is_expected else ()
+        listeners = self._listeners if is_expected else ()
         evaluation = Evaluation(
-            self.presence, members, name, self._settle, siblings, self._listeners
+            self.presence, members, name, self._settle, siblings, listeners, self._evaluations_alone
         )
         buffers = EvaluationBuffers(self.comparison.modules() if runs_modules else {})
         with buffers.restored_afterwards():
@@ -735,6 +743,7 @@ class Engine:
                 total = evaluation.run(batches, measure, buffers)
             finally:
                 self.is_evaluating = False
+        self._evaluations_alone = evaluation.times_stepped_aside
         self._main_rank.evaluation_ended(self.presence, evaluation.is_first_survivor())
         return total
 

@@ -9,7 +9,9 @@ agree on anything, and nobody waits for ever. All get the same bits, since the s
 in which they are added stay what they were.
 
 A group that has only run along in the last step is a *listener*, and has no share. It receives the
-sums of the others, so its script acts on the same number.
+sums of the others, so its script acts on the same number. A script that counts its own steps may
+call for an evaluation that the others do not make, and they would then wait for the listener in
+their next step. So they tell it when they begin. If they do not, it steps aside.
 
 Before any batch is evaluated, the first group sends its modules' buffers to the others, through the
 same stores (evaluation_buffers.py).
@@ -34,6 +36,8 @@ import xxhash
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler
 
 from everstep.collectives.store import StoreClient, connect_store
+from everstep.core.member.partial import Setback
+from everstep.core.member.replica_events import StepAside
 from everstep.core.messages import Activity
 from everstep.core.types import MemberId, host_and_port
 from everstep.engine.evaluation_buffers import Digests, EvaluationBuffers, differing
@@ -49,10 +53,17 @@ BRING_S = 10.0
 # but at least SHARE_TIMEOUT_S.
 SHARE_TIMEOUT_FACTOR = 5.0
 SHARE_TIMEOUT_S = 60.0
+# A listener steps aside if the others have not begun the evaluation after this time. The time
+# doubles whenever that happens, since their scripts may always take longer to get there.
+LISTENER_PATIENCE_S = 2.0
 # Buffers travel in pieces of this size, which a store accepts.
 PIECE_BYTES = 192 << 10
 # All keys of evaluations begin with this.
 _KEYS = "evaluation "
+_EVALUATES_ALONE = (
+    "its script calls manager.evaluate(), and the others have not done so within {:g} s. If a "
+    "count of the script's own decides when to evaluate, let manager.current_step() decide"
+)
 # `like` copies these settings of a DataLoader. They do not depend on which batches it loads.
 _KEPT = (
     "num_workers",
@@ -100,12 +111,15 @@ class Evaluation:
         settle: Callable[[], None],
         copies: Siblings | None = None,
         listeners: tuple[MemberId, ...] = (),
+        times_stepped_aside: int = 0,
     ) -> None:
         """`members` have made the last step. `name` is the same on all of them, and is unique.
 
         `settle` takes part in the handling of a failure. `copies` are the ranks of this group, if
         each holds the whole model. `listeners` have run along in the last step.
+        `times_stepped_aside` counts the earlier evaluations in which this process was alone.
         """
+        self.times_stepped_aside = times_stepped_aside
         self._copies = copies
         self._presence = presence
         self._settle = settle
@@ -194,6 +208,10 @@ class Evaluation:
         if len(self._members) == 1:
             return {self._rank: evaluate(self._rank)}
         is_listener = self._rank >= self._shares
+        if not is_listener:
+            self._swap("begun", b"", range(self._shares, len(self._members)), 0.0)
+        elif not self._await_beginning():
+            return self._of_whole_group({})
         # Ranks that each hold a part of the model have no way to agree on a retry.
         may_try_again = self._copies is not None or self._presence.group_size == 1
         shares: dict[int, Share] = {}
@@ -216,6 +234,10 @@ class Evaluation:
                 break
             # The source has died before all had its buffers. The next member takes its place.
             self._name += "'"
+        return self._of_whole_group(shares)
+
+    def _of_whole_group(self, shares: dict[int, Share]) -> dict[int, Share]:
+        """Leave out the shares that another rank lacks, if the ranks hold parts of the model."""
         missing = [number for number in range(self._shares) if number not in shares]
         if self._copies is None:
             missing = self._missing_on_a_rank(missing)
@@ -239,6 +261,29 @@ class Evaluation:
         return tuple(total.shape), tuple(total.flatten().tolist())
 
     # ---- with the others
+
+    def _await_beginning(self) -> bool:
+        """Wait as a listener until the others begin. If they do not, step aside and return False.
+
+        Only the leader steps aside, which ends the wait of its group's other ranks too. A group
+        that became whole in the last step cannot, and waits as long as any other member.
+        """
+        presence = self._presence
+        with presence.changed:
+            may_step_aside = presence.replica.is_partial and presence.group_rank == 0
+        timeout_s = SHARE_TIMEOUT_S
+        if may_step_aside:
+            timeout_s = min(timeout_s, LISTENER_PATIENCE_S * 2**self.times_stepped_aside)
+        deadline = time.monotonic() + timeout_s
+        have_begun = self._swap("begun", b"", range(self._shares), timeout_s)
+        # A meeting also ends early, and without a value, if the member was there first and left.
+        if have_begun or time.monotonic() < deadline:
+            return True
+        if may_step_aside and self._quorum is not None:
+            self.times_stepped_aside += 1
+            why = _EVALUATES_ALONE.format(timeout_s)
+            presence.feed(StepAside(self._quorum.id, Setback.LATE, why))
+        return False
 
     def _share_buffers(self, source: int, buffers: EvaluationBuffers) -> bool:
         """Send the buffers if this member is `source`, else receive them. False if none arrive."""
