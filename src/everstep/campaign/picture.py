@@ -48,12 +48,12 @@ def picture(verdicts: dict[str, Verdict]) -> str:
     legend = dict(zip(verdicts, itertools.cycle(COLOURS)))
 
     if first.retraining.losses:
-        samples = [count / 1000 for count in first.retraining.samples]
+        validated = [float(step) for step in first.retraining.steps]
         runs = [*first.retraining.undisturbed, first.retraining.losses]
-        *others, own = [list(zip(samples, run, strict=True)) for run in runs]
+        *others, own = [list(zip(validated, run, strict=True)) for run in runs]
         lines = [*(Line(run, GREY, 1.2) for run in others), Line(own, COLOURS[0])]
         title = f"Validation loss through {len(first.costs)} failures"
-        panels.append((title, "thousands of samples", lines))
+        panels.append((title, "steps", lines))
         legend["without failures"] = GREY
 
     width = PANEL_WIDTH * len(panels)

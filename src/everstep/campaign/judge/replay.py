@@ -49,21 +49,21 @@ def replay(
 
 
 def undisturbed(
-    recipe: Recipe, seed: int, dataset_size: int, shape: list[int], marks: list[int]
+    recipe: Recipe, seed: int, dataset_size: int, sizes: list[list[int]], validated: list[int]
 ) -> list[float]:
-    """Train without failures, and return the validation loss after each number of samples.
+    """Train without failures, and return the validation loss at the steps `validated`.
 
-    `shape` has the sizes of a step's batches. `seed` fixes the order of the samples.
+    `seed` fixes the order of the samples. `sizes` has the sizes of the job's batches in each step.
+    With full steps only, this run would have either fewer steps or more samples than the job, and
+    that alone moves the loss further than the order of the samples does.
     """
     plain = recipe.make()
     order = _shuffled(dataset_size, seed)
-    trained = 0
     losses = []
-    for mark in marks:
-        while trained < mark:
-            plain.step([[next(order) for _ in range(size)] for size in shape])
-            trained += sum(shape)
-        losses.append(float(plain.validate()))
+    for number, of_step in enumerate(sizes, start=1):
+        plain.step([[next(order) for _ in range(size)] for size in of_step])
+        if number in validated:
+            losses.append(float(plain.validate()))
     return losses
 
 

@@ -2,7 +2,6 @@
 
 import concurrent.futures
 import dataclasses
-import itertools
 import statistics
 from pathlib import Path
 
@@ -23,8 +22,8 @@ class Retraining:
 
     # The replay's error after some steps.
     errors: dict[int, float] = dataclasses.field(default_factory=dict)
-    # The validation loss after each of these numbers of samples, of the job and of each other run.
-    samples: list[int] = dataclasses.field(default_factory=list)
+    # The validation loss after each of these steps, of the job and of each other run.
+    steps: list[int] = dataclasses.field(default_factory=list)
     losses: list[float] = dataclasses.field(default_factory=list)
     undisturbed: list[list[float]] = dataclasses.field(default_factory=list)
 
@@ -86,7 +85,7 @@ def judge(folder: Path, retraining: Retraining) -> Verdict:
 def retrain(
     folder: Path, recipe: Recipe, pool: concurrent.futures.Executor, *, runs: int
 ) -> Retraining:
-    """Replay the run, and train `runs` times undisturbed on as many samples."""
+    """Replay the run, and train `runs` times undisturbed with the samples in other orders."""
     from .replay import replay, undisturbed
 
     records = read(folder)
@@ -97,18 +96,13 @@ def retrain(
         return Retraining()
     batches = batches_of(line, records)[: max(kept)]
     validated = sorted(kept)[:: -max(1, len(kept) // VALIDATIONS)][::-1] if runs else []
-    trained = list(itertools.accumulate(sum(map(len, of_step)) for of_step in batches))
-    samples = [trained[number - 1] for number in validated]
+    sizes = [[len(batch) for batch in of_step] for of_step in batches]
 
     replayed = pool.submit(replay, recipe, batches, kept, validated)
-    shape = list(statistics.mode(tuple(map(len, it)) for it in _fullest(batches)))
-    size = records.batches[0].dataset_size
-    others = [pool.submit(undisturbed, recipe, 1000 + n, size, shape, samples) for n in range(runs)]
+    dataset_size = records.batches[0].dataset_size
+    others = [
+        pool.submit(undisturbed, recipe, 1000 + run, dataset_size, sizes, validated)
+        for run in range(runs)
+    ]
     errors, losses = replayed.result()
-    return Retraining(errors, samples, losses, [other.result() for other in others])
-
-
-def _fullest(batches: list[list[list[int]]]) -> list[list[list[int]]]:
-    """Return the steps to which all workers have contributed."""
-    workers = max(map(len, batches))
-    return [of_step for of_step in batches if len(of_step) == workers]
+    return Retraining(errors, validated, losses, [other.result() for other in others])
