@@ -23,7 +23,7 @@ from everstep.settings import addresses, receiver, spelling
 if TYPE_CHECKING:
     from everstep.link.dial import LinkTarget
 
-# Scripts of earlier releases may run these. `everstep --help` does not list them.
+# Commands that are kept for scripts of earlier releases. `everstep --help` does not list them.
 FORMER_COMMANDS = ("admit",)
 # `everstep --help` lists the commands under these headings.
 HEADINGS = {
@@ -31,6 +31,7 @@ HEADINGS = {
     "look": ("status", "why", "top", "page", "jobs", "events", "report"),
     "act": ("stop", "restart", "drain", "kill", "nodes", "keep", "new-history", "force-lead"),
 }
+# The help texts of the commands that have their own parser.
 OF_THE_LAUNCHER = {
     "run": "Run a script as torchrun does, and watch it. It takes torchrun's options.",
     "config": "`config show`: print every option of `run`, and where its value is from.",
@@ -156,7 +157,7 @@ def option(*flags: str, kind: spelling.Kind[Any] | None = None, **how: Any) -> O
 
 
 def _seconds(flag: str, said: str) -> Option:
-    """Declare a duration. `--join-timeout` is stored as `join_timeout_s`."""
+    """Declare a duration with the help `said`. `--join-timeout` is stored as `join_timeout_s`."""
     return option(
         flag,
         kind=spelling.SECONDS,
@@ -167,7 +168,7 @@ def _seconds(flag: str, said: str) -> Option:
 
 
 def command(*options: Option) -> Callable[[Command], Command]:
-    """Register the decorated function as a subcommand of that name. Its docstring is the help."""
+    """Register the decorated function as a subcommand, with its name and its docstring as help."""
 
     def add(function: Command) -> Command:
         COMMANDS[function.__name__.rstrip("_").replace("_", "-")] = function, options
@@ -206,6 +207,7 @@ LIGHTHOUSE = option(
 TLS_CA = option(
     "--tls-ca", type=_path, metavar="PATH", help="The certificate authority of an https lighthouse."
 )
+# The options by which a command finds a job and authenticates to its lighthouse.
 OF_A_JOB = (
     LIGHTHOUSE,
     option(
@@ -574,8 +576,8 @@ def page(said: Said) -> None:
 
     target = _target(said)
     if addresses.as_page(target.url) is not None:
-        # The address looks like a web page's, not a lighthouse's. If it really is, this call raises
-        # an error that explains the mistake.
+        # The user may have given a web page's address in place of the lighthouse's. If so, this
+        # call raises an error that explains the mistake.
         lighthouse_status(target)
     token = target.credentials.token
     key = ""

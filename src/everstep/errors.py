@@ -8,7 +8,7 @@ models, which a restart would not repair. GroupDrained ends the script with exit
 group has left the job on request.
 
 LocalProtocolError (a bug of ours) and RemoteProtocolError (illegal bytes from the other side) are
-not EverstepErrors. h11 makes the same split.
+not EverstepErrors. The two names follow the HTTP library h11.
 """
 
 from everstep.core.types import LocalProtocolError as LocalProtocolError
@@ -99,7 +99,7 @@ class NodeEvicted(EverstepError):
 
 
 class NodeNeededElsewhere(EverstepError):
-    """This node gets no round in its group, and should move to `group`, which lacks a node."""
+    """This node is not needed in its replica group. It should move to `group`, which lacks one."""
 
     def __init__(self, group: str) -> None:
         super().__init__(f"group {group} lacks a node")
@@ -130,7 +130,10 @@ class OperationsDiffer(StepInterrupted):
 
 
 class RecoveryFailed(EverstepError):
-    """This try at fetching another replica group's state has failed. None of it was loaded."""
+    """This try at getting the job's state, from another replica group or a checkpoint, has failed.
+
+    A fetch straight into the tensors of this process may have overwritten some of them.
+    """
 
 
 class ReplicasDiffer(EverstepError, SystemExit):

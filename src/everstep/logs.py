@@ -51,7 +51,7 @@ class JsonFormatter(logging.Formatter):
             "logger": record.name,
         }
         line |= getattr(record, "everstep", {})
-        # JobLog keeps the message without its prefix, which would repeat the fields above.
+        # Prefer the message without JobLog's prefix, since the prefix repeats the fields above.
         text = getattr(record, "everstep_text", None)
         if text is None:
             text = record.getMessage()

@@ -1,4 +1,4 @@
-"""`python -m everstep.sim` runs the simulator under the name that it had in release 0.1.0.
+"""Keeps `python -m everstep.sim` working, the command that ran the simulator in release 0.1.0.
 
 The simulator is a part of the tests. The wheel has a copy of it in the folder `simulator_copy`.
 """

@@ -1,12 +1,15 @@
 """The reconfigurable process group over Gloo, for tensors on the CPU.
 
-Each quorum has a Gloo group of its own. It is built on a helper thread, aborted by severing its
-sockets (shutting them down), and then freed completely. rebuilt.py describes these stages.
+Each quorum has a Gloo group of its own, which is built on a helper thread. To abort the group, we
+*condemn* it, so that no more operations start, and *cut* it, which *severs* (shuts down) its
+sockets. Later the group is freed completely. rebuilt.py describes these stages.
 
 The sockets must be severed because Gloo's own abort does nothing. torch does not expose them, so we
-have to find them. Each group listens on a port of its own, and the members tell each other
-these ports through the store. Every connection of the group was either accepted at our port or
-leads to a peer's. So the group's sockets are known exactly, whatever else the process opens.
+have to find them. Each group listens on a port of its own, and the members exchange these ports
+through the store. Every connection of the group was either accepted at our port or leads to a
+peer's port. So the group's sockets are known exactly, whatever else the process opens.
+
+Each group also has *wires*: plain TCP connections that carry the votes on steps (wires.py).
 """
 
 import contextlib
@@ -52,13 +55,13 @@ WAIT_SLICE = timedelta(milliseconds=20)
 GIVE_UP_AFTER_S = 0.05
 # How long `take_down` waits for the group's operations. Training does not wait for it meanwhile.
 SETTLE_TIMEOUT_S = 1.0
-# How long a severed connection stays open. Peers send into it until they learn of the abort too.
+# How long a severed connection stays open, since peers keep sending until they learn of the abort.
 LINGER_S = 0.1
 # A member that has its result may leave while what it sent is still on its way to the others. So a
 # closed connection counts as a loss only after this time.
 CLOSED_GRACE_S = 0.1
 # When a peer has ended a connection, Gloo reads the remaining data and then closes our end. If
-# Gloo has not closed it within this time, it never will.
+# our end is still open after this time, Gloo will never close it.
 GONE_GRACE_S = 0.5
 HELPER_NAME = "everstep-gloo"
 _OPTIONS = {op: torch_private.allreduce_options(op) for op in ReduceOp}
@@ -87,7 +90,7 @@ class GlooWork:
     cases (seen in pair.cc of torch 2.13):
 
     - a send whose bytes Gloo has queued, because the socket was full or had just been reset;
-    - a receive of which a part has arrived.
+    - a receive whose data has partly arrived.
 
     The thread of such an operation sleeps until the operation's timeout, and nothing can wake it.
     """
@@ -97,9 +100,9 @@ class GlooWork:
     def __init__(self, group: "GlooGroup", work: torch_private.TorchWork) -> None:
         self._group = group
         self._work: torch_private.TorchWork | None = work
-        # This makes the exception that `wait` raises. A stored exception would keep its traceback,
-        # whose frames keep this object and the whole training step (the loss and its graph) until
-        # the garbage collector finds the cycle.
+        # A function that creates the exception for `wait` to raise. A stored exception would keep
+        # its traceback, whose frames keep this object and the whole training step (the loss and its
+        # graph) alive until the garbage collector finds the cycle.
         self._failure: Callable[[], BaseException] | None = None
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
@@ -141,7 +144,7 @@ class GlooWork:
             # whether the operation itself has failed.
             error = _error_of(work, WAIT_SLICE)
             if error is not None:
-                # Tell the group now, since it is lost whether or not anybody waits again.
+                # Record the error in the group now, since `wait` may never be called again.
                 self._group.lost_by(error)
                 self._failure = partial(self._group.lost_by, error)
         # torch's Work holds on to the tensor, and to the group's sockets.
@@ -211,7 +214,7 @@ class GlooProcessGroup(RebuiltProcessGroup):
     def broadcast(self, tensor: Tensor, root: int) -> Work:
         """Give every member what `tensor` holds at rank `root`.
 
-        The tensor must have the same size everywhere. This raises as `allreduce` does.
+        The tensor must have the same size everywhere. This raises the same errors as `allreduce`.
         """
         group = self._current
         assert isinstance(group, GlooGroup), "an operation before the first configure"
@@ -242,9 +245,11 @@ class GlooGroup(QuorumGroup[GlooWork]):
         # `time.monotonic()` when `watch` first saw a closed connection.
         self._closed_at: float | None = None
         self._cut_lock = threading.Lock()
+        # `time.monotonic()` at the first call of `cut`.
         self._cut_at: float | None = None
+        # Whether `cut` has called `sockets.knock` to wake a build that waits for its peers.
         self._has_knocked = False
-        # Duplicates keep the severed connections open until the timer closes them.
+        # These duplicates keep the severed connections open until the timer `_linger` closes them.
         self._duplicates: list[socket.socket] = []
         self._linger: threading.Timer | None = None
 
@@ -270,9 +275,10 @@ class GlooGroup(QuorumGroup[GlooWork]):
     def lost_by(self, error: str) -> BaseException:
         """Return the exception for an operation's error.
 
-        After an error of the transport the group is lost, and all later operations raise the same.
+        After a transport error the group is unusable, and all later operations raise that error.
         """
-        # Other errors are not the transport's. The tensor may be one that cannot be reduced.
+        # Transport errors name a source file of Gloo. Any other error, such as that of a tensor
+        # that cannot be reduced, leaves the group usable.
         if "gloo/" not in error:
             return RuntimeError(error)
         if self._failure is None:
@@ -313,7 +319,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
             self._duplicates.pop().close()
 
     def watch(self) -> None:
-        """Give up the whole group if one of its connections has ended.
+        """Abort the whole group if one of its connections has ended.
 
         Operations call this while they wait. Gloo itself fails only the operations that wait on
         the closed connection, and not always even those (see GlooWork).
@@ -354,7 +360,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         return [fd for fd in fds if fd >= 0]
 
     def keep(self) -> None:
-        """In a forked child, leak torch's group. Freeing it would wait for the parent's threads."""
+        """Leak torch's group in a forked child. Freeing it would wait for the parent's threads."""
         if self._gloo is not None:
             torch_private.keep_beyond_exit(self._gloo)
 
@@ -392,7 +398,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
             leave_alone(connection for connection in self._connections if is_open(connection))
             torch_private.keep_beyond_exit(self._gloo)
             _parked.append((self._gloo, stuck))
-        # The operations and the group refer to each other, which would keep sockets and a thread.
+        # Break the reference cycle with the operations. It would keep sockets and a thread alive.
         self._pending.clear()
         self._device = None
         self._gloo = None

@@ -45,8 +45,8 @@ def leave_alone(sockets: Iterable[OpenSocket]) -> None:
     reports a readable socket at every call. Each socket is still reported one last time, when it is
     closed or reset.
 
-    The entry stays in the epoll without its events, because Gloo ends the process when it cannot
-    remove an entry that it has made.
+    Each socket stays registered, with an empty event mask. Gloo unregisters it later, and would end
+    the process if that failed.
     """
     wanted = set(sockets)
     for entry in tuple(_entries()):
@@ -59,8 +59,8 @@ def leave_alone(sockets: Iterable[OpenSocket]) -> None:
 def watched_by_gloo() -> list[OpenSocket]:
     """Return the listeners and connections of every Gloo group in this process, ours or not.
 
-    Gloo's entries have _GLOO_EVENTS, and the address of an object as their data (loop.cc). The
-    entries of libuv and of Python have the descriptor as their data.
+    Gloo registers a socket for _GLOO_EVENTS, with a pointer as the user data (loop.cc). libuv and
+    Python use the descriptor as the user data.
     """
     return [
         entry.opened

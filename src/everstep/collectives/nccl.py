@@ -10,11 +10,14 @@ torch's handling of errors is made for jobs that end with their first failure:
   it only writes that to the log.
 - A second thread, the monitor, ends the process when the watchdog is stuck.
   TORCH_NCCL_ENABLE_MONITORING=0 turns that off.
-- Some debugging variables silently make the watchdog end the process again, so they are refused.
+- Some debugging variables silently make the watchdog fatal again, so they cause a ConfigError.
 
 torch reads these variables from the environment when it builds a group. `config.manager_settings`
-sets them for the groups that are built here. The monitor of a group that the script has made before
-would end the process too, so `everstep run` turns it off in the environment of its workers.
+sets the first two for the groups that are built here. If the script has made an NCCL group earlier,
+that group's monitor would end the process too. So `everstep run` turns the monitor off in the
+environment of its workers.
+
+rebuilt.py describes the stages in which a group ends (condemn, cut, drain, take_down).
 
 This has run on emulated GPUs only (docs/gpu.md).
 """
@@ -48,8 +51,8 @@ from everstep.settings.torch_version import release_of, warn_of_untried_nccl
 
 HELPER_NAME = "everstep-nccl"
 ABORT_TIMEOUT_S = 10.0
-# Once torch reports an operation as completed, it ends on the GPU microseconds later, or never. If
-# it is still running after this time, NCCL has met an error.
+# An operation that torch reports as completed ends on the GPU microseconds later, or never. If the
+# GPU has not finished it after this time, NCCL has met an error.
 ERROR_AFTER_S = 1.0
 # The pauses between polls of the GPU. We poll because an abort could not interrupt a wait that
 # blocks in CUDA.
@@ -79,7 +82,8 @@ _DTYPES = frozenset(
         torch.float8_e5m2,
     }
 )
-# torch hands out 32 streams of each priority in turn. Scripts use priority 0 and FSDP uses -1.
+# torch hands out streams round-robin from a pool of 32 for each priority. Scripts use priority 0
+# and FSDP uses -1, so with -2 we share no stream with them.
 _STREAM_PRIORITY = -2
 # NCCL chooses its algorithm by the tensor's size, and connects each algorithm at its first use. So
 # the warm-up reduces as much as a full bucket of gradients.
@@ -96,8 +100,8 @@ class NcclProcessGroup(RebuiltProcessGroup):
     how to try NCCL on one GPU. `environ` is the process's environment. The constructor raises
     ConfigError if NCCL cannot work, or would end the process when a peer dies.
 
-    `abort` returns at once. A wait for an operation raises only when no kernel writes to its tensor
-    any more.
+    `abort` returns at once. The `wait` of an aborted operation raises later, when the kernels have
+    stopped writing to its tensor.
     """
 
     def __init__(
@@ -204,7 +208,7 @@ def _warn_of_monitor(environ: Mapping[str, str]) -> None:
 
 
 def check_environment(environ: Mapping[str, str]) -> None:
-    """Raise ConfigError for debugging aids with which a peer's death ends this process."""
+    """Raise ConfigError for debugging variables that make a peer's death fatal to this process."""
     for name, values in _REFUSED.items():
         if environ.get(name, "").lower() in values:
             raise ConfigError(
@@ -296,7 +300,7 @@ class NcclWork:
     def settle(self, deadline: float, meanwhile: Callable[[], object] = nothing) -> bool:
         """Wait, and return False if the operation has not ended by `deadline`.
 
-        It raises only what `meanwhile` raises.
+        This raises only if `meanwhile` does.
         """
         for pause_s in itertools.chain(_PAUSES_S, itertools.repeat(_LONGEST_PAUSE_S)):
             if self.is_completed():
@@ -343,7 +347,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         # This is set once the communicator is aborted. By then each result is known to be valid or
         # not (see `NcclWork.judge`).
         self.is_aborted = threading.Event()
-        # Once the group is severed, an operation that has not ended by this time never will.
+        # `cut` sets this deadline. An operation that has not ended by then never will.
         self.ends_by = math.inf
         self._gpu = gpu
         self._nccl: torch_private.TorchNccl | Alone | None = None
@@ -352,7 +356,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         # own, because the events of an aborted group would hold up those of the next.
         self._stream: torch.cuda.Stream | None = None
         self._abort_lock = threading.Lock()
-        # On rank 0 this thread tells the other ranks the communicator's id.
+        # On rank 0 this thread sends the communicator's id to the other ranks.
         self._id_sender: threading.Thread | None = None
 
     @property
@@ -387,7 +391,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         self.cut()
 
     def _translated(self, error: str) -> PeerLost:
-        """Return PeerLost. NCCL does not name the lost peer, so we can only in a group of two."""
+        """Return PeerLost. It names the peer only in a group of two, since NCCL names none."""
         me = self.membership
         return PeerLost(
             f"quorum {me.quorum_id}: {' '.join(error.split())[:500]}",
@@ -431,7 +435,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         return super().drain(deadline) or self.give_up()
 
     def give_up(self) -> NoReturn:
-        """Raise, because an operation on a GPU cannot be given up.
+        """Raise LocalProtocolError, because an operation on a GPU cannot be abandoned.
 
         A kernel that never ends blocks the GPU, and with it all of the script's later work.
         """
@@ -493,7 +497,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
             torch_private.put_nccl_id(store, self._gather("nccl", b"")[0])
         self._raise_if_severed()
         nccl.eager_connect_single_device(gpu.device)
-        # From torch 2.15 on it is the first operation that connects.
+        # From torch 2.15 on, the communicator connects only during its first operation.
         present = torch.ones(1, dtype=torch.int32, device=gpu.device)
         self.allreduce(present, ReduceOp.SUM).wait()
         count = int(present.item())

@@ -9,8 +9,8 @@ The training thread uses it in this order:
     release_previous()
     ...
 
-Meanwhile the thread that talks to the lighthouse may call `abort(up_to=quorum 1)`. Whatever waits
-on that quorum's group then raises StepInterrupted within milliseconds.
+At any time, the thread that talks to the lighthouse may call `abort(up_to=quorum 1)`. Every wait on
+that quorum's group then raises StepInterrupted within milliseconds.
 """
 
 import enum
@@ -49,7 +49,7 @@ class Membership:
     timeout_s: float = 1800.0
     # Part of every store key, so that several process groups of one quorum can share a store.
     prefix: str = ""
-    # The members prove to each other that they know this job token.
+    # The job's shared secret, with which the members authenticate each other.
     token: bytes = field(default=b"", repr=False)
 
     def __post_init__(self) -> None:
@@ -60,7 +60,7 @@ class Membership:
 
     @property
     def keys(self) -> str:
-        """The prefix of all keys that this group uses in the store. No other quorum ever has it."""
+        """The prefix of all keys that this group uses in the store. It is unique to the quorum."""
         return f"{self.quorum_id}/{self.prefix}/"
 
 
@@ -74,7 +74,7 @@ class Work(Protocol):
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
         """Block until the operation has ended on this member.
 
-        Raise StepInterrupted if the group was aborted, or PeerLost, which names a peer. An
+        Raise StepInterrupted if the group was aborted, and PeerLost if a member is gone. An
         operation that had completed before the abort returns as usual.
 
         Afterwards nothing writes to the tensor any more, and after an error its content is
@@ -108,10 +108,10 @@ class ReconfigurableProcessGroup(ABC):
         When this returns, the operations of aborted groups have ended or have been given up (see
         `Work.wait`). It raises:
 
-        - StepInterrupted if the quorum is aborted, or was beforehand (see `abort`).
+        - StepInterrupted if the quorum is aborted before or during the call (see `abort`).
         - PeerLost if the store or a member is gone.
-        - LocalProtocolError if the quorum id does not grow, or if an aborted operation can be
-          neither ended nor given up.
+        - LocalProtocolError if the quorum id is not above the previous one, or if an aborted
+          operation can be neither ended nor given up.
         """
 
     def warm_up(self) -> None:  # noqa: B027
@@ -141,8 +141,8 @@ class ReconfigurableProcessGroup(ABC):
         """Combine a dense, contiguous tensor over all members, in place.
 
         All members must issue the same operations in the same order, with the same shapes. `what`
-        names the operation, and must be the same on every member. Pass None to skip that check
-        if the previous operation's name already stands for this one too.
+        names the operation, and votes.py checks that every member passes the same name. Pass None
+        to skip that check if the previous operation's check already covers this one.
 
         If the group is lost already, this raises StepInterrupted or PeerLost at once.
         """
@@ -171,7 +171,7 @@ class ReconfigurableProcessGroup(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Abort and free everything. Later operations raise StepInterrupted. It may be repeated."""
+        """Abort and free everything (idempotent). Later operations raise StepInterrupted."""
 
     def __enter__(self) -> "ReconfigurableProcessGroup":
         return self

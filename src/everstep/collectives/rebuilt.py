@@ -79,7 +79,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
         # This is set when the build has ended, with or without success.
         self.ended = threading.Event()
         self.is_severed = False
-        # Once the group is of no more use, this says why.
+        # The error that has made the group unusable, if any.
         self._failure: BaseException | None = None
         # The operations that were issued, and are not yet known to have ended.
         self._pending: set[WorkT] = set()
@@ -143,7 +143,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
 
     @abstractmethod
     def keep(self) -> None:
-        """In a forked child, leak torch's group. Freeing it would wait for the parent's threads."""
+        """Leak torch's group in a forked child. Freeing it would wait for the parent's threads."""
 
     def forget(self, work: WorkT) -> None:
         self._pending.discard(work)
@@ -223,6 +223,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         self._previous: list[QuorumGroup[Any]] = []
         # Only the thread that configures the group uses these.
         self._helpers: list[threading.Thread] = []
+        # Unregisters this object from net/fork_guard.py, which releases its sockets after a fork.
         self._lift_guard: Callable[[], None] | None = None
         self._pid = os.getpid()
 

@@ -4,7 +4,7 @@ To *sever* a socket is to call `shutdown()` on it, which wakes every thread that
 torch does not expose the descriptors of its sockets. So a socket is recognised by its two *ends*,
 the local and the remote address. It is remembered by descriptor and inode, because the descriptor
 alone may have been reused for another file. Nothing here keeps a duplicate of a socket: that would
-hold back the FIN by which a peer learns that this process has died.
+delay the FIN by which a peer learns that this process has died.
 """
 
 import contextlib
@@ -56,7 +56,7 @@ def open_sockets() -> set[OpenSocket]:
 def find_sockets(
     matches: Callable[[Ends], bool], among: Iterable[OpenSocket] | None = None
 ) -> list[OpenSocket]:
-    """Return the TCP sockets whose ends match, out of `among` or else out of the whole process.
+    """Return the TCP sockets whose ends match. Search `among`, or by default the whole process.
 
     This takes no lock, so a forked child may call it.
     """
@@ -111,9 +111,9 @@ def is_open(opened: OpenSocket) -> bool:
 def sever(sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> list[socket.socket]:
     """Shut down each connected socket, so that whoever waits on it wakes at once.
 
-    By default only the receiving side is shut down. Return duplicates, which keep the connections
-    open for as long as the caller keeps them. A peer that does not know of the abort yet may still
-    send. If its connection were reset, its Gloo could lose track of that send.
+    By default only the receiving side is shut down. Return duplicates of the sockets, which keep
+    the connections open until the caller closes them. This matters because a peer that has not yet
+    learned of the abort may still send, and a reset could make its Gloo lose track of that send.
 
     Listening sockets are left alone, because Gloo ends the process when its listener is shut down.
     """
@@ -165,8 +165,8 @@ def open_recognised(
 ) -> tuple[_Opened, OpenSocket]:
     """Call `open_it`, which opens a socket internally. Return its result and that socket.
 
-    The socket is the one that is new and `matches`. Another thread may open a matching socket at
-    the same instant. Then nobody can tell which is ours, and `open_it` is called again. Raise
+    The socket is recognised by being new and passing `matches`. If another thread opens a matching
+    socket at the same instant, we cannot tell which is ours, and call `open_it` again. Raise
     OSError if that happens TRIES_MAX times in a row.
     """
     for _ in range(TRIES_MAX):
@@ -231,7 +231,7 @@ def _duplicate(opened: OpenSocket) -> socket.socket | None:
 
 
 def _numeric(name: tuple[str, int] | tuple[str, int, int, int]) -> Address:
-    # A socket that serves both families writes an IPv4 peer as IPv6. Everstep writes it as IPv4.
+    # A dual-stack socket reports an IPv4 address in IPv6 form. Convert it back to IPv4.
     return name[0].removeprefix("::ffff:"), name[1]
 
 

@@ -3,9 +3,9 @@
 It offers one operation, an all-gather (a *gathering*): each member sends some bytes under a key,
 and gets everybody's. Building a group needs no more than that, in one round trip.
 
-torch's TCPStore is not suitable here. For each connection to it, both ends ask the DNS for the
-other's name (torch 2.13). That takes 5 s whenever an answer is lost, and the server answers nobody
-meanwhile. Also, aborting a wait on it prints pages of warnings.
+torch's TCPStore is not suitable here. Both ends of each connection do a reverse DNS lookup of the
+other end (torch 2.13). That takes 5 s whenever a DNS reply is lost, and the server answers nobody
+meanwhile. Also, aborting a wait on a TCPStore prints pages of warnings.
 
 A member first proves that it knows the job token (net/peer_auth.py), and names the prefix of all
 keys that it will use. Then both sides send frames (net/frames.py):
@@ -95,7 +95,7 @@ class HostedStore:
         self._thread.start()
 
     def close(self) -> None:
-        """Stop serving, so that members that still wait here fail. It may be repeated."""
+        """Stop serving. Members that still wait get PeerLost. It is safe to call this twice."""
         self._wake.close()
         self._thread.join(CLOSE_TIMEOUT_S)
         self._lift_guard()
@@ -147,7 +147,7 @@ class _Gatherings:
             self.server.send(connection, frame(Missing(self._missing(message.key))))
 
     def on_disconnect(self, connection: Connection) -> None:
-        """Tell all who wait for this member that it has left."""
+        """Fail each gathering in which this member waits, and send Left to its other members."""
         for key in tuple(self._waits[connection]):
             members = self._gatherings[key].members
             rank = next(rank for rank, member in members.items() if member is connection)
@@ -230,7 +230,7 @@ class StoreClient:
     def bring(self, key: str, rank: int, size: int, value: bytes, timeout_s: float) -> None:
         """Do the first half of `gather`: send the value, without waiting for the others.
 
-        This may raise TimeoutError or PeerLost.
+        Raise TimeoutError after `timeout_s`, and PeerLost if the store is gone.
         """
         sealed = seal(self._token, f"{key} {rank}/{size}", value)
         self._send(Bring(key, rank, size, sealed), time.monotonic() + timeout_s)
@@ -238,7 +238,8 @@ class StoreClient:
     def take(self, key: str, size: int, timeout_s: float) -> list[bytes]:
         """Do the second half of `gather`: wait for all values.
 
-        `fileno()` is readable when this need not wait. It may raise TimeoutError or PeerLost.
+        `fileno()` becomes readable when the reply arrives. Raise TimeoutError after `timeout_s`,
+        and PeerLost if a member has left, the store is gone, or the reply is invalid.
         """
         reply = self._receive(time.monotonic() + timeout_s)
         if isinstance(reply, Left):
@@ -318,7 +319,7 @@ class StoreClient:
 def connect_store(
     address: Address, is_severed: Callable[[], bool], *, token: bytes = b"", keys: str = ""
 ) -> StoreClient:
-    """Connect to the store, for keys that begin with `keys`.
+    """Connect to the store. The client may use only keys that begin with the prefix `keys`.
 
     Raise StepInterrupted soon after `is_severed` returns True, and PeerLost if the job has no store
     at that address.

@@ -46,8 +46,8 @@ CHILDREN_MANY = 128
 # ---- a Gloo group for one quorum
 #
 # `ProcessGroupGloo` with its `_Options`, `_devices`, `_threads` and `_timeout`:
-# `init_process_group` makes one group per process and never gives it up. A quorum needs a new one
-# at any time, on an address of our choice.
+# `init_process_group` makes one group per process and never replaces it. We need a new group for
+# each quorum, at any time, and on an address of our choice.
 #
 # A subclass of `Store`: Gloo asks a store where the other ranks listen. torch's TCPStore looks
 # names up in the DNS (see store.py), so ours answers with what the members have gathered.
@@ -135,8 +135,8 @@ def connect_gloo(
 # `_timeout`, and the methods `eager_connect_single_device` and `abort`: the reason is the same as
 # for Gloo.
 #
-# The keys in the group's store: rank 0 leaves the communicator's id under them, and the other ranks
-# look for it there. Each rank has a local store, so we copy the id from rank 0's to the others.
+# The store keys under which torch publishes the communicator's id on rank 0, and reads it on the
+# other ranks: each rank has a local store here, so we copy the id from rank 0's to the others.
 
 
 class TorchNccl(Protocol):
@@ -158,7 +158,7 @@ def new_nccl(rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Store]:
     """Return a group that is connected to nobody yet, and the store that it alone uses.
 
     On rank 0, `eager_connect_single_device` makes the communicator's id and puts it into the store
-    (see `nccl_id_in`). On the other ranks it needs the id there (see `put_nccl_id`).
+    (see `nccl_id_in`). On the other ranks it reads the id from the store (see `put_nccl_id`).
 
     The store is torch's HashStore, which needs neither a socket nor Python. That matters because
     torch's own threads keep using the store, even while the interpreter shuts down.
@@ -172,8 +172,8 @@ def new_nccl(rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Store]:
     # A blocking communicator would wait within NCCL for every peer, alive or not. With a
     # non-blocking one, the call that connects returns at once or has a timeout.
     options.config.blocking = 0
-    # Our own timeout (nccl.py) must expire first. torch's would report the operations as failed,
-    # but would not abort them.
+    # Our own timeout (nccl.py) must expire first. At its timeout, torch would report the operations
+    # as failed, but would not abort them.
     options._timeout = timedelta(seconds=2 * timeout_s)
     store = _c10d.HashStore()
     return cast(TorchNccl, group(store, rank, size, options)), store
@@ -215,7 +215,7 @@ def put_nccl_id(store: Store, nccl_id: bytes) -> None:
 def allreduce_options(op: ReduceOp) -> object:
     """Return torch's options for an allreduce.
 
-    Keep them for all calls, since making them costs more than issuing the operation.
+    Reuse the result, since creating the options costs more than issuing the operation.
     """
     options = _c10d.AllreduceOptions()
     options.reduceOp = _c10d.ReduceOp(getattr(_c10d.ReduceOp, op.name))
@@ -232,7 +232,7 @@ def broadcast_options(root: int) -> object:
 def keep_beyond_exit(group: TorchGloo | TorchNccl) -> None:
     """Keep the group from being freed, even when the interpreter ends.
 
-    Freeing it joins its threads, and would wait for one that is stuck.
+    Freeing the group joins its threads, and would block if one of them is stuck.
     """
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
 
@@ -316,7 +316,7 @@ def register_group(group: torch.distributed.ProcessGroup, name: str) -> None:
 
 
 def make_default_group(group: torch.distributed.ProcessGroup) -> Callable[[], None]:
-    """Make a registered group torch's default group. Return what undoes that."""
+    """Make a registered group torch's default group. Return a function that undoes this."""
     world = torch.distributed.distributed_c10d._world
     before = world.default_pg
     # `destroy_process_group`, `get_backend` and the profiler look the default group up in these.
@@ -364,7 +364,7 @@ _COLLECTIVES = ("all_", "barrier", "broadcast", "gather", "monitored_barrier", "
 
 
 def watch_default_group(watcher: CollectiveWatcher) -> Callable[[], None]:
-    """Call `watcher` before each collective on the default group. Return what stops that.
+    """Call `watcher` before each collective on the default group. Return a function to stop this.
 
     `watcher` gets the frame of torch's collective. `is_named` says whether the collective's caller
     passed the default group explicitly, instead of None.
@@ -384,7 +384,7 @@ def watch_default_group(watcher: CollectiveWatcher) -> Callable[[], None]:
 
 def _watched_membership_test(group: torch.distributed.ProcessGroup | None) -> bool:
     world: object = torch.distributed.group.WORLD
-    # The test of the type skips a default group that is our own process group of the job's members.
+    # The exact type check skips a default group that is Everstep's own subclass of ProcessGroup.
     if (group is None or group is world) and type(world) is torch.distributed.ProcessGroup:
         frame = sys._getframe(1)
         if frame.f_code.co_name.startswith(_COLLECTIVES):
@@ -402,7 +402,7 @@ def _watched_membership_test(group: torch.distributed.ProcessGroup | None) -> bo
 
 # ---- the script's own process groups and stores, mostly for `restartable`
 #
-# `_get_default_store`: there is no other way to the store that `init_process_group` has made.
+# `_get_default_store`: nothing else returns the store that `init_process_group` has made.
 #
 # `_world.pg_map`: it lists every process group that the script has made. We abort them, and free
 # them on a thread that nobody waits for.
@@ -514,7 +514,7 @@ def ports_of_stores(frame: FrameType | None) -> set[int]:
     while frame is not None:
         variables = [*frame.f_locals.values(), *frame.f_globals.values()]
         variables += getattr(frame.f_locals.get("self"), "__dict__", {}).values()
-        # A store in this file's own frames may be only half made.
+        # Skip this file's own frames, where a store may still be in its constructor.
         if frame.f_code.co_filename != __file__:
             for store in variables:
                 while type(store) is _c10d.PrefixStore:
@@ -526,7 +526,7 @@ def ports_of_stores(frame: FrameType | None) -> set[int]:
 
 
 def reconnect_store(severed: OpenSocket, address: Address, timeout_s: float) -> None:
-    """Give the TCPStore whose connection was severed a new one, under the same descriptor.
+    """Replace a TCPStore's severed connection by a new one, under the same descriptor.
 
     That works because a store remembers nothing of its old connection. Raise OSError or
     RuntimeError if its server has gone.
@@ -573,8 +573,8 @@ def enclosing_backward_node() -> "torch.autograd.graph.Node | None":
 
 # ---- modules
 #
-# `Module._parameters` and `_modules`: each step asks whether a model still has the same parameters,
-# and `parameters()` takes ten times as long to tell.
+# `Module._parameters` and `_modules`: each step checks that a model still has the same parameters,
+# and with `parameters()` that check takes ten times as long.
 #
 # `Module._non_persistent_buffers_set`: the public way is to make the whole `state_dict()`.
 #
@@ -603,7 +603,7 @@ def is_persistent(owner: torch.nn.Module, buffer: str) -> bool:
 
 
 def load_module_state(module: torch.nn.Module, state: dict[str, Any]) -> None:
-    """Do what `module.load_state_dict(state)` does, in linear time also for very many children."""
+    """Do what `module.load_state_dict(state)` does, but in linear time even with many children."""
     parts = list(module.modules())
     is_wide = any(len(part._modules) > CHILDREN_MANY for part in parts)
     loader = getattr(module.load_state_dict, "__func__", None)
@@ -640,7 +640,7 @@ def load_module_state(module: torch.nn.Module, state: dict[str, Any]) -> None:
 
 
 def flat_parameters(module: torch.nn.Module) -> list[Tensor]:
-    """Return the flat parameters that FSDP1 has made of the module's. Autograd sees these."""
+    """Return FSDP1's flat parameters of this module. They are the ones that autograd sees."""
     return [handle.flat_param for handle in _flat_handles(module)]
 
 

@@ -4,8 +4,8 @@ It also carries *votes*: MIN-reductions of a few integers, by which the members 
 Large reductions go to the group over Gloo or NCCL. Votes, barriers and small tensors go over direct
 connections (wires.py), which are much quicker for tiny messages.
 
-Before a reduction the members compare its name, size and dtype (a *comparison*). If these differed,
-Gloo would end a process that is sent more than it expects, or wait for ever, or add up nonsense.
+Before a reduction the members compare its name, size and dtype (a *comparison*). Without that, a
+mismatch would make Gloo hang, add up nonsense, or end the process that receives too many bytes.
 """
 
 import ctypes
@@ -100,10 +100,10 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
     def allreduce(
         self, tensor: Tensor, op: ReduceOp = ReduceOp.SUM, what: str | None = "a reduction"
     ) -> Work:
-        """Compare the operation with the other members', and then issue it.
+        """Check that all members are about to issue this operation, and then issue it.
 
-        If the operations are not the same, all members raise OperationsDiffer. Small tensors travel
-        with the comparison itself.
+        If their operations differ, all members raise OperationsDiffer. Small tensors are sent in
+        the comparison's own messages.
 
         The comparison is skipped if this operation followed the previous one last time too, since
         all members remember the same order. A member that deviates from that order starts a

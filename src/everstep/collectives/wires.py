@@ -9,6 +9,8 @@ An *exchange* runs in rounds. In round k each member sends its minima so far to 
 ranks after it. After ceil(log2 n) rounds everybody has the minima over all n members. Some numbers
 are counted twice on the way, which does not change a minimum. The pattern is the dissemination
 barrier of Hensgen, Finkel and Manber (1988).
+
+An exchange can also all-gather a few bytes from each member, which are called its *content*.
 """
 
 import contextlib
@@ -45,7 +47,7 @@ _PURPOSE = "votes"
 # The stamp says which operation this is. Its upper half counts the operations, and its lower half
 # is a checksum of the operation's name. The minimum of -stamp gives the highest stamp, so all
 # members see whether the stamps differ. Unused numbers are zero: every frame has the same size, so
-# that members at different operations can still read each other's.
+# that members at different operations can still read each other's frames.
 _NUMBERS = 7
 _FRAME = struct.Struct(f"<{2 + _NUMBERS + 1}q")
 _STAMP = struct.Struct("<q")
@@ -67,7 +69,7 @@ class Wires:
     """One member's connections for the votes of one quorum.
 
     In round k it sends to `ahead[k]`, and receives from `behind[k]`. One thread at a time uses the
-    connections, but any may `sever` them.
+    connections, but any thread may `sever` them (shut them down).
     """
 
     def __init__(self, membership: Membership) -> None:
@@ -102,8 +104,8 @@ class Wires:
     def sever(self) -> None:
         """Make every wait on the connections fail.
 
-        The sockets are shut down and not closed. Their owner may be using them, and the number of a
-        closed socket may be reused.
+        The sockets are shut down but not closed. Another thread may be using them, and the
+        descriptor of a closed socket may be reused.
         """
         self.is_severed = True
         for sock in (*self.ahead, *self.behind):
@@ -145,8 +147,8 @@ class Wires:
     def connect(self, members: Sequence[VotePort]) -> None:
         """Make all connections at once: each member calls some others, and is called by some.
 
-        `members` has what `open` has returned on each rank. This may raise StepInterrupted or
-        PeerLost.
+        `members` has each rank's result of `open`. Raise StepInterrupted if the wires are severed,
+        and PeerLost if a connection fails or is not made within CONNECT_TIMEOUT_S.
         """
         (listener,) = self._connecting
         assert isinstance(listener, socket.socket)
@@ -213,12 +215,12 @@ class Wires:
     ) -> tuple[list[int], bytes]:
         """Return the minimum over all members of each of the `numbers`, and everybody's content.
 
-        All members pass the same amount of content. In the result this rank's comes first, then
-        that of the rank before it, and so on. With `is_patient` there is no timeout: the wait ends
-        only when a member is lost or the wires are severed.
+        All members pass the same amount of content. The result has this rank's content first, then
+        the previous rank's, and so on. With `is_patient` the wait for the others has no timeout.
 
-        This may raise StepInterrupted or PeerLost. It raises OperationsDiffer on all members if
-        they have counted different numbers of operations, or pass different names as `what`.
+        Raise StepInterrupted if the wires are severed, and PeerLost if a connection fails or times
+        out. All members raise OperationsDiffer if they have counted different numbers of
+        operations, or pass different names as `what`.
         """
         self.operations += 1
         stamp = self.operations << _COUNT_SHIFT | zlib.crc32(what.encode())
@@ -243,7 +245,7 @@ class Wires:
     def is_asked(self, operation: int) -> bool:
         """Return whether another member waits in an exchange numbered `operation` or lower.
 
-        Such a member has not begun the reduction that has this number here.
+        If so, that member has not begun the reduction that this member has issued as `operation`.
         """
         for sock in self.behind:
             assert sock is not None
@@ -303,7 +305,7 @@ def _name_of_connection(membership: Membership, caller: int, called: int, round_
 
 
 def _tune(sock: socket.socket, timeout_s: float) -> None:
-    """Make the socket block with the kernel's timeout. Python's would poll before each call."""
+    """Make the socket blocking, with a kernel timeout. `settimeout` adds a poll to each call."""
     sock.setblocking(True)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     timeval = struct.pack("ll", *divmod(math.ceil(timeout_s * 1e6), 1_000_000))

@@ -1,6 +1,6 @@
 """Collectives among the ranks of one replica group, over Gloo and NCCL.
 
-These ranks live and die together. So their process group is built once, and knows no quorums.
+These ranks start and fail together. So their process group is built once, not for each quorum.
 
 On a GPU an operation is ordered with the current stream, as torch's own are, and the host does not
 wait for it. Even when a rank dies, the NCCL communicator is not aborted until `close`. Aborted
@@ -30,7 +30,7 @@ class WithinGroup:
     """
 
     def __init__(self, membership: Membership, host: str, environ: Mapping[str, str]) -> None:
-        """`host` is this rank's address for the others. `environ` has torch's variables."""
+        """`host` is where the other ranks reach this one. `environ` is checked for use by NCCL."""
         self._membership = membership
         self._environ = environ
         self._gloo = GlooProcessGroup(bind_host=host)
@@ -38,7 +38,7 @@ class WithinGroup:
         self.on_cpu = ProcessGroupWithVotes(self._gloo)
 
     def connect(self) -> None:
-        """Wait for all ranks. NCCL connects later, with the first tensor on a GPU."""
+        """Connect all ranks over Gloo. NCCL connects later, at the first operation on a GPU."""
         self.on_cpu.configure(self._membership)
 
     def allreduce(self, tensor: Tensor, op: ReduceOp, what: str) -> Work:
@@ -75,7 +75,7 @@ class WithinGroup:
         return self._gloo.broadcast(tensor, 0)
 
     def abort(self) -> None:
-        """End whatever waits on the CPU. This never blocks."""
+        """Abort the operations on CPU tensors, so that their waits raise. This never blocks."""
         self.on_cpu.abort(self._membership.quorum_id)
 
     def close(self) -> None:

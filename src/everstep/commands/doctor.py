@@ -19,7 +19,7 @@ from everstep.link.dial import LinkTarget
 from everstep.link.operate import lighthouse_status
 from everstep.settings.config import LIGHTHOUSE_PORT
 
-# A lower limit of open files gets a warning, which recommends FILES_RECOMMENDED.
+# If the limit of open files is below FILES_MIN, a warning recommends FILES_RECOMMENDED.
 FILES_MIN = 4096
 FILES_RECOMMENDED = 1 << 16
 # The timeout of the test that runs a collective.
@@ -100,7 +100,7 @@ def _name(target: LinkTarget | None) -> Finding:
         return Finding("name", f"{name} has no address: {error.strerror}", remedy, is_fatal=True)
     is_far = target is not None and urlsplit(target.urls[0]).hostname not in LOOPBACK_HOSTS
     remedy = ""
-    # A lighthouse elsewhere means peers elsewhere, and those cannot reach a loopback address.
+    # A remote lighthouse implies peers on other machines, which cannot reach a loopback address.
     if is_far and str(address).startswith("127."):
         remedy = (
             "let /etc/hosts name the address that other machines reach, "

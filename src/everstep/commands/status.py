@@ -21,7 +21,7 @@ from everstep.link.operate import job_status
 
 # The interval at which `everstep top` polls the lighthouse.
 INTERVAL_S = 1.0
-# The maximum number of known groups that the error about an unknown group lists.
+# The error about an unknown group lists at most this many of the job's groups.
 NAMED_MAX = 20
 COLUMNS = ("group", "host", "state", "for", "step", "restarts", "last failure")
 JOB_COLUMNS = ("job", "started", "state", "step", "goodput", "lost", "script")
@@ -154,7 +154,7 @@ def clock(at: float) -> str:
 
 
 def top(target: LinkTarget) -> None:
-    """Show the summary on the whole terminal, and renew it once a second until Ctrl-C.
+    """Show the summary on the whole terminal, and refresh it once a second until Ctrl-C.
 
     If the first request fails, its error is raised. If the lighthouse becomes unreachable later,
     the last summary stays on the screen until the lighthouse is back.

@@ -1,8 +1,8 @@
-"""Adapts what earlier releases offered to today's code, where that takes more than a line or two.
+"""Backward-compatibility shims for the APIs of earlier releases, if longer than a line or two.
 
-A program of an earlier release must keep working (docs/run.md). It gets one line in its log
-that names the replacement. Every layer may import this file, so it imports neither a higher layer
-nor torch. launcher/former_options.py adapts the former options of `everstep run`.
+A program written for an earlier release must keep working (docs/run.md). It gets one line in its
+log that names the replacement. Every layer may import this file, so importing it loads neither a
+higher layer nor torch. launcher/former_options.py adapts the former options of `everstep run`.
 """
 
 import dataclasses
@@ -38,7 +38,7 @@ log = logging.getLogger("everstep")
 
 @functools.cache
 def say_outdated(old: str, remedy: str) -> None:
-    """Log what to write in place of `old`, once in each process."""
+    """Warn that `old` is outdated and name the remedy, once in each process."""
     log.warning("%s is outdated: %s", old, remedy)
 
 
@@ -46,7 +46,7 @@ def say_outdated(old: str, remedy: str) -> None:
 
 
 def takes_before_step(decide: Callable[P, T]) -> Callable[P, T]:
-    """Let `Manager.decide` also be called as 0.1.0 had it: `decide(before_step, objection)`."""
+    """Make `Manager.decide` also accept the arguments of 0.1.0: `(before_step, objection)`."""
 
     @functools.wraps(decide)
     def adapted(manager: Any, *args: Any, before_step: Any = None, **kwargs: Any) -> T:
@@ -98,7 +98,7 @@ def leaders_store(host: str, port: int, timeout: datetime.timedelta) -> "Store":
 
 @dataclasses.dataclass(frozen=True)
 class TransferAuth:
-    """Signs and verifies with the job token. It is `place.auth` of a recovery transport."""
+    """Signs and verifies with the job token. A recovery transport gets it as `place.auth`."""
 
     token: bytes = dataclasses.field(repr=False)
 
@@ -122,7 +122,7 @@ class CloseScope(str, enum.Enum):
 
 
 def takes_close_scope(close: Callable[P, bool]) -> Callable[P, bool]:
-    """Let `NodeClient.close` also be called as 0.1.0 had it: `close(scope, reason, timeout_s)`."""
+    """Make `NodeClient.close` also accept the arguments of 0.1.0: `(scope, reason, timeout_s)`."""
 
     @functools.wraps(close)
     def adapted(node: Any, *args: Any, scope: Any = CloseScope.JOB, **kwargs: Any) -> bool:

@@ -174,9 +174,9 @@ class ManagedProcessGroup(MembersGroup):
 
 
 class _CountsSteps(everstep.train.diloco.DiLoCo):
-    """A DiLoCo that the script does not step by itself, as in torchft.
+    """A DiLoCo that is used as in torchft: the script calls `step()` only on its own optimizer.
 
-    Within its `with` block, hooks on the script's own optimizer report each step to it.
+    Within the `with` block, hooks on that optimizer report each step to the DiLoCo.
     """
 
     def __enter__(self) -> Any:

@@ -1,11 +1,11 @@
 """Tells from quorum ids whether one training state of a job descends from another.
 
 A *record* is what the lighthouse's journal stores of a job. A *branch* is the sequence of quorums
-that led to a state.
+that led to a state. A *history* is one line of committed steps, from step 0 or from a checkpoint.
 
 A quorum id is a pair (epoch, seq), and the lighthouse takes a new *epoch* each time it starts. So
 ids only grow, but a higher id does not prove a newer state: a lighthouse that starts on an old
-record also issues ids above those of a newer record that was lost. Each start leaves a *gap*: the
+record issues ids that exceed even those of a newer, lost record. Each start leaves a *gap*: the
 ids between the record's newest id and the new epoch. If a member's quorum id lies in a gap, the
 record never knew that quorum, however often the lighthouse has started since.
 
@@ -23,14 +23,14 @@ _LAST_ID = QuorumId(1 << 62, 0)
 
 
 class Gap(msgspec.Struct, frozen=True, array_like=True):
-    """The ids after `after` whose epoch is below `epoch`. This record has issued none of them."""
+    """A range of ids that the record never issued: those above `after` and below epoch `epoch`."""
 
     after: QuorumId
     epoch: int
 
 
 class Branch(msgspec.Struct, frozen=True, array_like=True):
-    """The quorums that a history has gone through up to `newest`: all but those in the gaps."""
+    """The quorums that a history has gone through: every id up to `newest` that is in no gap."""
 
     lighthouse: str
     history: str

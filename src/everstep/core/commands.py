@@ -1,4 +1,4 @@
-"""Commands that are printed for people to copy into a shell.
+"""Builds and quotes the commands that are printed for people to copy into a shell.
 
 Every such command is made here. Names of jobs, groups, nodes and files may contain blanks, quotes
 and semicolons, or begin with a dash, and a command must mean the same after it was pasted.
@@ -32,7 +32,7 @@ def everstep_command(name: str, /, *arguments: object, **options: object) -> str
 
 
 def option_words(**options: object) -> str:
-    """Return options alone, for people to add to a command of theirs."""
+    """Return just the quoted options, for people to append to a command."""
     return shell_command(*_options(options))
 
 
@@ -47,6 +47,6 @@ def _option(name: str, value: object) -> list[str]:
     if value is True:
         return [flag]
     if str(value).startswith("-"):
-        # As a word of its own, the value would be taken for another option.
+        # As a separate argument, the value would be parsed as another option.
         return [f"{flag}={value}"]
     return [flag, str(value)]

@@ -56,19 +56,19 @@ class Cause(str, enum.Enum):
     LINK_CLOSED = "link-closed"
     # Nothing was heard on the member's open link for the heartbeat timeout.
     SILENT = "silent"
-    # A newer incarnation of the same group said Hello.
+    # A newer incarnation of the same group sent Hello.
     SUPERSEDED = "superseded"
-    # The member said Goodbye while the others go on.
+    # The member sent Goodbye while the others go on.
     LEFT = "left"
     # A member sent Failed. This does not prove that anybody has died.
     COLLECTIVE_FAILED = "collective-failed"
-    # The member did not answer a round within the heartbeat timeout.
+    # The member did not answer a Notice with Ready within the heartbeat timeout.
     NO_READY = "no-ready"
     # Two members cannot reach each other, though both reach the lighthouse.
     BROKEN_PATH = "broken-path"
     # The member's training thread makes no progress while the others wait for it.
     STUCK = "stuck"
-    # A newcomer's first steps take long. It joins again when they are done.
+    # A new member's first steps take too long. It is left out, and joins again when they are done.
     WARMING_UP = "warming-up"
     # The member's weights differ from those of the other members.
     DIVERGED = "diverged"
@@ -116,7 +116,7 @@ class MembersChange(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hello(msgspec.Struct, frozen=True, tag="hello"):
-    """The first message on every new link. It says everything that the member knows about itself.
+    """The first message on every new link. It has the member's whole protocol state and settings.
 
     `report.member.incarnation` is 0 in a new process, and Welcome assigns one.
     """
@@ -131,15 +131,16 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     # The first step waits for this many groups. It is 0 if the number is not known.
     expected_replicas: int = 0
     min_replicas: int = 1
-    # If this is set, all groups of a new history copy their initial state from one of them.
+    # If this is set, all groups copy one group's initial state when a new history begins. A history
+    # is an unbroken run of steps, from initial weights or from a checkpoint.
     init_sync: bool = True
     # A fresh process starts from this step, because it has a checkpoint of it on disk.
     start_step: int = 0
     # The names that the agents gave to the group's processes, by rank. "" means there is no agent.
     workers: tuple[str, ...] = ()
-    # The member's whole quorum. It is sent after the lighthouse has refused it as a stranger.
+    # The member's whole quorum. It is sent only after a refusal with RefusalCode.STRANGER.
     quorum: Quorum | None = None
-    # These members of its quorum were named by a failed collective, or by an undecided round.
+    # Members of its quorum that seem dead: a failed collective or an undecided round named them.
     gone: tuple[MemberId, ...] = ()
     # The file name of the script that the process runs, or "" if that is not known.
     script: str = ""
@@ -150,7 +151,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     peers: tuple[str, ...] = ()
     # The newest round that the member has answered. It ignores older ones.
     round: FailureRound = NO_ROUND
-    # The releases of Everstep that its ranks run, sorted, each once. Release 0.2.0 names none.
+    # The releases of Everstep that its ranks run, sorted, each once. Release 0.2.0 sends none.
     releases: tuple[str, ...] = ()
     # If this group is the last one and an operator drains it, this sets how long it waits for
     # another group to take over its state.
@@ -191,7 +192,8 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     detail: str = ""
     # The peer's host did not answer at all. A connection that the peer closed does not count.
     is_unreachable: bool = False
-    # No collective has failed. The sender has no state yet, and leaves the quorum in the round.
+    # If True, no collective has failed: the sender has no state yet, and asks for a round in which
+    # it leaves the quorum (member/partial.py).
     steps_aside: bool = False
 
 
@@ -224,7 +226,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     slowest_rank: int | None = None
     # Where the training thread's time went.
     spent: Spent = Spent()
-    # It is set while the member fetches live state, and for a little longer.
+    # The progress of a fetch of live state. It is sent during the fetch, and for a little longer.
     recovery: RecoveryReport | None = None
     job_time: JobTime = JobTime()
     # The age of the newest checkpoint that this member knows of, or 0 if it knows of none.
@@ -237,7 +239,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     place: str = ""
     # The member takes part in steps, but is still fetching the state of `step` (member/partial.py).
     is_partial: bool = False
-    # The group has left the quorum after a failed try to join, and must not be proposed.
+    # The group has left the quorum after a failed try to join, and must not be let in again yet.
     is_away: bool = False
     # The reason why the group has stopped trying to join, or "" if it has not.
     stays_out_for: str = ""
@@ -275,11 +277,11 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     """The answer to Hello. It gives the member its id, and says how often to send heartbeats."""
 
     member: MemberId
-    # This names the lighthouse's record of the job. A member that holds state accepts no other.
+    # The id of the lighthouse's record of the job. A member that holds state accepts no other id.
     lighthouse: str
     heartbeat_interval_s: Interval
     min_replicas: int = 1
-    # The job's record knows nothing of the quorum ids in these gaps.
+    # The ranges of quorum ids that the lighthouse's record does not cover (core/branches.py).
     gaps: tuple[Gap, ...] = ()
 
 
@@ -305,8 +307,8 @@ class Switch(msgspec.Struct, frozen=True, tag="switch"):
     members: MembersChange
     # If the quorum begins a new history, this is that history's first lineage.
     founding: Lineage | None = None
-    # This member has the initial state of the new history. If `founding` is set and this is None,
-    # every member keeps its own initial state.
+    # The member whose initial state all others copy. If `founding` is set and this is None, every
+    # member keeps its own initial state.
     founder: MemberId | None = None
 
 
@@ -351,7 +353,7 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
 
     code: RefusalCode
     detail: str
-    # The refusal concerns this member. A newer incarnation on the same link ignores it.
+    # The member that is refused. A newer incarnation on the same link ignores the refusal.
     member: MemberId | None = None
     # After EVICTED the process goes on under this incarnation, without state.
     incarnation: int = 0
@@ -365,14 +367,14 @@ ToMember = Welcome | Waiting | Proposal | Switch | Notice | Grant | Probe | Refu
 
 
 class LinkClosed(msgspec.Struct, frozen=True):
-    """Tells a machine of the lighthouse that one of its links has closed."""
+    """Tells one of the lighthouse's state machines that a link has closed."""
 
     link: int
     detail: str = ""
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send `message` on each of these links. A member has only one link, and names none."""
+    """Send `message` on each of `links`. A member has only one link, and leaves `links` empty."""
 
     message: ToLighthouse | ToMember
     links: tuple[int, ...] = ()
@@ -431,6 +433,7 @@ class JournalRecord(msgspec.Struct, frozen=True):
 
     job_id: str
     lighthouse: str
+    # The first part of every quorum id. It grows with each start of the lighthouse.
     epoch: int
     # No incarnation above this one was ever assigned.
     incarnation_limit: int
@@ -443,23 +446,23 @@ class JournalRecord(msgspec.Struct, frozen=True):
     ended: bool = False
     # These members of `current` were asked to leave, and have not left yet.
     leaving: tuple[MemberId, ...] = ()
-    # The operator has given the members' state up, and the new history is not founded yet.
+    # The operator has discarded the members' state, and the new history has not begun yet.
     gives_up: bool = False
     # The groups that may hold state outside of `current`. None means that there is no such group.
     # An empty tuple means that there may be one, but its name is unknown.
     forgotten: tuple[str, ...] | None = None
-    # The highest id ever issued. A member that knows a higher one proves that this record is old.
+    # The highest quorum id ever issued. If a member knows a higher one, this record is outdated.
     newest: QuorumId = QuorumId(0, 0)
     # The processes of each member, under the names that their agents know.
     workers: tuple[tuple[MemberId, tuple[str, ...]], ...] = ()
-    # The ids below `newest` that this record knows nothing of.
+    # The ranges of quorum ids below `newest` that this record does not cover (core/branches.py).
     gaps: tuple[Gap, ...] = ()
-    # The state on these branches is obsolete: the job has finished with it, or the operator has
-    # given it up.
+    # The state on these branches (sequences of quorums) is obsolete: the job has finished with it,
+    # or the operator has discarded it.
     closed: tuple[Branch, ...] = ()
     # The step of the checkpoint that `history` began with.
     start_step: int = 0
-    # These groups have failed, so they count as returned when they join.
+    # These groups have failed, so `Member.has_returned` is set when they join again.
     failed: tuple[str, ...] = ()
 
 

@@ -1,8 +1,8 @@
 """Plans who sends live state to whom when a quorum starts, and describes how the transfer goes.
 
 This is rule T1 of docs/protocol.md. A member fetches the state at most once in each quorum, so the
-quorum's id names the recovery. Heartbeats carry the latest report of it, and an extra heartbeat is
-sent when it begins and when it ends.
+quorum's id identifies the recovery. Heartbeats carry the latest RecoveryReport, and an extra
+heartbeat is sent when a recovery begins and when it ends.
 
 A *holder* is a member that has the state, and a *donor* is a holder that sends it to a joiner. A
 joiner *runs along* if it takes part in steps while it still fetches the state (member/partial.py).
@@ -31,7 +31,8 @@ class Claim(msgspec.Struct, frozen=True):
 
     `lineage` is None if the member has no state.
 
-    `units` counts the reduction results of the current step that the member's script has received.
+    `units` counts the results of the current step that the member's script has received: one for
+    each backward pass, and one for each reduction of the script's own.
     A member that is behind gets the missing results from the others before the barrier ends.
     """
 
@@ -54,7 +55,7 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     lineage: Lineage
     attempt: int
-    # For each rank without state, this is the rank from which it copies the state.
+    # Maps each rank without state to its *source*, the first donor from which it copies the state.
     source_of: dict[int, int]
     # These ranks have the state. They are in rank order.
     holders: tuple[int, ...]
@@ -117,11 +118,11 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
 
 
 def _may_run_along(claims: Sequence[Claim], lineage: Lineage, holders: int) -> bool:
-    """Return whether the joiners run along (rule P1). If not, all wait until they have the state.
+    """Return whether the joiners run along (rule P1). If not, the quorum waits for the transfer.
 
-    Waiting costs nothing at the start of a history, or while the holders are too few to commit.
-    And running along overwrites the joiner's older state, which may be the only backup if there is
-    just one holder.
+    Joiners do not run along where waiting costs nothing: before a history's first step, or while
+    the holders are too few to commit. Nor do they if there is just one holder and a joiner has an
+    older state. That state may be the only backup, and running along would overwrite it.
     """
     begins_history = lineage == genesis(lineage.history, lineage.step)
     are_too_few = holders < max(claim.min_replicas for claim in claims)
@@ -173,9 +174,9 @@ class RecoveryReport(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
 
 def merged(reports: Iterable[RecoveryReport | None], ranks: int) -> RecoveryReport | None:
-    """Return the report of a whole group, which is the sum over its ranks in the newest quorum.
+    """Add up the reports of a group's ranks. Only reports about the newest quorum count.
 
-    The group's recovery is done only when that of every rank is.
+    The group's recovery is done only when every rank is done.
     """
     known = [report for report in reports if report is not None]
     newest = max((report.quorum_id for report in known), default=None)

@@ -1,6 +1,9 @@
 """The basic types of the protocol: members, quorums, steps, and the identity of weights.
 
-The structs are immutable, and travel as they are (msgspec, MessagePack). The frequent ones are
+A *member* is a replica group in the *quorum*, the groups that train together. A *history* is an
+unbroken run of steps, from initial weights or from a checkpoint.
+
+The structs are immutable, and are sent as they are (msgspec, MessagePack). The frequent ones are
 encoded as arrays, so the order of their fields is part of the wire format.
 """
 
@@ -50,13 +53,14 @@ class LocalProtocolError(Exception):
 
 
 class RemoteProtocolError(Exception):
-    """The other side sent something that the protocol does not allow. Drop it."""
+    """The other side sent something that the protocol does not allow. Drop the connection."""
 
 
 class QuorumId(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """Names one membership for ever.
+    """The id of a quorum. It is never used for another list of members.
 
-    The id grows whenever the collectives are rebuilt, also across restarts of the lighthouse.
+    The id grows whenever the collectives are rebuilt, also across restarts of the lighthouse, each
+    of which begins a new `epoch`.
     """
 
     epoch: int
@@ -80,7 +84,7 @@ NO_ROUND = FailureRound(0, 0)
 
 
 class RendezvousRound(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """One agreement of nodes on their ranks.
+    """The id of a rendezvous round: one agreement of nodes on their ranks.
 
     `n` grows with each round. `life` identifies the run of the lighthouse that numbered it.
     """
@@ -115,7 +119,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Quorum(msgspec.Struct, frozen=True, array_like=True, dict=True):
-    """An agreed membership.
+    """The replica groups that train together.
 
     A member's position is its replica_rank. `store` is the address at which the members meet.
     """
@@ -162,7 +166,7 @@ class Phase(enum.IntEnum):
 class Action(enum.IntEnum):
     """What the survivors do with the interrupted step once a failure round is decided (Grant)."""
 
-    # Reduction results that a script has received are kept. The survivors reduce the rest and vote.
+    # The survivors keep the results that a script has already received, reduce the rest, and vote.
     GO_ON = 0
     # Everybody voted ok, so the step commits without a second vote.
     COMMIT = 1
@@ -232,13 +236,13 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     tag: LineageEntry | None
     # While the member is VOTING, this is the proposal that its vote carried.
     voted_for: QuorumId | None = None
-    # The member has dropped the state that it held in its last quorum, or it "ran along" in that
-    # quorum: it took part in steps while it was still fetching the state (member/partial.py).
+    # The member has dropped the state that it held in its last quorum. This is also set if it only
+    # *ran along* there, following the steps while it fetched the state (member/partial.py).
     has_dropped: bool = False
     # The newest quorum that the member has heard of: its own, or one that was proposed.
     newest: QuorumId | None = None
     # The group has left the quorum after a failed try to join (member/partial.py). It must not be
-    # proposed until a heartbeat clears this flag.
+    # let in again until a heartbeat clears this flag.
     is_away: bool = False
 
     @property
@@ -247,9 +251,9 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def never_had_state(self) -> bool:
-        """Whether the member has held no state in its quorum at any time.
+        """Whether the member has never held the state while it was in its current quorum.
 
-        Then that quorum has committed no step, because a commit needs every member's vote. A member
+        If so, the quorum has committed no step, since a commit needs every member's vote. A member
         that has run along has voted, so this is false for it.
         """
         return self.lineage is None and not self.has_dropped
@@ -279,7 +283,7 @@ class RefusalCode(str, enum.Enum):
     BAD_TOKEN = "bad-token"
     # Settings contradict each other, or the journal cannot be used.
     BAD_CONFIG = "bad-config"
-    # The others went on without the member, as it or the operator asked.
+    # The others went on without the member, at its own request or the operator's.
     DRAINED = "drained"
     # The member's training thread stood still while the others waited. The process ends.
     STUCK = "stuck"

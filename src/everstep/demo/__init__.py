@@ -132,7 +132,7 @@ class Training:
 
 
 class Story:
-    """Kills group 2 when its time has come, and prints what this group sees of that."""
+    """Kills group 2 after STEPS_BEFORE_KILL steps, and prints how this group is affected."""
 
     def __init__(self, group: str, killed_at: Path, seed: int | None, stream: TextIO) -> None:
         self.group = group

@@ -11,7 +11,7 @@ from everstep.link.subscribe import target
 
 @dataclasses.dataclass
 class Seen:
-    """What one group has seen of the kill. What it has not seen stays 0."""
+    """What one group has measured around the kill. A figure that it cannot measure stays 0."""
 
     # The time from the kill to a surviving group's next commit.
     survivor_pause_s: float = 0.0
@@ -23,7 +23,7 @@ class Seen:
     steps_lost: int = 0
 
     def of_all_groups(self, manager: es.Manager) -> "Seen":
-        """Return the largest of each number. All groups call this together."""
+        """Return each figure's maximum over all groups. All groups call this together."""
         numbers = torch.tensor(dataclasses.astuple(self), dtype=torch.float64)
         manager.allreduce(numbers, op="max").wait()
         pause_s, restart_s, rejoin_s, lost = (round(number, 4) for number in numbers.tolist())

@@ -1,11 +1,12 @@
-"""The engine that makes a step. Scripts name nothing in here: they use train/, which calls it.
+"""The engine that runs a training step. Scripts import nothing from here: train/ calls it for them.
 
-Begin with engine.py, where a step begins and is decided. stepper.py carries the step through the
-protocol's moves and through failures, and presence.py connects this process to the job.
+Begin with engine.py, where a step begins and is decided. stepper.py runs the step's reductions and
+its vote, and handles failures. presence.py connects this process to the job.
 """
 
 import torch
 
 from everstep.settings.torch_version import check_torch
 
-check_torch(torch)  # before the first name that an unfit torch lacks
+# This runs first, so that an unsupported torch gives a clear error instead of a failed import.
+check_torch(torch)

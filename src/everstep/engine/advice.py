@@ -9,7 +9,7 @@ from everstep.engine.stepper import StepResult
 if TYPE_CHECKING:
     from everstep.engine.engine import Engine
 
-# The reasons for voting no on a step in which the script has reduced something, but never voted.
+# The reasons with which the engine votes no if the script has reduced something without a `step()`.
 SKIPPED = "this step was skipped: a GradScaler found infinities, or step() was never called"
 BETWEEN_STEPS = "nothing was to be committed: only manager.allreduce was called"
 
@@ -50,7 +50,7 @@ class Advice:
         self._engine: Engine = weakref.proxy(engine)
         # Why the last step did not commit.
         self._last_why = ""
-        # False once the warning _COUNTED_AMONG_MORE is not wanted. It is logged at most once.
+        # Whether the warning _COUNTED_AMONG_MORE may still be logged. It is logged at most once.
         self.speaks_of_counts = True
 
     def step_decided(self, decision: StepResult) -> None:
@@ -72,7 +72,8 @@ class Advice:
     def overruled(self, what: str) -> None:
         """Warn that the loaded state has replaced settings that this script began with.
 
-        In a job that is under way the settings may well have changed, so nothing is said there.
+        A group that joins after the job's first step gets no warning, since the settings may well
+        have changed during training.
         """
         if self._engine.live_state.is_from_checkpoint:
             self._warn(_OTHER_THAN_CHECKPOINT, what)
@@ -102,7 +103,7 @@ class Advice:
             return max(engine.announced_groups, engine.num_participants()) > 1
 
         def warn(text: str) -> None:
-            # All groups run the same script, so the main rank can speak for them.
+            # All groups run the same script, so one warning from the main rank is enough.
             is_main_unknown = not engine.has_begun and presence.group_rank == 0
             if engine.is_main() or is_main_unknown:
                 self._warn("%s", text)

@@ -1,10 +1,11 @@
 """Buckets of gradients, which are fixed by the order of the parameters and reduced in that order.
 
 torch's Reducer rebuilds its buckets after the first iteration. A joiner has not had that iteration,
-so it would issue other operations than the older members. The buckets here never change. A missing
-gradient needs no search of the graph either: each bucket carries a *mark* for each parameter, a
-number that tells whether the parameter was used. A bucket may also carry the *step header*, which
-lists the samples that each member has put into the step (header.py).
+so it would issue other operations than the older members. So the buckets here never change.
+
+Unused parameters are found without a search of the autograd graph: each bucket carries a *mark* for
+each parameter, a number that tells whether the parameter was used. A bucket may also carry the
+*step header*, which records the samples that each member has put into the step (header.py).
 """
 
 import zlib
@@ -25,12 +26,13 @@ FIRST_BUCKET_BYTES = 1 << 20
 BUCKET_BYTES = 25 << 20
 # A remainder below this size gets no bucket of its own: that would cost more than overlap saves.
 REST_BYTES = 64 << 10
-# From this average number of elements on, it is faster to copy and scale each gradient in one call
-# than to copy all of them and then scale the whole buffer.
+# If a bucket's gradients have at least this many elements on average, it is faster to copy and
+# scale each of them in one call than to copy them all and then scale the whole buffer.
 _LARGE_ON_CPU = 1 << 13
 _LARGE_ON_GPU = 1 << 17
-# Each member marks a parameter that it has used with one of these, and the marks are summed. A sum
-# below 1 means that all gradients were sparse, for up to 16,000 members and in any type of float.
+# A member marks a parameter with _DENSE or _SPARSE, by its gradient, and with 0 if it has none. The
+# marks are summed, and a sum between 0 and 1 means that all gradients were sparse. This holds for
+# up to 16,000 members, in any floating-point dtype.
 _DENSE = 1.0
 _SPARSE = 2.0**-14
 
@@ -113,7 +115,8 @@ class GradientReduction:
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
-        # The header holds the weight of this member's gradients, and once reduced, every member's.
+        # The header tells how many batches this member's gradients are the sum of. Once it is
+        # reduced, it tells that for every member.
         self.header: StepHeader | None = None
         self._carries = False
         self._header_numbers = 0
@@ -172,7 +175,7 @@ class GradientReduction:
     def clear(self) -> torch.Tensor:
         """Return a buffer of zeros, into which a result is received from other members.
 
-        It is new, and never goes back to the pool, since no Work tells when writing to it is over.
+        The buffer is new and never goes into the pool, since no Work tells when the writes end.
         """
         self.release()
         self._buffer = _Buffer(self._bucket.parameters, self._header_numbers)
@@ -185,7 +188,7 @@ class GradientReduction:
         scale = self.header.contributions.scale if self.header is not None else 1.0
         with torch.no_grad():
             self._copy_results(self._buffer)
-            # The buffer is not scaled, since another member may still need it as it is.
+            # Scale `.grad` and not the buffer, which another member may still need after a failure.
             if scale != 1.0:
                 for gradient in self._gradients():
                     if gradient is not None:
@@ -201,7 +204,7 @@ class GradientReduction:
             self._bucket.parameters, buffer.views, counts, strict=True
         ):
             if 0.0 < count < _DENSE:
-                # It is sparse by whole rows, as an embedding's gradient is.
+                # All gradients were sparse. The average is sparse by rows, like an embedding's.
                 parameter.grad = view.to_sparse(1)
             elif count:
                 if parameter.grad is None or parameter.grad.is_sparse:
@@ -209,7 +212,7 @@ class GradientReduction:
                 local_part(parameter.grad).copy_(view)
 
     def release(self) -> None:
-        """Give the buffer back, unless an operation that was given up may still write to it."""
+        """Return the buffer to the pool, unless an aborted operation may still write to it."""
         if self._buffer is not None and self._work is not None and self._work.is_completed():
             self._bucket.give_back(self._buffer)
         self._buffer = None
@@ -247,9 +250,9 @@ def make_buckets(
 ) -> list[Bucket]:
     """Return the buckets of these parameters, each of one dtype and one device.
 
-    The last parameters come first, as their gradients do. `which` has a flag for each parameter of
-    the module: whether it is in `parameters`. Members compare these flags and the parameters' sizes
-    before they reduce.
+    The last parameters come first, since the backward pass computes their gradients first. `which`
+    has a flag for each parameter of the module: whether it is in `parameters`. Members compare
+    these flags and the parameters' sizes before they reduce.
     """
     buckets: list[list[torch.nn.Parameter]] = []
     open_bucket: dict[tuple[torch.dtype, torch.device], int] = {}

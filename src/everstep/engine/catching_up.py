@@ -1,19 +1,20 @@
 """Copies the job's state to a joiner bit by bit, while the other members keep training.
 
 Such a joiner is a *partial* member, and *runs along*: it follows the steps without contributing.
-Its *donor* is the member that it copies from (core/member/partial.py). It catches up in three
-stages:
+Its *donor* is the member that it copies from (core/member/partial.py). The state is compared and
+sent in *chunks*, which are ranges of its tensors' bytes. The joiner catches up in three stages:
 
     entry    It takes over all that its script needs to begin. It skips the large tensors if it has
              older values of them, from first_weights.py or from an earlier step.
     sweeps   In the background of each step it scans the large tensors, and replaces the chunks
              that differ from the donor's. Its own optimizer then keeps those chunks current.
-    check    At a vote it compares all that is not proven yet, and replaces what differs. Once its
+    check    At a vote it compares the state with the donor's, and replaces what differs. Once its
              own optimizer has stepped and a check finds all weights equal, it is *whole*, and
              contributes.
 
-A chunk is proven if it had the donor's digest in the last sweep, and has the donor's first bytes at
-the check. A state of moderate size needs no such shortcut: the check digests all of it.
+To save time, the check of a large state skips the *proven* chunks: those that had the donor's
+digest in the last sweep, and whose first bytes still equal the donor's. A state of up to
+DIGESTED_AT_ONCE_BYTES is compared in full.
 
 When sweeps stop making progress, the check fetches the rest while the members wait. If the weights
 differ again after that, the group *steps aside*: it leaves the quorum, and fetches the whole state
@@ -47,12 +48,12 @@ from everstep.recovery.sharded import local_of
 
 # If the state is no larger than this, a check digests all of it. That takes a few milliseconds.
 DIGESTED_AT_ONCE_BYTES = 32 << 20
-# Sweeps make progress while each fetches less than this share of the one before.
+# Another sweep follows only if the last one fetched less than this fraction of the one before.
 SHRINKS_TO = 0.75
 # A sweep is given up if no chunk arrives or is found equal in this many steps in a row.
 IDLE_STEPS_MAX = 10
-# Weights that differ by this many units of their precision after one step have only been rounded
-# differently (rounding.py).
+# After one step, a difference of up to this many units of the weights' precision counts as mere
+# rounding (rounding.py).
 ROUNDINGS_MAX = 2.0
 # The script gets this many steps to register what the others' scripts have, such as a target
 # network that is copied now and then.
@@ -88,7 +89,7 @@ class _Sweep:
 
 @dataclasses.dataclass
 class _Run:
-    """What this rank knows of its state, from an entry until it is whole or has left."""
+    """The progress of one try to catch up, from the entry until the rank is whole or has left."""
 
     report: RecoveryReport
     began_at: float
@@ -96,12 +97,14 @@ class _Run:
     was_exact: bool
     # The current sweep, or None once the sweeps are over and only checks remain.
     sweep: _Sweep | None
+    # The entry covered the whole state, including the large tensors.
     entered_exactly: bool = False
     proven: set[ChunkName] = dataclasses.field(default_factory=set)
     # This rank's optimizer has stepped since the state was last found or made exact.
     has_stepped: bool = False
     # A check has had to replace weights.
     was_repaired: bool = False
+    # The number of checks at which this script still lacked a part that the donor's has.
     lacking_steps: int = 0
     sent_bytes: int = 0
 
@@ -116,7 +119,7 @@ class CatchUp:
         self.first_weights = FirstWeights(presence, state, comparison)
         self._run: _Run | None = None
         self._pass: tuple[Pieces, BackgroundFetch] | None = None
-        # The tensors have had the job's values at some time, so a script may compute with them.
+        # The tensors hold the job's values, perhaps of older steps, so the script may use them.
         self.has_weights = False
         # The last entry has overwritten some of this rank's tensors.
         self.has_written = False
@@ -125,7 +128,7 @@ class CatchUp:
 
     @property
     def is_inexact(self) -> bool:
-        """Whether this rank runs along, with weights that may be only nearly the job's."""
+        """Whether this rank runs along, and its weights may still differ from the job's."""
         return self._run is not None and not self._run.was_exact
 
     # ---- the entry
@@ -133,7 +136,7 @@ class CatchUp:
     def enter(self, move: Recover, donor: Peer, key: str) -> tuple[dict[str, object], str]:
         """Fetch what the script needs to begin. Return the state to load, and a text for the log.
 
-        Raises as a fetch does.
+        If the fetch fails or is interrupted, the error of `Fetching.run` is raised.
         """
         presence = self._presence
         began_at = time.monotonic()
@@ -173,7 +176,7 @@ class CatchUp:
         return state, summary
 
     def _show_entry(self, report: RecoveryReport) -> None:
-        """Report the entry's progress, but never as DONE: that waits until this group is whole."""
+        """Report the entry's progress. DONE is reported only later, when this group is whole."""
         assert self._run is not None
         if report.outcome is RecoveryOutcome.DONE:
             report = msgspec.structs.replace(report, outcome=RecoveryOutcome.FETCHING)
@@ -222,7 +225,8 @@ class CatchUp:
     def check(self, begun: Beginning, donor_address: str) -> None:
         """Compare the state with that of the donor, which is waiting at the same vote.
 
-        Raises as a collective does.
+        Like a collective, it raises PeerLost if the fetch from the donor fails, and StepInterrupted
+        if a failure round aborts it.
         """
         run = self._run
         assert run is not None
@@ -258,7 +262,7 @@ class CatchUp:
             self._judge(run, begun.quorum_id, ())
 
     def _wait_for_script(self, run: _Run, quorum_id: QuorumId, lacking: list[str]) -> None:
-        """Give the script another step to make what the others' scripts have."""
+        """Give the script another step to create the `lacking` parts, up to LACKING_STEPS_MAX."""
         run.was_exact = False
         run.lacking_steps += 1
         if run.lacking_steps >= LACKING_STEPS_MAX:
@@ -365,7 +369,10 @@ def _unproven(proven: set[ChunkName]) -> Callable[[Pieces], Sequence[int]]:
 
 
 def _differs(own: object, theirs: object, pieces: Pieces, values_count: bool) -> bool:
-    """Return whether a part must be loaded: a check has changed its tensors, or values differ."""
+    """Return whether a registered part of the state must be loaded again after a check.
+
+    It must if the check has changed its tensors or, with `values_count`, if a plain value differs.
+    """
     assert isinstance(own, Mapping)
     assert isinstance(theirs, Mapping)
     tree, tensors = flatten({"": theirs})

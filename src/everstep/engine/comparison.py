@@ -1,6 +1,8 @@
 """Compares the members' weights, a part in each step, and finds out why they differ.
 
-To *level* weights or settings is to make them equal, by copying one member's to all the others.
+Each member sends a *digest* (a hash) of the step's part with its vote. If the digests differ, an
+*investigation* compares all weights. To *level* weights or settings is to make them equal, by
+copying one member's to all the others.
 """
 
 import dataclasses
@@ -28,6 +30,7 @@ from everstep.engine.watched import (
 
 # A member sends this with its vote when it has no digest. It is larger than any digest.
 NOTHING = 1 << 62
+# By default, every weight is compared once in this many steps.
 WITHIN_STEPS = 100
 # `level` broadcasts the weights in pieces of this size.
 PIECE_BYTES = 32 << 20
@@ -35,7 +38,7 @@ PIECE_BYTES = 32 << 20
 TEXT_BYTES = 400
 _WORD_BYTES = 8
 _SETTINGS_MAX = (1 << 62) - 1
-# This stands for a step that a member does not know of, in what members exchange.
+# This stands for None when members exchange step numbers.
 _NO_STEP = -1
 
 _NO_MAJORITY = (
@@ -95,7 +98,7 @@ class Comparison:
     uses it.
 
     With `within=0` nothing is compared. `host` is the type of device whose memory is read directly.
-    Tests name another one, to have everything digested as on a GPU.
+    Tests pass another type, so that CPU tensors take the code path for GPUs.
     """
 
     def __init__(
@@ -116,7 +119,7 @@ class Comparison:
         self._levelled_at: int | None = None
 
     def watch(self, name: str, thing: object) -> None:
-        """Compare the parameters of this module or optimizer. A method stands for its object."""
+        """Compare the parameters of this module or optimizer, or of a bound method's object."""
         self._parameters.watch(name, thing)
 
     def another(self) -> "Comparison":
@@ -143,10 +146,10 @@ class Comparison:
         return self._parameters.optimizer_state(module)
 
     def digest(self, step: int) -> int:
-        """Return a digest of this step's part of the weights, or NOTHING, which agrees with all.
+        """Return a digest of this step's part of the weights, or NOTHING, which matches any digest.
 
-        Weights on a device are digested there without waiting, so the digest of the step before is
-        returned. `extremes` and `are_equal` compare the members' digests in one allreduce.
+        Weights on a device are digested asynchronously, so for them this returns the previous
+        step's digest. `extremes` and `are_equal` compare the members' digests in one allreduce.
         """
         if not self._within:
             return NOTHING
@@ -193,7 +196,7 @@ class Comparison:
         """
         layout = self._parameters.look_again()
         compared = step if layout.is_on_host else step - 1
-        # The step at which the differing part was compared before. This member may have come later.
+        # The step at which the differing part was last compared. This member may have joined since.
         last_turn = compared - layout.parts
         has_seen_it = self._first_step is not None and last_turn >= self._first_step
         steps = [self._first_step, last_turn if has_seen_it else None, self._levelled_at]
@@ -201,7 +204,7 @@ class Comparison:
         gathered = group.allgather(torch.tensor(own, device="cpu"))
         layouts, first_steps, last_turns, levelled = gathered.T.tolist()
 
-        # A new member has compared fewer steps than the others, so the latest knowledge counts.
+        # Take the latest step at which any member saw equal weights. A new member may know of none.
         equal_at = max(levelled) if max(levelled) >= 0 else max(last_turns)
         if equal_at >= 0:
             when = f"since a step between {equal_at} and {step}"
@@ -262,8 +265,8 @@ class Comparison:
     def level(self, group: ProcessGroupWithVotes, piece_bytes: int = PIECE_BYTES) -> None:
         """Take over the parameters of rank 0, bit for bit. All members call this together.
 
-        It needs `piece_bytes` of scratch memory, and raises as a collective does. In that case some
-        pieces are rank 0's, and the others are as they were.
+        It needs `piece_bytes` of scratch memory. If a peer is gone it raises StepInterrupted or
+        PeerLost. Some pieces then have the values of rank 0, and the others are unchanged.
         """
         for watched in self._parameters.look_again().watched:
             values = local_values(watched.parameter)
@@ -285,7 +288,7 @@ class Comparison:
         return {"levelled_at": self._levelled_at}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Take over this state, which comes with new weights. What was compared before is void."""
+        """Load this state, and forget earlier comparisons, since the weights are replaced too."""
         self._levelled_at = state_dict["levelled_at"]
         self._first_step = None
         self._under_way.clear()
@@ -307,7 +310,7 @@ def are_equal(least: int, least_negated: int) -> bool:
 
 
 def _real_difference(rows: Sequence[Hashable], names: Sequence[str], what: str) -> Finding:
-    """Return the finding for a difference that is no rounding. Equal members have equal rows."""
+    """Return the Finding for a difference beyond rounding. `rows` has each member's digests."""
     common, count = Counter(rows).most_common(1)[0]
     if 2 * count <= len(rows):
         return Finding(

@@ -3,8 +3,8 @@
 A bucket's gradients are laid out in one row per rank of the group. Averaging them has three parts:
 
 1. Reduce-scatter within the group: rank r gets the group's average of row r.
-2. Rank r averages that row with rank r of the other groups. To the step, the row is the gradient of
-   one parameter, so this part survives the death of a group as any other reduction does.
+2. Rank r averages that row with rank r of the other groups. The row is reduced as if it were one
+   parameter's gradient, so this part survives the death of a group like any other reduction.
 3. All-gather within the group: every rank gets all rows, and so the same bits.
 
 Each byte crosses the network between the groups once per group, not per rank. Parts 1 and 3 are
@@ -34,6 +34,7 @@ class CopiedGradients:
         self._rows_of: dict[Bucket, _Rows] = {}
         # The bucket that was added last, while its reduce-scatter overlaps with the backward pass.
         self._scattering: tuple[_Rows, Work] | None = None
+        # The buckets for which part 2 has begun.
         self._between_groups: list[_Rows] = []
 
     def add(self, bucket: Bucket) -> None:
@@ -57,7 +58,7 @@ class CopiedGradients:
         self._reduce(rows.own)
 
     def gather(self) -> None:
-        """Make part 3, once part 2 has ended for all buckets, and put the averages into `.grad`."""
+        """Run part 3, and put the averages into `.grad`. Part 2 must have ended for all buckets."""
         buckets, self._between_groups = self._between_groups, []
         works = []
         with self._siblings.collectives() as group:
@@ -144,7 +145,7 @@ class _Rows:
     def hand_out(self) -> None:
         """Copy the averages into `.grad`. A parameter that nobody has used keeps None."""
         if self._are_all_dense:
-            # To read the marks would make the host wait for a GPU.
+            # The marks are not needed here, and reading them would make the host wait for the GPU.
             gradients = [it.grad for it in self._parameters if it.grad is not None]
             copy_each(gradients, self._views)
             return

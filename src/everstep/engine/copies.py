@@ -1,6 +1,6 @@
 """Keeps the copies of a module equal on the ranks of a replica group.
 
-They begin with the weights of rank 0, and compare a part of their weights after every step.
+The copies begin with the weights of rank 0, and a part of the weights is compared after every step.
 copied_gradients.py averages their gradients, and shared_buffers.py shares their buffers. The ranks
 of one group are *siblings*, and siblings.py has the collectives among them.
 """
@@ -61,7 +61,7 @@ class Copies:
         return True
 
     def share(self, tensors: Sequence[torch.Tensor | None]) -> None:
-        """Give all ranks the values of rank 0. A tensor that is None on any rank stays as it is."""
+        """Broadcast the tensors from rank 0. Skip any that is None or of another size on a rank."""
         if not tensors:
             return
         sizes = torch.tensor([-1 if it is None else it.nbytes for it in tensors], device="cpu")
@@ -70,7 +70,7 @@ class Copies:
         by_device: dict[torch.device, list[torch.Tensor]] = {}
         for tensor, is_shared in zip(tensors, is_everywhere, strict=True):
             if tensor is not None and is_shared and tensor.numel():
-                # Through `.data`, a graph that is kept for another backward pass stays valid.
+                # Writing through `.data` keeps a retained autograd graph valid for another pass.
                 by_device.setdefault(tensor.device, []).append(tensor.data)
         for on_device in by_device.values():
             self._broadcast(on_device)
@@ -89,8 +89,9 @@ class Copies:
         If they differ only by rounding, or the option `Comparison.levels` is set, all ranks take
         the weights of rank 0 (they are *levelled*). Any other difference raises ReplicasDiffer on
         all ranks.
-        Call it after the step has committed and before the optimizer steps. By then the comparison
-        between the groups has run. That goes first, since it can repair a group from the others.
+
+        Call this after the step has committed and before the optimizer steps. The comparison
+        between the groups must come first, since it can repair a group from the others.
         """
         if self._are_equal("the copies' weights", self._comparison.digest(step)):
             return

@@ -1,6 +1,6 @@
 """Warns of a collective on torch's default group, which reaches only this replica group's ranks.
 
-Under torchrun that group has all processes of the job, and scripts and libraries rely on it.
+Under torchrun the default group has all the job's processes, and scripts and libraries expect that.
 torch's own wrappers, such as FSDP, are meant to stay within the replica group, and get no warning.
 """
 
@@ -11,7 +11,7 @@ from everstep.collectives.torch_private import watch_default_group
 
 # Collectives that these packages issue are meant for the ranks of one replica group.
 _KNOW_BETTER = frozenset({"torch", "torchtitan", "everstep"})
-# This part of torch only passes on a call of the script's, to give it a gradient.
+# These modules of torch only wrap the script's own collective, to make it differentiable.
 _PASS_ON = ("torch.distributed.nn", "torch.autograd.function")
 _DISTRIBUTED = ("torch.distributed.distributed_c10d", "torch.distributed.c10d_logger")
 
@@ -45,7 +45,10 @@ class DefaultGroupWatch:
         self.stop = watch_default_group(self._note_collective)
 
     def _note_collective(self, frame: FrameType, *, is_named: bool) -> None:
-        """`frame` belongs to torch's collective. `is_named` is whether it got a group argument."""
+        """Warn if the collective running in `frame` was probably meant for the whole job.
+
+        `is_named` is True if the caller has passed the default group explicitly.
+        """
         # An explicit default group is taken as intended, unless it has only one rank. In that case
         # the caller is probably a library that passes the default group to mean all processes.
         if is_named and self._ranks > 1:

@@ -11,7 +11,8 @@ A member is *settled* once it has built the process group of its current quorum,
 state. An *entrance* is a place in the script's loop where an iteration begins, and so where a
 joiner can start (entrances.py). A group that is evicted in the middle of an iteration *sits out*
 the rest of it: its script goes on, but nothing is reduced or voted on. A group that *runs along*
-follows the steps without contributing, while it takes the state over (core/member/partial.py).
+follows the steps without contributing, while it takes the state over (core/member/partial.py). A
+group has *returned* if it has rejoined after a failure.
 """
 
 import contextlib
@@ -87,7 +88,7 @@ class StepSoFar:
     reduces_itself: bool = False
     # The first error that the script has reported. This group then votes no.
     error: Exception | None = None
-    # How many batches `sampler.steps()` has handed out, and whether more follow in this step.
+    # How many batches `sampler.steps()` has handed out in this step, and whether more follow.
     accumulated: int = 0
     accumulates: bool = False
 
@@ -220,7 +221,7 @@ class Engine:
 
     @property
     def _can_run_along(self) -> bool:
-        """Only our own transport over HTTP serves a state while its owner trains."""
+        """Whether groups can run along. Only HttpTransport can serve a state during training."""
         has_lighthouse = self._place().lighthouse is not None
         is_http = type(self.presence.transport) is HttpTransport
         return self.runs_along and has_lighthouse and is_http
@@ -297,7 +298,11 @@ class Engine:
         checkpoints.end(None if presence.replica.others_stay else self.live_state.save)
 
     def end_block(self, error: BaseException | None) -> None:
-        """Do as `end`. Raises GroupDrained if the script would go on with inexact weights."""
+        """Call `end` when the Manager's `with` block ends.
+
+        Raises GroupDrained if the block ends without an error before this group has caught up, so
+        that the rest of the script cannot use its inexact weights.
+        """
         is_inexact = self._presence is not None and self.stepper.recovery.catch_up.is_inexact
         if is_inexact and error is None:
             self.presence.log.warning(_ENDS_WITHOUT_STATE)
@@ -340,7 +345,7 @@ class Engine:
             self.live_state.load_if_late(name)
 
     def add_optimizer(self, name: str, prepare: Callable[[], object]) -> str:
-        """Return the name of this optimizer's turn, for `decide`.
+        """Register an optimizer, and return the `turn` that identifies it to `decide` (turns.py).
 
         `prepare` is called before this group joins, while no other group waits for it.
         """
@@ -372,14 +377,14 @@ class Engine:
     # ---- a step begins
 
     def start_step(self) -> None:
-        """Do as `be_in_step`, at a place where an iteration may begin (entrances.py)."""
+        """Note that the script is at an entrance (entrances.py), and call `be_in_step`."""
         if not self.has_open_step:
             self._entrances.passed()
         self.save_after_epoch()
         self.be_in_step()
 
     def step_for_script(self) -> int:
-        """Do as `current_step`. If the call is the condition of the loop, joiners enter here."""
+        """Return `current_step()`. If this call is the loop's condition, joiners enter here."""
         if self._presence is not None and not self.has_open_step and self._entrances.is_condition():
             self._entrances.passed()
             if self._has_entry_due:
@@ -387,7 +392,7 @@ class Engine:
         return self.current_step()
 
     def before_forward(self) -> None:
-        """Begin the step, because a forward pass with gradients does."""
+        """Begin the step, because a forward pass with gradients is about to run."""
         self._begin_unless_entrance_follows()
         if not self._awaits_entrance:
             self._entrances.forward()
@@ -422,9 +427,9 @@ class Engine:
             self._steps_to_sit_out = self._steps_to_sit_out or 1
 
     def be_in_step(self) -> None:
-        """Begin a step. Before that, join, recover and wait until this member is settled.
+        """Begin a step. If necessary, first join, fetch the state, and wait until settled.
 
-        Within a step this returns at once.
+        If a step has already begun, this returns at once.
         """
         self._awaits_entrance = False
         if not self.has_begun:
@@ -447,8 +452,8 @@ class Engine:
     def _is_left_out_within_iteration(self) -> bool:
         """Return whether this group has lost its place in the middle of an iteration.
 
-        In a group of several ranks this is always False. They would notice the loss at different
-        times, so they all learn of it from `decide`.
+        In a group of several ranks this is always False. The ranks would notice the eviction at
+        different times, so they all learn of it from `decide` instead.
         """
         has_one_rank = self.presence.group_size == 1
         return self.stepper.is_left_out and has_one_rank and not self._ends_iteration()
@@ -469,7 +474,7 @@ class Engine:
             self._begin_unless_entrance_follows()
 
     def step_to_make(self, count: int) -> int:
-        """Return the job's step, and begin the next one unless the job has made `count`."""
+        """Return the job's step, and begin the next one unless the job has made `count` steps."""
         if not self.step_so_far.has_gradients:
             # The script may have reduced something for its log, after the last step.
             self.skip_open_step()
@@ -478,9 +483,9 @@ class Engine:
         return self.known_step()
 
     def ends_loop(self, is_over: bool) -> bool:
-        """Return whether a loop ends here. `is_over` is whether it does by this group's own count.
+        """Return whether a loop ends here. `is_over` is True if this group's own count says so.
 
-        That count is certain only if this group's latest step has committed. In that case the loop
+        The count is reliable only if this group's latest step has committed. In that case the loop
         ends without asking the other groups, which may have left, or be busy after their loop.
         """
         if not is_over or not self._has_made_last_step:
@@ -536,7 +541,7 @@ class Engine:
             self.stepper.wait_for(announcement)
 
     def end_batches(self) -> None:
-        """Average now, if the step's last batch had no backward pass."""
+        """Average the accumulated gradients now, in case the last batch had no backward pass."""
         # A script may iterate over the batches without training on any, as `list(batches)` does.
         if self.has_begun_batch:
             self.modules.average()
@@ -582,9 +587,10 @@ class Engine:
             self.step_so_far.error = error
 
     def decide(self, objection: str = "", turn: str = BY_SCRIPT) -> StepResult:
-        """End the step: vote, survive whatever fails, and return what every member returns.
+        """End the step: vote, handle any failure, and return the outcome, which all members share.
 
-        `objection` says why the script makes no update. Its samples then count with the next step.
+        A non-empty `objection` makes this group vote no, and says why the script skips the update.
+        The step's samples then count with the next step.
         `turn` names the optimizer whose step it is, as `add_optimizer` has returned it.
         """
         self._prepare_vote(turn)
@@ -613,9 +619,9 @@ class Engine:
         return decision
 
     def skip_open_step(self) -> None:
-        """Before a new step begins, vote no on a step that has reductions but has had no vote.
+        """Vote no on a step that has reductions but no vote yet, so that a new step can begin.
 
-        A GradScaler leaves such a step, and so does a script that reduces between its steps.
+        That happens if a GradScaler skips `step()`, or if a script reduces between its steps.
         """
         so_far = self.step_so_far
         has_sat_one_out = self._steps_to_sit_out > 0 and (
@@ -679,7 +685,11 @@ class Engine:
         presence.say_if_back(decision.step, decision.contributions)
 
     def script_differs(self, text: str) -> None:
-        """Raise ConfigError with this text. A group that only runs along steps aside instead."""
+        """Raise ConfigError with `text`, since this script does something else than the others.
+
+        A group that runs along leaves the quorum instead. Nothing happens while this group sits out
+        or waits for an entrance.
+        """
         if self.runs_along_now:
             self.stepper.along.step_aside(text)
         elif not self._steps_to_sit_out and not self._awaits_entrance:
@@ -697,7 +707,7 @@ class Engine:
         if self.has_open_step or is_within_backward:
             self.modules.refuse_early_step(optimizer)
         elif not self.has_begun and self._is_first_local_step(optimizer):
-            # To join later would replace what this group has learned by the first group's weights.
+            # Join now. Joining later would overwrite this update with the first group's weights.
             self.be_in_step()
 
     def _is_first_local_step(self, optimizer: torch.optim.Optimizer) -> bool:
@@ -755,12 +765,12 @@ class Engine:
 
     @contextlib.contextmanager
     def section(self, name: str) -> Iterator[None]:
-        """While the block runs, this group may keep the others waiting."""
+        """Mark a block in which this group may keep the others waiting, and is not called stuck."""
         with self.presence.timekeeper.script_section(name):
             yield
 
     def loading(self) -> contextlib.AbstractContextManager[None]:
-        """While the block runs, the script waits for a batch."""
+        """Mark a block in which the script waits for a batch."""
         return self.presence.timekeeper.loading()
 
     def note_forward(self) -> None:
@@ -776,14 +786,14 @@ class Engine:
 
     @property
     def presence(self) -> Presence:
-        """This process in the job. Raises ConfigError before the start and after the end."""
+        """This process's connection to the job. Raises ConfigError unless the engine is running."""
         if self._presence is None:
             raise ConfigError(_NOT_STARTED)
         return self._presence
 
     @property
     def stepper(self) -> Stepper:
-        """What carries a step through the protocol. Raises as `presence` does."""
+        """The Stepper that runs each step. Raises ConfigError unless the engine is running."""
         if self._presence is None or self._stepper is None:
             raise ConfigError(_NOT_STARTED)
         return self._stepper
@@ -856,10 +866,9 @@ class Engine:
     def members(self) -> tuple[tuple[str, ...], str]:
         """Return the groups that share the samples out, in rank order, and this group.
 
-        Each is named `replica#incarnation`. Within a step they are the groups that it was begun
-        with, on every rank, even if one has died since. A group that runs along is not among them.
-        It returns the last member's name as its own, so its script makes as many passes as that
-        member's.
+        Each is named `replica#incarnation`. Within a step, every rank returns the groups that began
+        the step, even if one has died since. A group that runs along is not in the list. It returns
+        the last member's name as its own, so that its script makes as many passes as that member's.
         """
         begun = self.stepper.drawn_among()
         me = begun.members[-1] if begun.is_partial else begun.member

@@ -4,12 +4,13 @@ A script may change its weights for a moment: it adds noise, or swaps an average
 taken over at an *entrance*, where an iteration begins. That is a draw from our sampler or loader,
 `start_step()`, `manager.steps()`, or the `current_step()` of a loop's condition.
 
-Only the call stack tells a loop's condition from any other call of `current_step()`. The calls that
-a process makes before its first forward pass stand at the top of its loop, or before the loop.
+Only the call stack tells a loop's condition from any other call of `current_step()`. A call before
+the process's first forward pass is at the top of the loop, or before the loop. So its stack is
+recorded, and later calls with the same stack count as the loop's condition.
 
-An iteration may have several steps, as PPO's have. So the steps from one entrance to the next are
-counted. While that count repeats, joiners wait for the next entrance. Otherwise they enter at
-`zero_grad()` or at the forward pass.
+An iteration may have several steps, as in PPO. So the steps from one entrance to the next are
+counted. If recent iterations had the same count, joiners wait for the next entrance. Otherwise they
+enter at `zero_grad()` or at the forward pass.
 """
 
 import enum
@@ -47,6 +48,7 @@ class Entrances:
         self._passage = _Passage.NOTHING
         # The script has called `current_step()` from these places before its first forward pass.
         self._conditions: set[_Place] = set()
+        # The script has made neither a forward pass with gradients nor a step yet.
         self._is_at_top = True
         # Whether this process's first step began at an entrance. It is None until that step's vote.
         self._has_entrance: bool | None = None
@@ -93,7 +95,7 @@ class Entrances:
         self._is_between = bool(self._has_entrance and self._lengths) and not is_passed
 
     def declines_entry(self) -> bool:
-        """Return whether this joiner should step aside, and enter at another step.
+        """Return whether this joiner should leave the quorum again, and enter at another step.
 
         The members may have let it in before an extra backward pass that only some steps have. Its
         own script would then stay one pass behind theirs.
@@ -131,7 +133,7 @@ class Entrances:
     def ends_iteration(self) -> bool | None:
         """Return whether the next step begins an iteration, or None if the entrances do not tell.
 
-        An entrance before every step tells nothing, since a GAN may draw a batch for each turn.
+        It is None if every step has an entrance, since a GAN may draw a batch for each optimizer.
         """
         steps = self._steps_to_entrance
         return None if steps is None or self._lengths[0] == 1 else steps == 0
@@ -146,7 +148,7 @@ class Entrances:
         return {"lengths": self._lengths, "since": self._since, "is_between": self._is_between}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over the counts of a group that is at the same place. Release 0.2.0 has none."""
+        """Load the counts of a group at the same place in its loop. Release 0.2.0 sends none."""
         self._lengths = list(state.get("lengths", ()))
         self._since = state.get("since", 0)
         self._were_others_between = state.get("is_between", False)

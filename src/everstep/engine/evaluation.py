@@ -115,8 +115,8 @@ class Evaluation:
     ) -> None:
         """`members` have made the last step. `name` is the same on all of them, and is unique.
 
-        `settle` takes part in the handling of a failure. `copies` are the ranks of this group, if
-        each holds the whole model. `listeners` have run along in the last step.
+        `settle` makes this member enter the new quorum after a failure. `copies` connects the ranks
+        of this group, if each holds the whole model. `listeners` only receive the result.
         `times_stepped_aside` counts the earlier evaluations in which this process was alone.
         """
         self.times_stepped_aside = times_stepped_aside
@@ -130,7 +130,7 @@ class Evaluation:
         if self._me not in (*members, *listeners):
             members = (self._me,)
             listeners = ()
-        # The first `_shares` of these have a share each. The others only hear the results.
+        # The first `_shares` of these members have a share each. The rest are the listeners.
         self._members = (*members, *listeners)
         self._shares = len(members)
         self._rank = self._members.index(self._me)
@@ -204,7 +204,7 @@ class Evaluation:
     def _shares_of_living(
         self, evaluate: Callable[[int], Share], empty: Share, buffers: EvaluationBuffers
     ) -> dict[int, Share]:
-        """Evaluate this member's share, and return it together with those that come in time."""
+        """Evaluate this member's share. Return it, and the others' shares that arrive in time."""
         if len(self._members) == 1:
             return {self._rank: evaluate(self._rank)}
         is_listener = self._rank >= self._shares
@@ -326,7 +326,7 @@ class Evaluation:
                 has_share = min(number, self._rank) < self._shares
                 if number != self._rank and has_share and not self._is_gone(number):
                     first, second = sorted((number, self._rank))
-                    # Each rank of a group has meetings of its own.
+                    # The key includes the rank, since each rank of a group has its own exchange.
                     name = f"{subject} {self._presence.rank_prefix} {first} {second}"
                     own_place = 0 if self._rank == first else 1
                     meetings[number] = self._meet(stack, first, name, own_place, 2, value)
@@ -363,8 +363,8 @@ class Evaluation:
     def _missing_on_a_rank(self, missing: list[int]) -> list[int]:
         """Return the shares that any rank of this group lacks.
 
-        All its ranks must evaluate the same batches, since their forward passes may need each
-        other.
+        Each rank holds a part of the model, so all must evaluate the same batches: their forward
+        passes may need each other.
         """
         place = self._presence.group_rank
         size = self._presence.group_size
@@ -387,7 +387,7 @@ class Evaluation:
         """Begin an all-gather of `value` among `size` parties, in the store of the member `host`.
 
         Return a function `take(awaited member, deadline)`. It waits for the others, and returns all
-        values by their `place`, or an empty list if the meeting has failed.
+        values in the order of their `place`, or an empty list if the all-gather has failed.
         """
         key = f"{_KEYS}{self._name} {name}"
         try:

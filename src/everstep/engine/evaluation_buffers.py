@@ -1,7 +1,8 @@
-"""Gives the modules the first group's buffers for an evaluation, and their own again after it.
+"""Gives all groups the first group's module buffers for an evaluation, and restores them after it.
 
-Otherwise a batch's result would depend on which group gets it. Most buffers are equal in all groups,
-so two members first exchange digests, and then only the bytes that differ (evaluation.py).
+Buffers such as BatchNorm's statistics may differ among the groups, and a batch's result would then
+depend on which group gets it. Most buffers are equal, though. So two members first exchange
+digests, and then only the buffers that differ (evaluation.py).
 """
 
 import contextlib
@@ -42,7 +43,7 @@ class EvaluationBuffers:
         try:
             yield
         finally:
-            # Restore in reverse: if two names share a tensor, the first clone has its own values.
+            # Restore in reverse. If two names share a tensor, only the first clone is the original.
             for key, own in reversed(self._own.items()):
                 self._buffers[key].copy_(own)
 

@@ -31,8 +31,8 @@ def watched(
     """Report the progress of the fetch that runs in this block.
 
     `show` is called at the start, a few times a second on another thread, and at the end. Each
-    report is `first` with the current figures. `names` maps the keys by which `fetch` knows the
-    donors to their names.
+    report is a copy of `first` with the current figures from `fetch`. `names` maps the key of each
+    donor (a member that sends the state) in `fetch` to the donor's name.
     """
     began_at = time.monotonic()
     is_over = threading.Event()

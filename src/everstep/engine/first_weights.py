@@ -1,12 +1,12 @@
 """Fetches a running job's state once, before this process joins, while the members train.
 
-That way a script never computes with untrained weights, and the members need not pause. The pieces
-come from different steps. They are made exact later, while this group *runs along*: it follows the
-steps without contributing (catching_up.py). The member that serves the state is the *donor*.
+That way a script never computes with untrained weights, and the members need not pause. The member
+that serves the state is the *donor*. Since it keeps training, the fetched pieces come from
+different steps. catching_up.py makes them exact later, while this group follows the steps.
 
 A script may use its model before its first step, for a rollout or an evaluation. If the job is
 running when the Manager starts, the first forward pass of any registered module therefore waits for
-the weights. That does not join the job, since the script may not have made all its parts yet.
+the weights. The group does not join at that point, since its script may have more to register.
 """
 
 import threading
@@ -51,7 +51,7 @@ class FirstWeights:
         self._modules: dict[str, torch.nn.Module] = {}
         self._parts: set[torch.nn.Module] = set()
         self._has_tried = False
-        # All of the job's state has come, though in pieces of different steps.
+        # The early fetch has completed, though its pieces are from different steps.
         self.have_come = False
         # Some of this process's tensors have been overwritten.
         self.has_written = False
@@ -70,7 +70,7 @@ class FirstWeights:
             self._hook = None
 
     def before_joining(self) -> None:
-        """Fetch the state if a job is running, and its model is too large to come at once."""
+        """Fetch the state now, if the job is running and the state exceeds AT_ONCE_BYTES."""
         self.stop_watching()
         if self._has_tried or not self._ask().addresses:
             return
@@ -93,7 +93,7 @@ class FirstWeights:
             self._fetch(self._state.save_parts(modules))
 
     def _fetch(self, own: dict[str, object]) -> None:
-        """Read from the members that the lighthouse names, until all has come or none trains."""
+        """Fetch from the donor that the lighthouse names, if any. Try up to TRIES_MAX times."""
         self._has_tried = True
         timekeeper = self._presence.timekeeper
         timekeeper.mark(Activity.RECOVERING)
@@ -127,8 +127,8 @@ class FirstWeights:
             self.has_written |= bool(pieces.fetched)
         if fetch.state is None:
             presence.log.info("the weights of %s did not come: %s", donor.name, fetch.error)
-            # A mismatch is no error yet, and no reason to retry. It is checked again when the group
-            # joins, by when its script has registered everything.
+            # A StateMismatch is not an error yet, and no reason to retry. The state is checked
+            # again when the group joins, after its script has registered everything.
             return isinstance(fetch.error, StateMismatch)
         self.spare.update(pieces.new_regions())
         self._state.load_parts(fetch.state, self._comparison.modules())

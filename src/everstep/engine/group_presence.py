@@ -5,7 +5,7 @@ other ranks are its followers.
 
 The group fails as a whole (docs/protocol.md). When a rank ends without leaving, the others at once
 abort their collectives and raise GroupFailed in the script. The leader closes its link, so that the
-lighthouse sees the group fail. A script that hangs elsewhere is ended a little later.
+lighthouse sees the group fail. A process whose script has not ended EXIT_GRACE_S later exits.
 """
 
 import dataclasses
@@ -69,7 +69,8 @@ log = logging.getLogger("everstep")
 def make_presence(settings: ManagerSettings, replica: ReplicaConfig, host: str | None) -> Presence:
     """Return the kind of Presence that fits this rank's place in its replica group."""
     if settings.token is None and settings.lighthouse is not None:
-        # A worker that was started by hand may join a job that its user runs here.
+        # A worker that was started by hand has no token. If its user runs the job's lighthouse on
+        # this host, use that lighthouse's token.
         settings = dataclasses.replace(settings, token=token_for(settings.lighthouse))
     if settings.group.size == 1:
         return Presence(settings, replica, host)
@@ -81,9 +82,10 @@ def make_presence(settings: ManagerSettings, replica: ReplicaConfig, host: str |
 class RankPresence(Presence):
     """What the leader's presence and the followers' have in common."""
 
+    # The *channel* is the connection between the leader and its followers. It has its own thread.
     _channel: GroupServer | GroupClient | None = None
     _exit_timer: threading.Timer | None = None
-    # This is set from a request to leave until the channel's thread passes the request on.
+    # The grace period of a request to leave. It is None once the channel's thread has passed it on.
     _asked_grace_s: float | None = None
     # The address and key of the store that the leader hosts, as a follower has read them last.
     _leaders_store: tuple[str, bytes]
@@ -109,7 +111,7 @@ class RankPresence(Presence):
             timeout = datetime.timedelta(seconds=ASK_S)
             if group.hosts_store and group.rank == 0:
                 return leaders_store(*group.store, timeout)
-            # The agent's store answers once its process has imported torch, and asked the DNS.
+            # Allow a long time to connect: the agent must import torch and query the DNS first.
             patience = datetime.timedelta(seconds=MEET_S)
             store = TCPStore(*group.store, timeout=patience, wait_for_workers=False)
             store.set_timeout(timeout)
@@ -137,7 +139,7 @@ class RankPresence(Presence):
     def _locate_leader(self) -> tuple[str, int, bytes]:
         """Return the leader's host, port and key. Raises OSError until it has published them.
 
-        After a restart they may still be those of the former leader.
+        After a restart, the store may still have the previous leader's entry.
         """
         try:
             address, secret, store = self._store_of_ranks.get(self._entry_name).decode().split()
@@ -161,7 +163,7 @@ class RankPresence(Presence):
     def _wait_until(self, is_reached: Callable[[], bool], timeout_s: float) -> bool:
         """Wait until `is_reached()`, and return False if the time runs out first.
 
-        Call this without the lock. It raises the error that ended this process's part in the job.
+        Call this without the lock. If an error ends this process's part in the job, it is raised.
         """
         deadline = time.monotonic() + timeout_s
         with self.changed:
@@ -253,7 +255,7 @@ class LeaderPresence(RankPresence):
         self._siblings_store = HostedStore(self._own_host(), self._key(secret))
         store = self._siblings_store.address
         self._meet_siblings(store, self._key(secret))
-        # A rank that knows the secret thereby proves that it can read the store of the ranks.
+        # The secret is published in the store, so only a process that can read it may connect.
         self._store_of_ranks.set(self._entry_name, f"{address} {secret} {store}")
         missing = self._channel.wait_complete(self._settings.connect_timeout_s + MEET_S)
         if missing:

@@ -1,4 +1,4 @@
-"""The step header, from which every member learns who has put which samples into the step.
+"""The step header: a small table that tells every member which samples each has put into the step.
 
 Each member fills its own row of a small matrix and leaves the others zero, so the sum has all rows.
 The matrix is appended to a bucket of gradients, or is a reduction of its own. To stay exact as
@@ -37,7 +37,8 @@ class Contribution:
 
     # A digest of the member's sample ids, with 63 bits.
     digest: int = 0
-    # The member has drawn slot number `slot` of `slots`. Without a sampler of ours, `slots` is 0.
+    # A step's samples are divided into `slots` parts, and this member has drawn part number `slot`.
+    # Without one of Everstep's samplers, `slots` is 0.
     slot: int = 0
     slots: int = 0
     # How many batches it has drawn, and their size.
@@ -68,10 +69,10 @@ _NONSENSE = "the step header's sum holds numbers that no member writes"
 
 
 class Contributions(Mapping[MemberId, Contribution]):
-    """Who has put what into a step, in rank order.
+    """Maps each member to its Contribution to a step, in rank order.
 
-    Counting the members costs nothing. Whatever looks into the matrix raises RemoteProtocolError if
-    it holds numbers that no member writes.
+    `len()` and iteration do not decode the matrix. Any method that does raises RemoteProtocolError
+    if the matrix holds a number that no member could have written.
     """
 
     def __init__(
@@ -112,10 +113,11 @@ class Contributions(Mapping[MemberId, Contribution]):
         return {member: _contribution(row) for member, row in zip(self._members, rows, strict=True)}
 
     def common(self, shards: int) -> Contribution | None:
-        """Return the first member's contribution if it stands for all, and else None.
+        """Return the first member's contribution if the step is undisturbed, and else None.
 
-        It stands for all in an undisturbed step: all have drawn equally often, in rank order,
-        and no slot is missing. `shards` is the number of ranks in each group that draw samples.
+        In an undisturbed step all members have drawn equally often, their slots are in rank order,
+        and no slot is missing. So the first contribution describes them all. `shards` is the number
+        of ranks in each group that draw samples.
         """
         if shards not in self._common:
             self._common[shards] = self._find_common(shards) if self._members else None
@@ -139,7 +141,7 @@ class Contributions(Mapping[MemberId, Contribution]):
         alike[_SLOT * _LIMBS :: ROW_NUMBERS] = array.array(
             code, range(first.slot, first.slots, shards)
         )
-        # The digests of the members' samples differ in any step.
+        # The digests of the members' samples always differ, so leave them out of the comparison.
         for limb in range(_LIMBS):
             alike[limb::ROW_NUMBERS] = numbers[limb::ROW_NUMBERS]
         return first if alike.tobytes() == self._content else None
@@ -231,7 +233,7 @@ class StepHeader:
     # ---- results
 
     def digest(self, made_by: bytes) -> bytes:
-        """Return a digest of all rows and of `made_by`, the quorums that made the results."""
+        """Return a digest of all rows and of `made_by`, which names the quorums that reduced."""
         return xxhash.xxh3_128_digest(self._digest + made_by)
 
 

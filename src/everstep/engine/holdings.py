@@ -1,7 +1,8 @@
-"""Tells what the ranks of a replica group hold of each wrapped module: copies of it, or parts.
+"""Decides whether the ranks of a replica group hold copies of a wrapped module, or parts of it.
 
-Pipeline stages and hand-made shards look like copies, and a wrong guess would overwrite their
-weights. So `ranks="copies"` or `"parts"` decides. Without that argument:
+Copies are given the weights of rank 0. Pipeline stages and hand-made shards can look like copies,
+and a wrong guess would overwrite their weights. So the wrapper's argument `ranks="copies"` or
+`ranks="parts"` decides. Without that argument, these rules apply:
 
     one rank in the group                                   nothing to decide
     DTensors, FSDP or torch's DDP in the module             parts: torch averages within the group
@@ -11,7 +12,7 @@ weights. So `ranks="copies"` or `"parts"` decides. Without that argument:
     else                                                    in doubt
 
 A module in doubt is treated as parts. If its weights turn out to differ between the ranks, a
-warning says so, for then the script may train one model on each rank.
+warning is logged, because the script may be training a separate model on each rank by mistake.
 """
 
 import atexit
@@ -37,8 +38,8 @@ from everstep.errors import ConfigError
 from everstep.monitor import agent_notes
 from everstep.settings.worker_environment import Grouping, grouping
 
-# After these steps of this process the ranks compare the modules that are in doubt. Equal seeds
-# and a learning rate that starts at zero hide a difference at first.
+# The ranks compare the modules in doubt when this process has committed these numbers of steps.
+# Once is not enough: equal seeds and a learning rate that starts at 0 hide a difference at first.
 DOUBT_AFTER_STEPS = (1, 2, 3, 10, 100)
 
 _MAY_BE_SEVERAL_MODELS = (
@@ -66,7 +67,7 @@ class Holding(enum.Enum):
 
 @dataclasses.dataclass
 class _Held:
-    """A module that trains."""
+    """A trained module, and what is known about how the ranks hold it."""
 
     module: torch.nn.Module
     # The holding that follows from the argument `ranks` or from the module's type, or None.
@@ -78,7 +79,7 @@ class _Held:
 
     @property
     def looks_like_copies(self) -> bool:
-        """Whether it is a copy, provided that it has the same shapes on all ranks."""
+        """Whether the module counts as a copy, provided that all ranks have the same shapes."""
         known = self.holding or self.said
         if known is not None:
             return known is Holding.COPIES
@@ -89,17 +90,22 @@ class Holdings:
     """The modules that this rank trains. All ranks of the group make the same calls."""
 
     def __init__(self, comparison: Comparison) -> None:
-        """`comparison` is the one between the groups, which knows all that is registered."""
+        """`comparison` compares weights between groups, and knows all modules and optimizers."""
         self._comparison = comparison
         self._held: dict[str, _Held] = {}
         # None if the group has one rank, or if the Manager is not running.
         self._copies: Copies | None = None
         self._is_one_world = False
+        # Whether the modules in doubt are still to be compared (`_compare_in_doubt`).
         self._may_doubt = False
         self._commits = 0
 
     def start(self, siblings: Siblings | None, *, is_one_world: bool) -> None:
-        """`is_one_world` says that the ranks were started as by torchrun, without groups."""
+        """Forget earlier decisions, since the Manager starts.
+
+        `siblings` is the connection to the group's other ranks, or None if there are none.
+        `is_one_world` is True if the ranks were started as by torchrun, without replica groups.
+        """
         self._is_one_world = is_one_world
         self._copies = None if siblings is None else Copies(siblings, self._comparison.another())
         self._may_doubt = siblings is not None and siblings.size <= MEMBERS_MAX
@@ -128,7 +134,10 @@ class Holdings:
         return bool(self._held)
 
     def copies_of(self, name: str) -> Copies | None:
-        """Return the Copies if the ranks hold copies of this module. The first call decides it."""
+        """Return the Copies object if the ranks hold copies of this module, and else None.
+
+        The first call for a module decides what the ranks hold.
+        """
         held = self._held[name]
         if self._copies is None:
             return None
@@ -137,9 +146,9 @@ class Holdings:
         return self._copies if held.holding is Holding.COPIES else None
 
     def begin_training(self, name: str) -> Copies | None:
-        """Do as `copies_of`, right before the module's first pass.
+        """Make copies equal again, and return `copies_of(name)`. Call this before the first pass.
 
-        A checkpoint, or the script itself, may have loaded other weights since it was wrapped.
+        The script may have loaded other weights, e.g. from a checkpoint, after wrapping the module.
         """
         held = self._held[name]
         if self._copies is not None and held.holding is Holding.COPIES:
@@ -157,7 +166,7 @@ class Holdings:
         return self._copies if all(decided) else None
 
     def ask_for_groups(self) -> None:
-        """Let the agent start the workers again as replica groups, if they can only be copies."""
+        """Have the agent restart the workers as replica groups, if they can only hold copies."""
         has_parts = any(held.said is Holding.PARTS for held in self._held.values())
         if self._is_one_world and not has_parts and not dist.is_initialized():
             start_again_as_groups()
@@ -211,8 +220,8 @@ class Holdings:
     def _make_equal(self, held: _Held, copies: Copies) -> None:
         """Give all ranks the weights of rank 0, and its buffers if those are shared.
 
-        If the weights differed, the optimizer's state is shared as well: a checkpoint with other
-        weights for each rank has another momentum for each rank, too.
+        If the weights differed, rank 0's optimizer state is broadcast too: a checkpoint whose
+        weights differ between the ranks also has different momentum on each rank.
         """
         if held.shares_buffers:
             copies.share([place.tensor() for place in buffers_of(held.module)])

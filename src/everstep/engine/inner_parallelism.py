@@ -1,8 +1,8 @@
 """Recognises what a group's ranks do among themselves: FSDP, tensor parallelism, torch's DDP.
 
 FSDP2 (`fully_shard`) and tensor parallelism turn the parameters into DTensors. Rank r of every
-group holds the same part of each, and reduces that part. torch's packages for all this are not
-imported here, since a script that uses them has done so.
+group holds the same shard of each parameter, and reduces that shard's gradient. This module does
+not import torch's FSDP package: if the script uses FSDP, the package is in `sys.modules` already.
 """
 
 import sys
@@ -35,8 +35,8 @@ class FlatState:
 def parameters_in_order(module: torch.nn.Module) -> list[torch.nn.Parameter]:
     """Return each parameter once, in the reverse of the order in which their gradients come.
 
-    FSDP2 reduces the gradients of a module together, when the backward pass leaves it. So those of
-    the outermost module come last, even an output layer's.
+    FSDP2 reduces all gradients of a module when the backward pass leaves that module. So the
+    outermost module's own gradients come last, even if they belong to an output layer.
     """
     units: list[list[torch.nn.Parameter]] = [[]]
     _collect(module, units[0], units)
@@ -46,7 +46,7 @@ def parameters_in_order(module: torch.nn.Module) -> list[torch.nn.Parameter]:
 def _collect(
     module: torch.nn.Module, unit: list[torch.nn.Parameter], units: list[list[torch.nn.Parameter]]
 ) -> None:
-    """Add the module's parameters to `unit`. Each FSDP2 module begins a new one in `units`."""
+    """Add the module's parameters to `unit`. Each FSDP2 module appends a new unit to `units`."""
     if _is_a(module, "FSDPModule"):
         unit = []
         units.append(unit)
@@ -76,7 +76,7 @@ def changes_gradients_at_the_end(module: torch.nn.Module) -> bool:
 
 
 def fsdp2_parts(module: torch.nn.Module) -> int:
-    """Return for how many of its modules `fully_shard` was called."""
+    """Count the modules within this one, itself included, that `fully_shard` was called on."""
     return sum(_is_a(part, "FSDPModule") for part in module.modules())
 
 
@@ -91,7 +91,7 @@ def spans_ranks(module: torch.nn.Module) -> bool:
 
 
 def has_parameters_of_each_rank(module: torch.nn.Module) -> bool:
-    """Return whether torch's DDP is told to leave some of its parameters alone, such as experts."""
+    """Return whether the module has parameters that DDP is told to ignore, such as experts."""
     ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
     return any(name in ignored for name, _ in module.named_parameters())
 
@@ -105,8 +105,9 @@ def spread_gradient_as_parameter(parameter: torch.Tensor) -> None:
     """Give a DTensor's gradient the placements that its parameter has.
 
     With tensor parallelism each rank may hold one term of a gradient's sum, which the optimizer
-    would add up later. Doing it before the groups are averaged makes `.grad` mean the same in a
-    group that has not used the parameter. This is a collective among the ranks of the group.
+    would add up later. Here the terms are added before the average over the groups, so that `.grad`
+    means the same in all groups, including any that has not used the parameter. This is a
+    collective among the ranks of the group.
     """
     gradient = parameter.grad
     if gradient is None or not is_sharded(gradient) or gradient.placements == parameter.placements:  # type: ignore[attr-defined]

@@ -1,7 +1,8 @@
-"""Adds this member's time to the time of the whole job, from which people read the goodput.
+"""Adds up how the whole job has spent its time, in order to compute the goodput.
 
-Nothing is measured here: the seconds come from the member's Stopwatch. Joiners and checkpoints take
-the sum over with the state, so the sum survives all restarts of the job.
+The *goodput* is the fraction of the job's time that went into steps which count. The seconds come
+from this member's Stopwatch. The totals are part of the state that joiners take over and that
+checkpoints store, so they survive all restarts of the job.
 """
 
 import collections
@@ -25,7 +26,7 @@ class JobTimes:
     def __init__(self) -> None:
         self._stopwatch: Stopwatch | None = None
         self._time = JobTime()
-        # This much of the stopwatch's ledger has been added to `_time` already.
+        # The stopwatch's totals at the last update of `_time`. Only later time is yet to be added.
         self._added = Spent()
         # The fraction of the job's groups that made the last step.
         self._share = 1.0

@@ -1,9 +1,10 @@
-"""The reductions of one step, in units, and which of their results are final.
+"""Records the reductions of the current step, so that the step can be completed after a failure.
 
-A unit is what the script waits for at once: a whole backward pass, or one reduction of its own.
-Once any script has a unit's results, nobody reduces that unit again. After a failure, members with
-fewer results than others get the missing ones from them (`level`). All other units are reduced
-again in the new quorum, from inputs that were kept.
+A *unit* is a set of reductions whose results the script gets together: those of a whole backward
+pass, or a single allreduce that the script has called. Once any member's script has a unit's
+results, they are *final*, and nobody reduces that unit again. After a failure, a member that lacks
+final results copies them from the members that have them (`level`). The remaining units are reduced
+again in the new quorum, from their saved inputs.
 """
 
 import dataclasses
@@ -19,7 +20,7 @@ class Reduction(Protocol):
     """One reduction of a step. Each backward pass makes new ones."""
 
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:
-        """Reduce the kept input into a separate buffer. The script sees no change.
+        """Start to reduce the saved input into a separate buffer. The script sees no change yet.
 
         Until `hand_over`, this may be called again in another quorum. Raises StepInterrupted.
         """
@@ -37,7 +38,7 @@ class Reduction(Protocol):
         """
 
     def hand_over(self) -> None:
-        """Copy the final result to where the script sees it, and let go of the input."""
+        """Copy the final result to where the script sees it, and drop the saved input."""
 
     def release(self) -> None:
         """Free the result's buffer for another use, since no member needs the result any more."""
@@ -104,12 +105,12 @@ class Unit:
     works: list[Work] = dataclasses.field(default_factory=list)
     # The last quorum in which the unit was issued. If it has results, they come from that quorum.
     issued_in: QuorumId | None = None
-    # No reduction is added to a closed unit.
+    # Once this is set, further reductions go into a new unit.
     is_closed: bool = False
     # Every member's script waits for this unit before it issues a later one.
     is_awaited: bool = False
     is_released: bool = False
-    # The step can do without this unit, and nothing of it goes into the lineage.
+    # The step can commit without this unit, and the lineage (the hash of the steps) ignores it.
     is_optional: bool = False
 
     def release(self) -> None:
@@ -150,7 +151,7 @@ class StepJournal:
         self.units[-1].reductions.append(reduction)
 
     def append_optional(self, reduction: Reduction) -> None:
-        """Add the reduction as a separate unit. The script waits for it. It may be withdrawn."""
+        """Add the reduction as an awaited unit of its own, which `withdraw_optional` may drop."""
         self.units.append(Unit([reduction], is_closed=True, is_awaited=True, is_optional=True))
 
     @property
@@ -191,7 +192,10 @@ class StepJournal:
             work.wait()
 
     def hand_over(self, units: int) -> None:
-        """Give the script the results of the first `units` units, which the machine has counted."""
+        """Give the script the results of the first `units` units.
+
+        The member's state machine must have counted these units as complete.
+        """
         while self.given < units:
             unit = self.units[self.given]
             for reduction in unit.reductions:
@@ -201,10 +205,10 @@ class StepJournal:
             self.given += 1
 
     def _release_before(self, position: int) -> None:
-        """Release the units that no member can lack, now that the unit at `position` is complete.
+        """Release the units whose results every member's script is known to have.
 
-        Every member has issued the unit at `position`. So every script already has the last
-        awaited unit before that position, and all earlier ones.
+        The unit at `position` is complete, so every member has issued it. So every script already
+        has the last awaited unit before that position, and all earlier ones.
         """
         given_everywhere = 0
         for count, unit in enumerate(self.units[:position], start=1):
@@ -216,9 +220,10 @@ class StepJournal:
     def level(self, group: ReconfigurableProcessGroup, own: int, lowest: int, highest: int) -> None:
         """Give each member of a new quorum the results that it lacks, bit for bit.
 
-        The members have between `lowest` and `highest` units, and this one has `own`. The bytes of
-        a result are reduced with MAX, and a member that lacks the result contributes zeros. Raises
-        StepInterrupted, and then nothing has changed.
+        Each member has the results of between `lowest` and `highest` units, and this one has `own`.
+        A result is broadcast by reducing its bytes with MAX, where a member that lacks it
+        contributes zeros. Raises StepInterrupted if a collective fails. The script's tensors are
+        not touched.
         """
         for position in range(lowest, highest):
             for reduction in self.units[position].reductions:
@@ -229,7 +234,7 @@ class StepJournal:
                     reduction.clear().copy_(content)
 
     def made_by(self) -> bytes:
-        """Return in which quorum each unit was reduced, and how many reductions it has.
+        """Encode, for each unit that is not optional, its quorum and its number of reductions.
 
         The bytes are the same on members that hold the same results.
         """
@@ -241,7 +246,7 @@ class StepJournal:
         )
 
     def clear(self) -> None:
-        """Forget the step, which has been decided."""
+        """Forget all units. Call this once the step has committed or aborted."""
         for unit in self.units:
             unit.release()
         self.units.clear()

@@ -1,8 +1,9 @@
 """Keeps the entries of the job's `state_dict()` that a joiner's module does not have yet.
 
 A forward pass may register a buffer, such as a causal mask, and a script may add a submodule, such
-as a target network. The joiner's own code has to make them, since it may set other attributes in
-the same place. So their values wait here, and are copied once the entries exist.
+as a target network. Everstep does not create such entries in the joiner, because the script's code
+that creates them may set other attributes too. So the received values are kept here, and are copied
+into the entries once the script has created those.
 """
 
 from collections.abc import Mapping
@@ -11,13 +12,13 @@ import torch
 
 
 class LateEntries:
-    """The waiting values of one wrapped module."""
+    """The values that were received for entries which one wrapped module does not have yet."""
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = module
         self._values: dict[str, object] = {}
-        # These entries belong to submodules that are still missing. A missing buffer of a submodule
-        # that is there does no harm: each group has buffers of its own.
+        # The names of the entries whose whole submodule is still missing. A missing buffer of an
+        # existing submodule is not listed. It does no harm, since each group has its own buffers.
         self.lacking: list[str] = []
 
     @property

@@ -2,14 +2,17 @@
 
 A *whole* member has the state. A *partial* one is a joiner that follows the steps while it still
 copies the state (core/member/partial.py).
-To *lend* is to let others read the live tensors over the network. There are three loans, and none
-of them copies the state or makes the member pause:
 
-    standing    for groups that have not joined yet, for as long as one of them reads
-    of a pass   from the beginning of a step to its vote, for partial members that fetch
-    of a vote   while the member waits for the vote, for partial members that check
+To *lend* is to let others read the live tensors over the network. A partial member reads from one
+whole member, its *donor*. There are three kinds of loan, and none of them copies the state or makes
+the member pause:
 
-Only the loan of a vote is exact. The readers' side is in catching_up.py and first_weights.py.
+    standing loan   for groups that have not joined yet; open as long as one of them reads
+    loan of a pass  for partial members that fetch the state; open from a step's start to its vote
+    loan of a vote  for partial members that verify their copy; open during the wait for the vote
+
+Only the loan of a vote is sure to show one consistent state. The readers' side is in catching_up.py
+and first_weights.py.
 """
 
 import enum
@@ -44,7 +47,7 @@ def standing_key(presence: Presence) -> str:
 
 
 def roles_of(comparison: Comparison) -> Roles:
-    """Return which tensors are weights, and which belong to the same parameter."""
+    """Map each tensor's address to its Role: which parameter it is for, and if it is a weight."""
     roles: dict[int, Role] = {}
 
     def note(tensor: object, role: Role) -> None:
@@ -67,7 +70,7 @@ def roles_of(comparison: Comparison) -> Roles:
 class Lender:
     """Makes and ends the loans of one rank. Only the training thread calls it, and it never raises.
 
-    All ranks of a group read their state dicts at the same points, as they do for a checkpoint.
+    All ranks of a group call `state_dict()` at the same points, as they do for a checkpoint.
     """
 
     def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
@@ -115,7 +118,7 @@ class Lender:
             self._transport.withdraw(self._standing_key)
 
     def _lend_to(self, standing: Standing, begun: Beginning, moment: Moment) -> None:
-        """Lend the state if this member is the donor of a partial one that has this standing."""
+        """Lend the state if this member is the donor of a partial member at stage `standing`."""
         readers = [rank for rank, said in begun.partial.items() if said is standing]
         if self._transport is None or not any(begun.donors[it] == begun.rank for it in readers):
             return

@@ -58,16 +58,16 @@ class Checkpoints:
     """The name that the job has in its checkpoints. It stays the same over all its starts."""
 
     def open(self, rank: int, ranks: int) -> None:
-        """Get ready to serve as `rank` of this replica group's `ranks`. Raises ConfigError."""
+        """Prepare for use by rank `rank` of a replica group of size `ranks`. Raises ConfigError."""
 
     def newest(self) -> int | None:
-        """Return the step of the newest checkpoint, at which this process would begin a history."""
+        """Return the step of the checkpoint that this process would resume from, or None."""
         return None
 
     def load(self, step: int, own: Mapping[str, object]) -> dict[str, object] | None:
-        """Return the state that was saved after `step`, or None if it is in place already.
+        """Return the state saved after `step`, or None if this call has loaded it in place.
 
-        Raises ConfigError if it does not fit `own`, the state that the script has now.
+        Raises ConfigError if the checkpoint does not fit `own`, the script's current state.
         """
         raise NotImplementedError
 
@@ -78,10 +78,11 @@ class Checkpoints:
         *,
         is_expected: bool,
     ) -> tuple[int, dict[str, object] | None] | None:
-        """Read the checkpoint that a history begins with. Return None if it begins without one.
+        """Read the checkpoint that a new history begins with. Return its step and `load`'s result.
 
-        Otherwise return the checkpoint's step, and what `load` returns. `is_expected` says that the
-        step of `lineage` comes from a checkpoint, and not from the script's own state.
+        Return None if there is no checkpoint and none is expected. `is_expected` is True if
+        `lineage.step` comes from a checkpoint, and not from the script's own state. Raises
+        RecoveryFailed if this group's newest checkpoint is missing or is not of that step.
         """
         newest = self.newest()
         if newest is None and not is_expected:
@@ -95,7 +96,11 @@ class Checkpoints:
         return lineage.step, self.load(lineage.step, own())
 
     def meet_groups(self, history: str, saved_job: str, folders: Mapping[str, str]) -> None:
-        """In a new quorum, learn each group's folder, and a state holder's `saved_job`."""
+        """Take note of the checkpoint settings of the members of a new quorum.
+
+        `folders` maps each group's name to its checkpoint folder. `history` and `saved_job` come
+        from the first member that holds the job's state.
+        """
 
     def state_replaced(self, since_due_s: float) -> None:
         """Note that a checkpoint or the state of another group has replaced this group's state."""
@@ -103,12 +108,12 @@ class Checkpoints:
     def is_due(self, step: int) -> bool:  # noqa: ARG002
         """Return whether a checkpoint is due. This is asked once after each committed step.
 
-        The leader answers for all ranks of its group.
+        The answer of rank 0 applies to all ranks of its group.
         """
         return False
 
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:
-        """Note a committed step. Of the groups that made it, the one with `is_first` writes."""
+        """Note a committed step. `is_first` is True in the one group that writes checkpoints."""
 
     def save(self, state: Mapping[str, object]) -> None:
         """Write a checkpoint. Return as soon as `state` may change again."""
@@ -139,7 +144,7 @@ class LiveState:
         self.checkpoints = Checkpoints()
         # Exchanges values among the ranks of this group. It is None until the Manager has started.
         self.ranks: RankExchange | None = None
-        # What this group begins with has come from a checkpoint, not from another group.
+        # Whether the state that was just loaded came from a checkpoint, not from another group.
         self.is_from_checkpoint = False
         # Why the state could not be lent last time. The same reason is not logged again.
         self._refused_for = ""
@@ -159,7 +164,7 @@ class LiveState:
         return any(name not in self._parts for name in self._recovered)
 
     def check_place(self, name: str, load: Load) -> None:
-        """Raise ConfigError if another object has replaced the owner of `load` under this name."""
+        """Raise ConfigError if the part `name` now has a load function other than `load`."""
         _, registered = self._parts[name]
         if registered != load:
             raise ConfigError(_GIVE_NAMES.format(name))
@@ -172,7 +177,7 @@ class LiveState:
         return type(self.checkpoints) is not Checkpoints
 
     def save_checked(self) -> dict[str, object]:
-        """Return what `save` does. Raises ConfigError if a value of it cannot be saved or sent."""
+        """Return `save()`. Raises ConfigError if a value in the state cannot be saved or sent."""
         state = self.save()
         try:
             check_travels(state)
@@ -183,8 +188,8 @@ class LiveState:
     def check(self) -> None:
         """Check that the state can be saved and sent, before a joiner or a checkpoint needs that.
 
-        With a Checkpointer a failure raises, as the first checkpoint would. Any other script can
-        train to its end if no group fails, so the error is only logged.
+        With a Checkpointer the error is raised, since the first checkpoint would fail anyway.
+        Without a Checkpointer it is only logged: the script can finish as long as no group fails.
         """
         try:
             self.save_checked()
@@ -197,7 +202,7 @@ class LiveState:
     def lend(self, make: Callable[[dict[str, object]], Snapshot] = Snapshot.lend) -> Snapshot:
         """Return a snapshot of the state for joiners, or else a refusal that says why not.
 
-        This never raises. A group that trains well must not die because another one comes.
+        This never raises. A healthy group must not die because another group tries to join.
         """
         try:
             return make(self.save())
@@ -212,7 +217,7 @@ class LiveState:
             return Snapshot.lend({REFUSAL: f"a member cannot lend its state: {why}"})
 
     def load(self, state: dict[str, object], *, is_from_checkpoint: bool = False) -> None:
-        """Apply a state whose every byte is verified."""
+        """Load `state` into the registered parts. The caller has verified all its bytes."""
         self.is_from_checkpoint = is_from_checkpoint
         self._recovered = state
         self.new_parts.clear()
@@ -220,7 +225,7 @@ class LiveState:
         self.load_late()
 
     def save_parts(self, names: Collection[str]) -> dict[str, object]:
-        """Return these parts, with those that belong to them, such as "model.buffers"."""
+        """Return the named parts and their sub-parts, such as "model.buffers" for "model"."""
         return {
             name: dict(save())
             for name, (save, _) in self._parts.items()
@@ -236,7 +241,7 @@ class LiveState:
                 load(part)
 
     def lacking_modules(self) -> list[str]:
-        """Return the entries of submodules that the others' scripts have made, and this has not."""
+        """Return the state's keys for submodules that other groups have, and this group lacks."""
         return [f"{part}.{it}" for part, late in self.late_entries.items() for it in late.lacking]
 
     def load_again(self, name: str) -> None:
@@ -261,7 +266,7 @@ class LiveState:
     def end_first_step(self, *, runs_along: bool = False) -> None:
         """Drop the recovered state. Raises ConfigError if the script has not made all its parts.
 
-        A group that still catches up (`runs_along`) gets more steps to make them, and no error.
+        A joiner that still copies the state (`runs_along`) gets no error, but more steps for that.
         """
         self.load_late()
         unknown = [name for name in self._recovered if name not in self._parts]

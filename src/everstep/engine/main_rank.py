@@ -1,6 +1,7 @@
 """Decides which rank of the job is the main one.
 
-It is rank 0 of the first group, in the quorum's order, among those that made the latest step.
+The main rank is the one that saves and logs for the whole job. Take the groups that made the latest
+step, in the quorum's order: the main rank is rank 0 of the first of these groups.
 """
 
 from collections.abc import Sequence
@@ -44,7 +45,10 @@ class MainRank:
             self.is_main = is_first_survivor and _may_be_main(presence)
 
     def first_among(self, presence: Presence, members: Sequence[MemberId]) -> MemberId | None:
-        """Return the first of these members that made the last step, or None if that is unknown."""
+        """Return the first of `members` that made the last step, or None if that is unknown.
+
+        If the job has made no step since it began or resumed, return the first of all `members`.
+        """
         made_it = () if self._is_left_out else self.last_members
         first = next((member for member in made_it if member in members), None)
         if first is None:
@@ -55,7 +59,7 @@ class MainRank:
         return first
 
     def step_committed(self, presence: Presence, members: tuple[MemberId, ...]) -> bool:
-        """Return whether this group is the first of the `members` that have made the step."""
+        """Record that `members` made the step. Return whether this group is the first of them."""
         self.last_members = members
         self._is_left_out = False
         is_first = members[:1] == (presence.replica.member,)
@@ -67,7 +71,10 @@ class MainRank:
         self._is_left_out = True
 
     def participating_rank(self, presence: Presence) -> int | None:
-        """Return this group's rank among the quorum's members that made the last step, or None."""
+        """Return this group's index among the members that made the last step, or None.
+
+        Groups that have left the quorum since that step are not counted.
+        """
         with presence.changed:
             replica = presence.replica
             if replica.quorum is None or replica.lineage is None:
@@ -84,5 +91,5 @@ def _may_be_main(presence: Presence) -> bool:
 
 
 def _has_no_step(lineage: Lineage) -> bool:
-    """Return whether this history has only just begun, at step 0 or at a checkpoint."""
+    """Return whether no step has committed since the job began, at step 0 or at a checkpoint."""
     return lineage == genesis(lineage.history, lineage.step)

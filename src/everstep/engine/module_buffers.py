@@ -23,7 +23,10 @@ _WORD_BYTES = 8
 
 
 class Place(NamedTuple):
-    """Where a tensor is found. It is looked up each time, since its module may replace it."""
+    """The module and attribute that hold a tensor.
+
+    The tensor is looked up each time, since the module may replace it.
+    """
 
     name: str
     owner: torch.nn.Module
@@ -82,9 +85,9 @@ class ModuleBuffers:
         spared: Collection[str] = (),
         unless_changed_since: torch.Tensor | None = None,
     ) -> None:
-        """Give the tensors the snapshot's values, except those whose names are `spared`.
+        """Copy the snapshot's values into the tensors. Skip the tensors that `spared` names.
 
-        `unless_changed_since` is an earlier snapshot. Tensors that differ from it are spared, too.
+        `unless_changed_since` is an earlier snapshot. Tensors that differ from it are skipped, too.
         """
         tensors = self._now()
         if spared:
@@ -199,8 +202,8 @@ class Broadcast:
     """Broadcasts one member's snapshot to all members. It is a Reduction of journal.py.
 
     The broadcast is implemented as an allreduce with SUM, to which all but the source contribute
-    zeros. If no member considers itself the source, or more than one does, then no flag of the sum
-    is 1, and nothing is written.
+    zeros. If no member considers itself the source, or more than one does, then the snapshot's
+    flags do not add up to 1, and `ModuleBuffers.write` writes nothing.
     """
 
     def __init__(
@@ -236,6 +239,6 @@ class Broadcast:
         self._receive(self._sum)
 
     def release(self) -> None:
-        """Let go of the snapshots. A step with many forward passes would keep them all."""
+        """Free the snapshots. Otherwise a step would hold a pair for each of its forward passes."""
         self._own = self._own.new_empty(0)
         self._sum = self._own

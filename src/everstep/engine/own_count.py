@@ -1,9 +1,11 @@
 """Warns of a loop that counts its steps by itself, such as `for step in range(1000)`.
 
 Such a count begins anew when the process restarts. A restarted group stops when the older groups
-finish, but if none is left, it trains too many steps. Only the script's source shows such a loop,
-so this module reads the call stack and the source. It only writes a line to the log, and gives the
-older groups more time for their final save. It does neither where it cannot read the source.
+finish. But if no older group is left, the restarted group trains too many steps.
+
+Only the script's source shows such a loop, so this module reads the call stack and the source.
+Finding the loop has just two effects: a warning is logged, and the older groups get more time for
+their final save. If the source cannot be read, nothing happens.
 """
 
 import ast
@@ -19,7 +21,7 @@ if TYPE_CHECKING:
 
 _Place = tuple[str, int]  # file and line
 _COUNTERS = ("range", "trange")
-# A loop follows the job's count if its head, or a condition that exits it, uses one of these names.
+# A loop follows the job's count if its iterable or an exit condition uses one of these attributes.
 _OF_THE_JOB = ("current_step", "step", "batches_committed")
 _LIBRARIES = (
     os.path.dirname(os.path.dirname(__file__)),
@@ -33,7 +35,7 @@ _WARNING = (
 
 
 class OwnCount:
-    """Looks at the script's loop once, in the first step of this process."""
+    """Inspects the script's loop once, in the first step of this process."""
 
     def __init__(self) -> None:
         self._has_looked = False
@@ -48,7 +50,7 @@ class OwnCount:
         self._has_looked = True
 
     def look(self, step: int, presence: "Presence") -> None:
-        """Warn if this process begins at a later step than 0, within a bare `range`."""
+        """Warn if this process's first step is not 0, but its `range` loop has a fixed start."""
         if self._has_looked:
             return
         self._has_looked = True
@@ -64,7 +66,7 @@ class OwnCount:
 
 
 def script_line() -> str:
-    """Return the file and line of the script's call that is running, for people."""
+    """Return "file:line" of the innermost frame of the script's own code, for a message."""
     return next((f"{file}:{line}" for file, line in _script_places()), "its call")
 
 
@@ -108,7 +110,7 @@ def _end_of_bare_range(loop: ast.For | ast.While) -> str:
 
 
 def _asks_job(loop: ast.For) -> bool:
-    """Return whether the job's step or epoch decides where the loop ends, after all."""
+    """Return whether the loop's end depends on the job's step or epoch."""
     conditions = [
         node.test
         for node in ast.walk(loop)
@@ -117,7 +119,7 @@ def _asks_job(loop: ast.For) -> bool:
     ]
     asked = {_attribute(it) for part in (loop.iter, *conditions) for it in ast.walk(part)}
     called = {_attribute(it) for it in ast.walk(loop)}
-    # With our sampler an epoch that the job has done is empty.
+    # A loop over epochs is fine with our sampler, which yields no batches for a completed epoch.
     return bool(asked & {*_OF_THE_JOB}) or {"set_epoch", "batches"} <= called
 
 

@@ -14,7 +14,7 @@ from everstep.core.messages import Activity
 from everstep.errors import ConfigError
 from everstep.monitor.beats import here
 
-# These are the Manager's own sections. In the first three, the thread waits for other ranks.
+# The Manager's own sections. In WAITING, REDUCTION and VOTE, the thread waits for other ranks.
 WAITING = "everstep:waiting"
 REDUCTION = "everstep:reduction"
 VOTE = "everstep:vote"
@@ -33,7 +33,7 @@ class Phases:
 
     def __init__(self) -> None:
         self._open = NO_SECTION
-        # In these two the thread waits for other groups. The lighthouse finds a stuck group.
+        # These waits for other groups get no learned timeout: the lighthouse finds a stuck group.
         for name in (REDUCTION, VOTE):
             here.describe(name, waits=True, is_judged=True)
         # WAITING also covers the wait for groups that restart, however long that takes.
@@ -58,7 +58,7 @@ class Phases:
                 self._open = name
 
     def evaluate(self) -> None:
-        """Note a forward pass in eval mode, so that the time outside of sections starts again."""
+        """Note a forward pass in eval mode. This resets the timer for time outside all sections."""
         with here.section(EVALUATION):
             here.heartbeat()
 
@@ -67,7 +67,10 @@ class Phases:
 
     @contextlib.contextmanager
     def section(self, name: str) -> Iterator[None]:
-        """Keep a section of the script's open. It may have any name, and may be open already."""
+        """Keep a section that the script has named open during the block.
+
+        Any name is accepted, even that of a section which is open already.
+        """
         here.describe(name, is_mixed=True)
         has_opened = False
         with contextlib.suppress(ConfigError):
@@ -80,7 +83,7 @@ class Phases:
                 here.end(name)
 
     def end(self) -> None:
-        """Take the Manager's sections off the page, since the Manager has ended."""
+        """Hide the Manager's sections from the monitor, since the Manager has ended."""
         with contextlib.suppress(ConfigError):
             self.enter(NO_SECTION)
         here.put_away((WAITING, REDUCTION, VOTE, RECOVERY, EVALUATION))

@@ -1,4 +1,4 @@
-"""This process as a member of the job: its state machine, its link, and its servers.
+"""Keeps this process in the job: owns the member's state machine, its link, and its servers.
 
 The *link* is the connection to the lighthouse. The state machine (core/member/replica.py) decides,
 and the Presence performs the effects that the machine returns: it sends messages to the lighthouse,
@@ -6,7 +6,8 @@ aborts collectives, and logs. Two threads share the machine under the lock `chan
 thread feeds it the lighthouse's messages. The training thread asks it for the next *move*, such as
 to reduce or to vote, and reports the result (stepper.py).
 
-A group of several ranks uses the subclasses in group_presence.py.
+A group of several ranks uses the subclasses in group_presence.py. Rank 0 of such a group is its
+*leader*, and the other ranks are *followers*.
 """
 
 import asyncio
@@ -135,14 +136,15 @@ class Presence:
     timekeeper: Timekeeper
 
     def __init__(self, settings: ManagerSettings, replica: ReplicaConfig, host: str | None) -> None:
-        """Other members reach this one at `host`. If that is None, the start finds an address."""
+        """Other members reach this one at `host`. If that is None, `__enter__` finds an address."""
         self._settings = settings
         self._host = host
         self.job_id = settings.job_id
         # This rank's number within its replica group, and the number of ranks in the group.
         self.group_rank = settings.group.rank
         self.group_size = settings.group.size
-        # In a quorum, rank r of every group forms a process group. This prefix tells those apart.
+        # In a quorum, the ranks numbered r in all groups form one process group. This prefix keeps
+        # the process groups of different r apart.
         self.rank_prefix = f"rank{self.group_rank}" if self.group_rank > 0 else ""
         # The agent's name for this process, or "" without an agent. It includes the process id,
         # because a child that has inherited the environment is another process.
@@ -185,11 +187,11 @@ class Presence:
         self._contributed_as: MemberId | None = None
         # This error has ended the process's part in the job. `check` raises it.
         self._error: Exception | None = None
-        # The process was asked to leave, and has no lighthouse to tell.
+        # True if the process was asked to leave while it trains alone, without a lighthouse.
         self.leaves_alone = False
         # The step after which the script's loop ends, or 0 if that is unknown. It is for display.
         self.last_step = 0
-        # The script has come to the end of its training. Its Goodbye says so.
+        # Whether the script has finished its training. The Goodbye to the lighthouse carries this.
         self.has_finished = False
 
     @property
@@ -270,7 +272,7 @@ class Presence:
         )
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """Leave the job in order, or tell the lighthouse that the script has failed."""
+        """Leave the job gracefully, or tell the lighthouse that the script has failed."""
         farewell = None
         with self.changed:
             is_departing = self.replica.is_departing
@@ -320,7 +322,7 @@ class Presence:
     def ask_to_leave(self, grace_s: float) -> None:
         """Ask to leave the job at a step boundary. Any thread or signal handler may call this.
 
-        It takes no lock, since the thread that a signal has interrupted may hold it.
+        It does not take the machine's lock, since a thread interrupted by a signal may hold that.
         """
         if self._client is not None:
             self._client.call(lambda: self.feed(AskToLeave(grace_s)))
@@ -328,7 +330,7 @@ class Presence:
             self.leaves_alone = True
 
     def run(self, call: Callable[[float], list[Effect]]) -> None:
-        """Call the state machine under the lock with the current time."""
+        """Run `call(now)` under the machine's lock, and perform the effects that it returns."""
         assert self._driver is not None
         self._driver.run(call)
 
@@ -410,7 +412,7 @@ class Presence:
             )
 
     def _log_round(self, line: RoundOpened | RoundDecided) -> None:
-        """Log one line for each failure, unless an agent does that for all its workers."""
+        """Log which groups a failure round has removed. Under an agent, the agent logs that."""
         quorum = self.replica.quorum
         if self._worker or quorum is None:
             return
@@ -458,7 +460,7 @@ class Presence:
 
     @contextlib.contextmanager
     def fetching(self, fetch: Fetching, quorum_id: QuorumId) -> Iterator[Fetching]:
-        """Within this block, abort `fetch` if its quorum's collectives are or were aborted."""
+        """Abort `fetch` if its quorum's collectives are aborted during the block, or before it."""
         with self.changed:
             self.check()
             self._fetch = fetch
@@ -507,7 +509,10 @@ class Presence:
         self.feed(LinkDown())
 
     def _long_wait(self) -> LongWait | None:
-        """Describe the collective that the training thread waits in, for the PathWatch."""
+        """Describe the collective that the training thread waits in, or return None.
+
+        If the wait lasts too long, the PathWatch probes whether the peers' hosts still answer.
+        """
         with self.changed:
             replica = self.replica
             since = replica.waits_since if isinstance(replica, Replica) else None
@@ -524,7 +529,7 @@ class Presence:
             )
 
     def _no_answer(self, quorum_id: QuorumId, details: Mapping[int, str]) -> None:
-        """Report the peers whose hosts do not answer. `details` has a text for each one's rank.
+        """Report the peers whose hosts do not answer. `details` maps their ranks to error texts.
 
         The lighthouse then opens a failure round, which ends the collective that this rank is in.
         """
@@ -565,9 +570,9 @@ def _end_script(reason: str) -> None:
 
 
 def address_towards(lighthouse: str) -> str:
-    """Return this host's address in the lighthouse's network, where other members reach it too.
+    """Return the local address that routes to the lighthouse. Other members connect to it too.
 
-    Of several lighthouses, the first one counts.
+    If `lighthouse` lists several URLs, the first is used.
     """
     parts = urlsplit(lighthouse.split(",")[0])
     host = parts.hostname or ""

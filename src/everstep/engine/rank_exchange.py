@@ -13,8 +13,9 @@ SAY_AFTER_S = 30.0
 class RankExchange:
     """Gathers values among the ranks of this group, also while the group is entering a quorum.
 
-    That cannot deadlock when the job begins from a checkpoint: no rank gets into the quorum before
-    all have read their checkpoint, and a waiting rank gives up if the group is evicted.
+    Gathering at that time could deadlock in general (siblings.py). It is safe while the job resumes
+    from a checkpoint: no rank gets into the quorum before all ranks have read their checkpoint, and
+    a waiting rank gives up if the group is evicted.
     """
 
     def __init__(self, presence: Presence) -> None:

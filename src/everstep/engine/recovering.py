@@ -1,12 +1,13 @@
-"""How a rank settles in a new quorum, lends its live state to joiners, or takes over the state.
+"""Brings a rank into a new quorum, and transfers the training state from members to joiners.
 
 To *settle* is to build the quorum's process group and exchange *claims*, in which each member says
 which state it has. To *lend* the state is to let joiners read the live tensors, without a copy. A
 member that does so is a *donor*. A *history* is the job's chain of committed steps, from step 0 or
 from a checkpoint, and a *founder* is a group with whose state a history begins.
 
-`Recovery` does these things when the Stepper calls it. The state itself is in live_state.py, and
-the transport (recovery/transport.py) moves its bytes.
+The *machine* (the state machine in core/member/replica.py) decides what is due, and the Stepper
+then calls `Recovery`. The state itself is in live_state.py, and the transport
+(recovery/transport.py) moves its bytes.
 """
 
 import contextlib
@@ -64,7 +65,7 @@ CHECK_AFTER_STEPS = 2
 def reporting(presence: Presence, quorum_id: QuorumId) -> Iterator[None]:
     """Catch the failure of a collective in this block, and report it to the machine.
 
-    The error is not raised any further, since the machine says how to go on.
+    The error is not re-raised, since the machine decides what happens next.
     """
     try:
         yield
@@ -78,7 +79,7 @@ class RankClaim(msgspec.Struct, frozen=True, array_like=True):
 
     claim: Claim
     group_size: int = 1
-    # The address at which this rank serves its live state. That of rank 0 is in the quorum.
+    # The address at which this rank serves its live state. Rank 0's address is in the Quorum.
     recovery: str = ""
     # The name of its recovery transport, which must be the same on all members.
     transport: str = "http"
@@ -96,7 +97,7 @@ _unpack = msgspec.msgpack.Decoder(RankClaim).decode
 def _check_alike(claims: Sequence[RankClaim], rank: int) -> None:
     """Raise ConfigError if this member's group size or transport differs from the job's.
 
-    The first member that holds the state sets the standard.
+    The reference is the first member that holds the state.
     """
     first = next((claim for claim in claims if claim.claim.lineage is not None), claims[0])
     if claims[rank].group_size != first.group_size:
@@ -129,11 +130,12 @@ class Recovery:
         self._rank = 0
         # The newest failure round at the time when this rank last began to build a process group.
         self._round = NO_ROUND
-        # For each member, the address at which its counterpart of this rank serves the state.
+        # For each member, the address at which its rank with our rank number serves the state.
         self._addresses: Sequence[str] = ()
         # The fetched state that waits to be applied, and the text to log about it then.
         self._fetched: tuple[dict[str, object], str] | None = None
-        # The fetched state only lets this group run along, and is not proven to be the job's.
+        # True if the fetched state is not yet proven to be the job's. It then only lets this group
+        # follow the steps as a partial member (running_along.py).
         self._runs_along = False
         self._fetch_again_s = FETCH_AGAIN_MIN_S
         # The state is torn from the start of a fetch into this member's own tensors until a whole
@@ -144,7 +146,7 @@ class Recovery:
         self._holds_state_after: int | None = None
         # The step of the state that the script has made, or loaded by itself.
         self._own_step = presence.replica.config.start_step
-        # The step of the checkpoint that was read, until the machine has learned that step.
+        # The step of the checkpoint that was read. It is reset to None once the machine knows it.
         self._read_step: int | None = None
         self._is_checked = False
         state.ranks = RankExchange(presence)
@@ -213,10 +215,10 @@ class Recovery:
             self._is_torn = False
 
     def _begins_at(self, lineage: Lineage) -> bool:
-        """Return whether `lineage` begins at the loaded checkpoint's step. If not, correct it.
+        """Return whether `lineage` is at the loaded checkpoint's step. If not, tell the machine.
 
-        The steps differ if the newest checkpoint has proved damaged. The other groups take the step
-        from this group's claim, so only this group's machine must be told.
+        The steps differ if the newest checkpoint was damaged, and an older one was read. The other
+        groups take the step from this group's claim, so only this group's machine must be told.
         """
         presence = self._presence
         step = self._read_step
@@ -224,8 +226,8 @@ class Recovery:
             self._read_step = None
             return True
         with presence.changed:
-            # A frozen member has reported its step in a failure round. The step must not change
-            # until that round has ended.
+            # During a failure round the member is *frozen*: it has reported its step to the
+            # lighthouse, and that step must not change until the round has ended.
             if not presence.replica.is_frozen and presence.replica.lineage == lineage:
                 presence.feed(ReadyToJoin(step))
         return False
@@ -235,8 +237,9 @@ class Recovery:
     def settle(self, quorum: Quorum, claim: Claim, journal: StepJournal) -> None:
         """Build the quorum's process group, exchange claims, and lend the state to any joiners.
 
-        In the middle of a step, every member also gets the results that any member's script was
-        given. This returns once the joiners have the state. It raises what a collective raises.
+        In the middle of a step, the members also exchange the reduction results that only some of
+        their scripts have. A member with the state returns once the joiners have fetched it. Raises
+        StepInterrupted if a collective fails.
         """
         presence = self._presence
         if claim.lineage is not None:
@@ -250,8 +253,8 @@ class Recovery:
             return
         group = presence.group
         if self._quorum is not None and round_ != self._round:
-            # If the Notice has not aborted the old quorum's collectives, other members may still
-            # wait in one of them for this member.
+            # There has been a failure round. If its Notice has not aborted the old quorum's
+            # collectives, other members may still wait in one of them for this member.
             group.abort(self._quorum.id)
         self._round = round_
         membership = Membership(
@@ -340,7 +343,8 @@ class Recovery:
     def _meet(self) -> None:
         """Wait in the barrier at which donors and joiners meet after the transfers.
 
-        It has no time limit if a Notice aborts collectives, since a member's death then ends it.
+        With `aborts_on_notice` the barrier needs no timeout: if a member dies, the lighthouse's
+        Notice of that failure aborts the barrier.
         """
         self._presence.group.meet(is_patient=self._presence.replica.config.aborts_on_notice)
 
@@ -350,8 +354,8 @@ class Recovery:
         """Offer the state to the joiners that the plan names, and wait until all joiners have it.
 
         This rank must not train meanwhile, because it lends its live tensors. That costs no time,
-        since the step cannot commit before the joiners contribute to it. This raises what a
-        collective raises. Even then, no joiner reads the tensors after this call has ended.
+        since the step cannot commit before the joiners contribute to it. Raises StepInterrupted if
+        the barrier fails. Even then, no joiner reads the tensors after this call has ended.
         """
         presence = self._presence
         started_at = time.monotonic()
@@ -381,8 +385,8 @@ class Recovery:
     def _snapshot(self, plan: RecoveryPlan, joiner: int) -> Snapshot:
         """Return the snapshot to lend.
 
-        If the state cannot be lent, this raises only before a history's first step. Later it
-        returns a refusal for the joiner, and this rank trains on.
+        If the state cannot be lent, this returns a refusal for the joiner, and this rank trains on.
+        The exception is a history that has no step yet: then the error is raised.
         """
         lineage = plan.lineage
         if joiner in plan.partial:
@@ -433,7 +437,7 @@ class Recovery:
             presence.feed(StateRecovered(quorum_id))
 
     def _enter(self, move: Recover) -> None:
-        """Fetch what this group needs to run along, and keep it for `_put_in_place`."""
+        """Fetch what this group needs to enter as a partial member. Keep it for `_put_in_place`."""
         transfer = self._transfer(move.lineage, self._rank, move.donors)
         try:
             self._fetched = self.catch_up.enter(move, transfer.donors[0], transfer.key)

@@ -1,4 +1,4 @@
-"""Follows a wrapped module's passes by hooks, and averages its gradients over the replica groups.
+"""Averages a wrapped module's gradients over the replica groups, by hooks that run at these points:
 
     before the forward pass     the step begins, so that a joiner has the job's weights
     a gradient is ready         each bucket that is complete now is reduced
@@ -72,7 +72,7 @@ class _BackwardPass:
 
 
 class Reducer:
-    """Averages one module's gradients. Its state says which of the parameters are trained."""
+    """Averages one module's gradients. Its `state_dict` records which parameters are trained."""
 
     def __init__(
         self, engine: Engine, module: torch.nn.Module, name: str, *, init_sync: bool = True
@@ -88,17 +88,18 @@ class Reducer:
         self.buffers = SharedBuffers(engine, module)
         self._stand_ins = StandIns(module)
         self._same_batches = SameBatches(engine.advice.same_batches)
-        # The key says for each parameter whether it is trained.
+        # A cache of buckets. The key is the `requires_grad` flags of all parameters.
         self._buckets_for: dict[tuple[bool, ...], list[Bucket]] = {}
         self._hooked: set[int] = set()
         self._hooks: list[RemovableHandle] = []
 
         # It is False within `no_sync()`.
         self.is_syncing = True
-        # A trainer has hidden the wrapper, and calls the module where it would call torch's DDP.
+        # True under accelerate, where the script never sees the wrapper. A call of the module then
+        # counts as a call of the wrapper.
         self.is_wrapper_hidden = False
-        # The names that differ between this module and the job's state. The list is only filled if
-        # the module has a name that the state lacks.
+        # The `state_dict` keys that are only in this module, or only in the job's state. The list
+        # is filled only if the module has a key that the job's state lacks.
         self.differing: list[str] = []
         self.late_entries = engine.live_state.late_entries[name] = LateEntries(module)
         # Whether all members have the same weights. If the module is wrapped after the first step,
@@ -106,7 +107,8 @@ class Reducer:
         self._is_shared = not (init_sync and engine.has_begun)
         self._has_begun = False
 
-        # Whether the ranks of this group hold copies is asked once, before the first pass.
+        # Before the first pass, `_find_holding` finds out whether this group's ranks hold copies of
+        # the module. If they do not, the two fields after this one stay None.
         self._knows_holding = False
         self._copies: Copies | None = None
         self._copied_gradients: CopiedGradients | None = None
@@ -119,9 +121,9 @@ class Reducer:
         # The ids of the backward passes that will call `_pass_ended`.
         self._ends_noted: set[int] = set()
 
-        # To overlap is to reduce buckets while the backward pass still runs. It is not done
-        # - where torch's DDP or FSDP1 within the module change the gradients at the pass's end,
-        # - in the first pass, which shows whether each gradient comes only once,
+        # To overlap is to reduce buckets while the backward pass still runs. Overlapping is off:
+        # - if torch's DDP or FSDP1 within the module changes the gradients at the end of the pass,
+        # - in the first pass, which checks that autograd writes each gradient only once,
         # - with several wrapped modules, since members may complete buckets in different orders.
         self._may_overlap = not changes_gradients_at_the_end(module)
         self._overlaps = False
@@ -140,14 +142,14 @@ class Reducer:
         # With FSDP1, autograd may give a gradient to the flat parameters alone.
         for flat in flat_parameters(module):
             self._hook(flat)
-        # This must run before FSDP2's own hook gathers the weights: a joiner has no good ones yet.
+        # Our hook must run before FSDP2's hook gathers the weights: ours loads a joiner's weights.
         begin = BeforeForward(weakref.ref(self._engine), self.before_forward, module)
         if len(self.buffers.all):
             begin.then = self._before_module_is_called
         self._hooks.append(module.register_forward_pre_hook(begin, prepend=True))
 
     def let_go(self) -> None:
-        """Stop following the module, which has another wrapper from now on."""
+        """Remove all hooks, since another wrapper replaces this one."""
         for hook in self._hooks:
             hook.remove()
 
@@ -222,9 +224,9 @@ class Reducer:
             self.is_used = True
 
     def _share_initial_values(self) -> None:
-        """Give a module that is wrapped while the job runs the weights of one member.
+        """Broadcast the first member's weights, for a module that was wrapped after the first step.
 
-        Modules that are there when the job begins, or when a group joins, get them with the state.
+        A module that exists when its group joins gets its weights with the job's state instead.
         """
         buffers = buffers_of(self._module) if self.buffers.are_shared_at_start else ()
         values = ModuleBuffers([*parameters_of(self._module), *buffers])
@@ -237,7 +239,7 @@ class Reducer:
 
     @untraced
     def before_wrapper_is_called(self) -> None:
-        """Give the module the first group's buffers, as torch's DDP does at this point."""
+        """Synchronise the module's buffers between the groups, as DDP does before `forward`."""
         if not len(self.buffers.all) or not _is_scripts_own_pass():
             return
         if torch.is_grad_enabled():
@@ -258,7 +260,7 @@ class Reducer:
         return self.is_syncing and not self._engine.step_so_far.accumulates
 
     def _find_holding(self) -> None:
-        """Learn whether the other ranks of this group hold copies of the module."""
+        """Find out whether the other ranks of this group hold copies of the module."""
         if self._knows_holding and (self._copies is None or self._copies.is_open):
             return
         self._knows_holding = True
@@ -271,7 +273,7 @@ class Reducer:
     def state_dict(self) -> dict[str, object]:
         """Return which parameters are trained.
 
-        A joiner's script may not have reached the line that freezes a layer, or may be past it.
+        A joiner takes this over, since its own script may have frozen other layers so far.
         """
         which = "".join("1" if parameter.requires_grad else "0" for parameter in self._parameters)
         return {"which": which, "is_shared": self._is_shared}
@@ -329,7 +331,7 @@ class Reducer:
     def _accumulated(self, parameter: torch.Tensor) -> None:
         """Note that autograd has added to this `.grad`, and reduce the buckets that are complete.
 
-        Where reentrant checkpoints share a layer, that happens several times in one pass.
+        If reentrant activation checkpoints share a layer, its hook runs several times in one pass.
         """
         if not self.is_syncing or self._engine.step_so_far.accumulates:
             return
@@ -368,7 +370,7 @@ class Reducer:
         """
         around = enclosing_backward_node()
         if around is None:
-            # torch's DDP and FSDP have callbacks at this point, too. A new one runs after theirs.
+            # torch's DDP and FSDP have end-of-pass callbacks too. One queued now runs after theirs.
             queue_backward_callback(self._outermost_pass_ended)
             return
 
@@ -430,15 +432,15 @@ class Reducer:
 
 
 def _is_scripts_own_pass() -> bool:
-    """Return False in a forward pass that activation checkpointing repeats, or torch.func makes."""
+    """Return False within a recomputation by activation checkpointing, or within torch.func."""
     return backward_pass_id() < 0 and not is_within_transform()
 
 
 class BeforeForward:
     """The module's forward hook. It calls `begin` before each pass that may be trained on.
 
-    It also tells the engine of passes in eval mode. In a copy of the module, such as an average of
-    the weights, it does only that. In a module that comes out of a pickle it does nothing.
+    The hook also reports passes in eval mode to the engine. In a deep copy of the module, such as
+    an average of the weights, it only reports those passes. In an unpickled module it does nothing.
     """
 
     def __init__(
@@ -458,7 +460,7 @@ class BeforeForward:
             engine = self._engine()
             if engine is not None:
                 engine.note_evaluation()
-        # Eval mode counts, too: some scripts train in it, to leave out dropout.
+        # `begin` runs in eval mode too: some scripts train in that mode, to switch off dropout.
         if self._begin is not None and module is self._module and torch.is_grad_enabled():
             self._begin()
         if self.then is not None and module is self._module:

@@ -1,8 +1,9 @@
 """Asks `everstep run` to restart its workers as replica groups.
 
-Without options the agent starts all workers as one torch.distributed *world*, as torchrun does,
-since a model may be sharded over all of them. Only the script can tell that its ranks hold copies
-of the model, so that the job can go on when some of them die.
+By default the agent (`everstep run`) starts all workers as one torch.distributed *world*, as
+torchrun does, since a model may be sharded over all of them. Only the script knows whether its
+ranks hold copies of the model instead. If they do, they can run as replica groups, and the job can
+go on when some of them die.
 """
 
 import threading
@@ -17,8 +18,9 @@ AGENT_ANSWERS_S = 120.0
 def start_again_as_groups() -> None:
     """Ask the agent for replica groups, and wait for it to end this process.
 
-    This returns only if no agent has started this process as one rank of a larger world. The
-    process does not exit by itself: the other nodes would take that for a failure.
+    This returns at once unless an agent has started this process as one rank of a larger world. The
+    process does not exit by itself, since the other nodes would take that for a failure. Raises
+    ConfigError if the process is still alive after AGENT_ANSWERS_S.
     """
     if grouping() is not Grouping.WORLD or not agent_notes.ask_for_groups():
         return

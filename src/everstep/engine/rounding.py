@@ -1,16 +1,16 @@
 """Tells whether members' weights differ only because their hardware rounds differently.
 
-AdamW and SGD were run on one CPU with and without its vector instructions, with equal gradients,
-for 1 to 400 steps, in float32 and bfloat16, at learning rates from 1e-2 to 1e-6. After n steps no
-element differed by more than
+The tolerance comes from a measurement. AdamW and SGD were run on one CPU with and without its
+vector instructions, with equal gradients, for 1 to 400 steps, in float32 and bfloat16, at learning
+rates from 1e-2 to 1e-6. After n steps no element differed by more than
 
     0.84 * eps * sqrt(n) * the largest element of the parameter
 
 With gradients that were not averaged, float32 weights differed by more than 100 times that bound,
 except where updates are almost too small to change a parameter. In bfloat16, rounding and a missing
 average cause differences of the same size, so the weights alone cannot tell the two apart. But
-averaged gradients are equal, and unaveraged ones differ in the first digit. So if there are
-gradients, they must agree as well.
+averaged gradients are equal, and unaveraged ones differ in the first digit. So a difference counts
+as rounding only if the members' gradients, if there are any, agree as well.
 """
 
 import math
@@ -24,18 +24,19 @@ from everstep.engine.watched import local_values
 
 # This stands for the 0.84 above, with room to spare.
 VALUES_SLACK = 2.0
-# The largest element counts as at least this: a parameter near zero was larger a moment ago.
+# A lower bound for "the largest element" above: a parameter near zero was larger a moment ago.
 LARGEST_MIN = 0.01
-# Gradients may differ by 2 eps and this share of their largest element, since clipping multiplies
+# Gradients may differ by (2 * eps + GRADIENT_SLACK) * their largest element, since clipping scales
 # them by a norm that is rounded, too.
 GRADIENT_SLACK = 1e-5
 CHUNK_ELEMENTS = 2 << 20
 
 
 def differs_by_rounding(group: ProcessGroupWithVotes, parameter: Tensor, steps: int) -> bool:
-    """Return whether rounding in `steps` steps explains how this parameter differs. In doubt: no.
+    """Return whether `steps` steps of rounding explain this parameter's difference between members.
 
-    All members call this together, while the gradients of the step are in place.
+    If in doubt, return False. All members call this together, while `.grad` still holds the step's
+    gradients.
     """
     values = local_values(parameter)
     assert values is not None, "there was something to compare"
@@ -61,7 +62,7 @@ def _gradients_agree(group: ProcessGroupWithVotes, gradient: Tensor) -> bool:
 
 
 def _spread(group: ProcessGroupWithVotes, values: Tensor) -> tuple[float, float]:
-    """Return by how much an element differs among the members at most, and the largest magnitude.
+    """Return the largest difference of any element between members, and the largest magnitude.
 
     Both are exact, and so the same on all members. Infinities and NaN count as the largest number.
     """

@@ -4,9 +4,11 @@ Such a joiner *runs along*, and is a *partial* member: it follows the steps with
 The members that have the state are *whole* (core/member/partial.py). A member's *standing* tells
 whether it is whole, still fetches the state, or checks it.
 
-The Stepper calls this at the beginning of a step, before its vote, and at its end. A whole member
-then lends (lending.py), and a partial one catches up (catching_up.py). The rules are P1 to P7 of
-docs/protocol.md.
+The Stepper calls this at the beginning of a step, before its vote, and at its end. At these points
+a whole member offers its state for reading (lending.py), and a partial member copies or checks that
+state (catching_up.py). The whole member from which a partial one reads is its *donor*. A partial
+member that runs into a problem (a *setback*) *steps aside*: it leaves the quorum. docs/protocol.md
+has the details, as rules P1 to P7.
 """
 
 from typing import NoReturn
@@ -77,7 +79,7 @@ class RunningAlong:
     def before_vote(self, quorum: Quorum) -> Standing:
         """Have the partial members check their states, and return this rank's standing.
 
-        Raises as a collective does.
+        Raises StepInterrupted if a collective fails.
         """
         begun = self._begun
         if begun is None or not self.has_partial_members(quorum):
@@ -94,14 +96,14 @@ class RunningAlong:
             self._lender.at_vote(begun)
         if Standing.CHECKING not in begun.partial.values():
             return
-        # A donor whose script is not at the end of the step would never lend its state. Members
-        # compare the name of each operation, so this empty one reveals that at once.
+        # A donor whose script is not at the end of the step would never lend its state. This empty
+        # collective detects that case at once, since members compare the names of their operations.
         self._presence.group.least(END_OF_STEP, ())
         if begun.partial.get(begun.rank) is Standing.CHECKING:
             self._catch_up.check(begun, self._donor_address(begun))
 
     def step_ended(self, outcome: Outcome) -> None:
-        """Call this before the optimizer steps."""
+        """End the step's lending or catching up. Call this before the optimizer steps."""
         self._lender.step_ended(is_asked=outcome.is_asked)
         if self.is_partial:
             with self._presence.changed:
@@ -121,7 +123,7 @@ class RunningAlong:
     def blame(self, operation: str) -> NoReturn:
         """Make a partial member step aside if its next operation differs from its donor's.
 
-        Raises StepInterrupted. If whole members differ, they find that out in the next quorum.
+        Always raises StepInterrupted. A mismatch between whole members is found in the next quorum.
         """
         begun = self._begun
         assert begun is not None
@@ -136,8 +138,8 @@ class RunningAlong:
                 place = {"step": begun.batch.step, "line": script_line()}
                 self.step_aside(_ELSEWHERE.format(**place, own=operation, theirs=theirs))
                 raise StepInterrupted("this group steps aside")
-        # Wait until the failure round that the partial member asks for aborts this barrier. That
-        # member has then counted its setback, and the round names the true cause.
+        # The partial member that steps aside requests a failure round, which aborts this barrier.
+        # Waiting for that lets the member count its setback, and the round name the true cause.
         group.meet(is_patient=False)
         raise StepInterrupted("the scripts of the replica groups differ")
 

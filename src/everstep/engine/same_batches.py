@@ -1,8 +1,8 @@
-"""Finds out whether all groups train on the same batches, such as by a shuffle with one seed.
+"""Warns if all groups train on the same batches, as when they all shuffle with the same seed.
 
-If they do, the average of their gradients is what this group has computed by itself. A few numbers
-of each gradient in the first steps show that. One parameter alone would not do: in a GAN's critic
-the last bias has the same gradient whatever the batch.
+In that case the averaged gradients equal this group's own. So in the first steps, a few elements of
+each gradient are compared before and after the average. Checking one parameter is not enough: in a
+GAN's critic the last bias has the same gradient whatever the batch.
 """
 
 from collections.abc import Callable, Iterable
@@ -17,7 +17,7 @@ NUMBERS_OF_A_GRADIENT = 64
 
 
 class SameBatches:
-    """Compares gradients before and after they are averaged, until the answer `is_known`."""
+    """Compares gradients before and after they are averaged. It sets `is_known` when it is done."""
 
     def __init__(self, warn: Callable[[], None]) -> None:
         self._warn = warn

@@ -1,8 +1,10 @@
-"""The samplers and loaders of a script, and how each of them learns what the members have drawn.
+"""Lets each sampler or loader of a script (each *source*) learn what all members have drawn.
 
-The step header (header.py) has one row for each member. That is enough for one source of samples.
-With several, each gets a header of its own. These travel together in one more reduction, in the same
-unit as the step header, so a batch counts for its source exactly if its gradients count.
+Members report their samples in the *step header* (header.py), a small matrix that is reduced in
+every step. It has one row for each member, which is enough for one source. With several sources,
+each gets a header of its own, and one extra reduction carries all these headers. That reduction is
+in the same unit (journal.py) as the step header, so a source counts a batch as used exactly if the
+batch's gradients count.
 """
 
 import collections
@@ -84,7 +86,7 @@ class SampleSources:
         self._headers: list[SourceHeaders] = []
 
     def name_for(self, kind: str) -> str:
-        """Return a name for a source that has none, by its place: "sampler", "sampler.1", ..."""
+        """Return the next name for an unnamed source of this kind: "sampler", "sampler.1", ..."""
         number = self._unnamed[kind]
         self._unnamed[kind] += 1
         return f"{kind}.{number}" if number else kind
@@ -106,14 +108,18 @@ class SampleSources:
         return any(source.has_drawn for source in self._sources.values())
 
     def contribution(self, *, is_of_backward: bool) -> tuple[Contribution, SourceHeaders | None]:
-        """Return this rank's row of a step header, and what must be reduced together with that."""
+        """Return this rank's row of the step header, and the sources' own headers.
+
+        The caller must reduce both together. With fewer than two sources, the second value is None.
+        """
         own = {name: source.contribution() for name, source in self._sources.items()}
         if len(own) < 2:
             return next(iter(own.values()), Contribution()), None
         self._headers.append(SourceHeaders(own, is_of_backward=is_of_backward))
         drawing = [contribution for contribution in own.values() if contribution.slots]
         self._weight = max((it.weight for it in drawing), default=min(self._weight, 1))
-        # `digest` makes the lineage depend on the samples. A group's ranks compare `draws`.
+        # The combined row needs `digest`, so that the lineage depends on the samples, and `draws`,
+        # which the ranks of a group compare.
         of_all = Contribution(
             digest=functools.reduce(operator.xor, (it.digest for it in drawing), 0),
             draws=sum(it.draws for it in drawing),
@@ -131,7 +137,7 @@ class SampleSources:
         return next(filter(None, reasons), "")
 
     def step_decided(self, decision: StepResult, *, is_skipped: bool) -> None:
-        """Tell each source the result. If the step was skipped, its batches count with the next."""
+        """Tell each source the result. A skipped step's batches count as part of the next step."""
         for name, source in () if is_skipped else self._sources.items():
             if self._headers and decision.committed:
                 own = self._of(name, decision.contributions)
@@ -141,7 +147,10 @@ class SampleSources:
         self._headers.clear()
 
     def _of(self, name: str, of_step: Contributions) -> Contributions:
-        """Return what the members have drawn from this source. `of_step` is the step header's."""
+        """Return what the members have drawn from this source.
+
+        If the sources have no headers of their own, that is `of_step`, the step header's content.
+        """
         if not self._headers:
             return of_step
         return gathered([it.headers[name] for it in self._headers if name in it.headers])

@@ -1,23 +1,26 @@
 """Decides when a module's buffers, such as BatchNorm's statistics, are copied between groups.
 
 As under torch's DDP, each group has buffers of its own from one forward pass to the next, and
-`step()` leaves them alone. "The first group" is the lowest-ranked group that made the last step, so
-it is never one that has just returned. Its buffers reach the others in two ways:
+`step()` leaves them alone. The *first group* is the lowest-ranked group that made the last step, so
+it is never one that has just rejoined. Its buffers reach the others in two ways:
 
-    sent     A forward pass that trains begins with a broadcast of the buffers as they are then.
+    sent     A forward pass that trains begins with a broadcast of the current buffers.
     kept     Before each vote the first group's buffers are broadcast once more. The others keep
              them, for the next forward pass that cannot broadcast.
 
-A pass can only broadcast if all groups are sure to make it. That rules out a validation, which one
-group may make alone, a call of the inner module, and ranks that hold parts of the model, whose
-passes follow each other. Such a pass takes the kept values, except for buffers that the script has
-written to since the vote.
+A forward pass can broadcast only if all groups are sure to run that pass. This rules out:
+
+- a validation, which one group may run alone,
+- a call of the inner module, which bypasses the wrapper,
+- ranks that hold parts of the model, since their passes run one after another.
+
+Such a pass uses the kept values, except for buffers that the script has written to since the vote.
 
 If a forward pass of the step has broadcast, only what a validation usually needs is kept: the small
 buffers in the `state_dict()`. So masks and tables travel once in a step, as under torch's DDP.
 
-Buffers thus differ between groups, and so do those of copies such as an EMA. They must never be
-compared, and a group that returns needs those of any member, not of a certain one.
+Buffers thus differ between groups, also in derived models such as an EMA. So they must never be
+compared between groups, and a joiner may take them from any member.
 """
 
 import dataclasses
@@ -59,7 +62,7 @@ class _Kept:
         self.buffers.write(self.firsts, spared=written, unless_changed_since=self.own)
 
     def offer_again(self) -> None:
-        """Note that the buffers have returned to what they were before the aborted step."""
+        """Allow `take` once more, after the buffers were rolled back for an aborted step."""
         self.is_taken = False
         self.marks = _marks_of(self.buffers)
 
@@ -68,9 +71,9 @@ class _Kept:
 class _Step:
     """What has happened to the buffers since the last vote."""
 
-    # This rank's values before the first pass that trained. An aborted step returns to them.
+    # This rank's values before the first pass that trained. They are restored if the step aborts.
     before: torch.Tensor | None = None
-    # Within `no_sync()` only the first pass sends.
+    # Whether the next pass broadcasts. It is False after a pass within `no_sync()`.
     sends_next: bool = True
     has_sent: bool = False
     kept: _Kept | None = None
@@ -93,12 +96,13 @@ class SharedBuffers:
         # How the script calls the module, as far as this process has seen.
         self._is_wrapper_called = False
         self._is_inner_called = False
-        # Passes without gradients in training mode, such as a rollout, change the buffers. torch's
-        # DDP shares them before the first of these, and not before the pass that follows the last.
+        # Whether the last pass ran in training mode without gradients, as in an RL rollout. Such
+        # passes change the buffers. torch's DDP broadcasts the buffers before the first such pass,
+        # but not again before the training pass that follows the rollout.
         self._follows_rollout = False
 
     def state_replaced(self) -> None:
-        """Forget all values that were noted: the module has loaded the state of another group."""
+        """Drop the saved snapshots, since the module has loaded the state of another group."""
         self._step.before = None
         self._kept = None
         self._follows_rollout = False
@@ -108,7 +112,8 @@ class SharedBuffers:
     def before_wrapped_pass(self, copies: Copies | None, *, is_syncing: bool) -> None:
         """Share the buffers before a call of the wrapper.
 
-        `copies` are the group's ranks, if they hold copies. `is_syncing` is False in `no_sync()`.
+        `copies` is None unless the ranks of this group hold copies of the module. `is_syncing` is
+        False within `no_sync()`.
         """
         self._is_wrapper_called = True
         if not self._trains or not self._can_send(copies):
@@ -122,7 +127,11 @@ class SharedBuffers:
         self._follows_rollout = False
 
     def before_inner_pass(self) -> None:
-        """As under torch's DDP this shares nothing, unless the script never calls the wrapper."""
+        """Prepare for a direct call of the module, which bypasses the wrapper.
+
+        As under torch's DDP, such a call shares nothing. But if the script has never called the
+        wrapper, the module gets the kept values.
+        """
         self._is_inner_called = True
         if self._is_wrapper_called:
             self._remember()
@@ -140,7 +149,7 @@ class SharedBuffers:
         return not holds_part and self._engine.stepper.makes_optional
 
     def _remember(self) -> torch.Tensor | None:
-        """Before the step's first pass that trains, take a snapshot and return it."""
+        """Save and return a snapshot at the step's first training pass. Else return None."""
         if self._step.before is not None or not self._trains:
             return None
         self._step.before = self.all.snapshot()
@@ -157,7 +166,7 @@ class SharedBuffers:
                 Broadcast(own, self._engine.is_first_in, received.append, what)
             )
         if not self._engine.stepper.makes_optional:
-            # The members have just found out that they make different passes.
+            # The broadcast was dropped: the groups turned out to make different forward passes.
             self._take_kept()
         elif received:
             self._step.has_sent = True

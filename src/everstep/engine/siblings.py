@@ -3,8 +3,9 @@
 The leader (rank 0) hosts a store, through which the ranks gather small values. A process group for
 tensors is built only when it is needed, which is when the ranks hold copies of a module.
 
-A rank must never wait here while a sibling waits for it in a new quorum. So these calls are made
-only where a script may use collectives of its own: not from within the Stepper's moves.
+It would be a deadlock if a rank waited here while a sibling waits for that rank to enter a new
+quorum. So these calls are made only at points where a script could use collectives of its own, and
+never from within the Stepper's loop (stepper.py).
 """
 
 import contextlib
@@ -29,7 +30,8 @@ from everstep.errors import (
 if TYPE_CHECKING:
     from everstep.engine.presence import Presence
 
-# The lighthouse and the agent find a rank that hangs. This limit is for a job that has neither.
+# The minimum timeout of a collective among the ranks. It matters only in a job without lighthouse
+# and agent, since those detect a hung rank themselves.
 TIMEOUT_MIN_S = 1800.0
 _STORE_TIMEOUT_S = 10.0
 _LOOK_MS = 50
@@ -45,7 +47,7 @@ _DO_ALIKE = (
 
 
 class Siblings:
-    """The ranks of this replica group, for its training thread. All make the same calls."""
+    """The training thread's connection to its siblings. All ranks must make the same calls."""
 
     def __init__(
         self,
@@ -77,10 +79,10 @@ class Siblings:
     def gather(
         self, value: bytes, meanwhile: Callable[[], object] = nothing, *, name: str = ""
     ) -> list[bytes]:
-        """Return every rank's value. `meanwhile` is called again and again while one is missing.
+        """Return every rank's value. `meanwhile` is called periodically during the wait.
 
-        Calls without a `name` are matched by their order, so every rank must make them. A call
-        with a `name` is outside of that order, which stays intact if some ranks never make it.
+        Calls without a `name` are matched by their order, so every rank must make them. A call with
+        a `name` is matched by that name, so it does not upset the order if some ranks skip it.
         """
         key = f"{_KEYS}{name or next(self._gatherings)}"
         me = self._membership

@@ -1,8 +1,9 @@
 """Puts a module's own parameters back for a moment, while `torch.func` has replaced them.
 
 `functional_call` runs a module with other tensors in the place of its parameters. Within `vmap` or
-`grad` these stand-ins have no memory, and neither has any new tensor. If such a forward pass begins
-a step, the state may be sent, replaced or saved at that point. That needs the real parameters.
+`grad` these *stand-ins* have no storage, and neither do newly created tensors. If such a forward
+pass begins a step, Everstep may have to send, load or save the state at that point, which needs the
+real parameters.
 """
 
 import contextlib
@@ -14,7 +15,7 @@ from everstep.collectives.torch_private import outside_of_transforms, own_parame
 
 
 class StandIns:
-    """Knows where a module had its parameters when it was wrapped."""
+    """Remembers the parameters that a module had when it was wrapped, and their attribute names."""
 
     def __init__(self, module: torch.nn.Module) -> None:
         tables = map(own_parameters, module.modules())
@@ -22,7 +23,7 @@ class StandIns:
 
     @contextlib.contextmanager
     def set_aside(self) -> Iterator[None]:
-        """Within this block the module has its own parameters, and no transform is at work."""
+        """Restore the module's own parameters and suspend torch.func transforms for the block."""
         replaced = [
             (table, name, parameter, table[name])
             for table, name, parameter in self._places
@@ -41,6 +42,6 @@ class StandIns:
 def _is_stand_in(value: object) -> bool:
     """Return whether this is a temporary tensor in the place of a parameter.
 
-    Another Parameter is not: a script or FSDP may have replaced the original for good.
+    A Parameter never counts as temporary: a script or FSDP may have replaced the original for good.
     """
     return isinstance(value, torch.Tensor) and not isinstance(value, torch.nn.Parameter)

@@ -1,13 +1,19 @@
 """Carries a step through the protocol, by making the moves that the member's machine asks for.
 
 The moves are: settle in a quorum, recover, reduce, vote and compare. `Stepper._drive` is the one
-loop that makes them, and everything here runs on the training thread. The *machine* is the state
-machine of core/member/replica.py. A member is *settled* once it has built the process group of its
-quorum and holds the job's state. A *batch* is one attempt at a step, from `begin` to `decide`. A
-*unit* is the reductions whose results the script gets at once (journal.py).
+loop that makes them, and everything here runs on the training thread. This file uses these words:
 
-When a member fails, the link's thread aborts the collectives, and the machine says how to go on.
-Nothing that was computed is computed again, and nothing that the script was given changes.
+- The *machine* is the state machine of core/member/replica.py.
+- A member is *settled* once it has built its quorum's process group and holds the job's state.
+- A *batch* is one attempt at a step, from `begin` to `decide`.
+- A *unit* is a set of reductions whose results the script gets together (journal.py).
+- A *header* is a small matrix in which the members report their samples (header.py).
+- A joiner *runs along*, as a *partial* member, while it still copies the state (running_along.py).
+- Rank 0 of a group is its *leader*, and the other ranks are *followers*.
+
+When a member fails, the thread of the link to the lighthouse aborts the collectives, and the
+machine decides what happens next. No forward or backward pass is repeated, and no result that the
+script already has changes.
 """
 
 import dataclasses
@@ -73,13 +79,13 @@ class StepResult:
     )
     # A checkpoint is due.
     saves: bool = dataclasses.field(default=False, repr=False)
-    # This group has lost its place in the quorum, and its state with it.
+    # This group has lost its place in the quorum, and no longer holds the job's state.
     is_left_out: bool = dataclasses.field(default=False, repr=False)
     # `ran_along` is public. It comes this late so that the older fields keep their positions.
     ran_along: bool = dataclasses.field(default=False, repr=False)
     # The vote has let joiners in, who wait for the beginning of the next step.
     lets_in: bool = dataclasses.field(default=False, repr=False, compare=False)
-    # The number of groups in the step's first reduction, or 0 if that was one of gradients.
+    # The number of groups in the step's first reduction, or 0 if that was a reduction of gradients.
     counted_among: int = dataclasses.field(default=0, repr=False, compare=False)
     # These groups have run along in the step.
     listeners: tuple[MemberId, ...] = dataclasses.field(default=(), repr=False, compare=False)
@@ -147,8 +153,8 @@ class Stepper:
 
         # Whether this process has ever begun a step.
         self.has_begun = False
-        # It becomes False when the members' scripts turn out to ask for optional reductions at
-        # different places. From then on none is made.
+        # Whether `reduce_optional` may be used. It becomes False for good if the members' scripts
+        # turn out to ask for optional reductions at different points.
         self.makes_optional = True
         # The Engine sets this while the script runs its code for the end of an epoch. A batch that
         # begins meanwhile does not write the checkpoint that is due.
@@ -186,11 +192,11 @@ class Stepper:
             return self._begun or self._replica.beginning()
 
     def begin(self) -> bool:
-        """Begin a batch as a settled member with the state. Return False if one is begun already.
+        """Settle in the quorum, and begin a batch. Return False if a batch is open already.
 
-        This joins, builds a process group and recovers as needed, and is cheap otherwise. A
-        follower begins what its leader has begun, whether it is settled or not, because the
-        leader's script may wait for this rank's.
+        This joins, builds a process group and recovers as needed, and is cheap otherwise. If the
+        leader has begun the batch, a follower begins it even without being settled, because the
+        leader's script may be waiting for the follower's.
         """
         if self._begun is not None:
             return False
@@ -208,7 +214,7 @@ class Stepper:
         return True
 
     def _get_ready(self) -> None:
-        """Prefetch the weights if needed, while no group waits for this one. Then ask to join."""
+        """Prefetch the weights if needed, and then ask to join. No group waits for the prefetch."""
         first_weights = self.recovery.catch_up.first_weights
         first_weights.stop_watching()
         if self.runs_along:
@@ -250,15 +256,15 @@ class Stepper:
         if not isinstance(move, Reduce) or self._journal.issued_in not in (None, move.quorum.id):
             # A failure is being handled. `_drive` issues the reduction after that.
             return
-        # Issuing waits until the other members have come to the same reduction.
+        # Issuing blocks until the other members have reached the same reduction.
         self._timekeeper.mark(Activity.WAITING)
         self._collective(move.quorum, self._issue)
 
     def reduce_optional(self, reduction: Reduction) -> None:
         """Make a reduction that the step can do without, and block until it has ended.
 
-        It needs no header and no vote. If another member is about to do something else instead,
-        all go on without it.
+        The reduction needs no header and no vote. If another member issues a different operation
+        at this point, all members skip the optional reduction.
         """
         self.begin()
         self._journal.close(is_awaited=False)
@@ -266,9 +272,9 @@ class Stepper:
         self._drive(lambda _: self._journal.is_given)
 
     def end_unit(self, *, is_awaited: bool) -> None:
-        """End a unit: the script gets the results of the reductions since the last one together.
+        """End the current unit. The script gets the results of all its reductions together.
 
-        `is_awaited` says that the script waits for them before it reduces anything else.
+        `is_awaited` is True if the script waits for those results before it reduces anything else.
         """
         self._journal.close(is_awaited=is_awaited)
 
@@ -283,7 +289,7 @@ class Stepper:
         self._drive(lambda _: self._journal.has_given(reduction))
 
     def decide(self, find_objection: Callable[[], str]) -> StepResult:
-        """Vote, and follow whatever happens, until the step commits or aborts on every member.
+        """Vote, and handle any failures, until the step commits or aborts on every member.
 
         `find_objection` is called once the script has every result. It returns why this rank must
         vote no, or "".
@@ -306,8 +312,8 @@ class Stepper:
         return decision
 
     def _add_header(self, *, is_of_backward: bool) -> StepHeader:
-        """Return a new step header, for the caller to have reduced in the current unit."""
-        # A partial member's sampler is asked too, since it follows what the script has used.
+        """Return a new step header. The caller must add it to the current unit."""
+        # Call this on a partial member too, since the sampler tracks what the script has used.
         contribution, companion = self._contribution(is_of_backward)
         if self.along.is_partial:
             contribution = Contribution(weight=0)
@@ -322,7 +328,7 @@ class Stepper:
     def _drive(self, is_reached: Callable[[Move], bool]) -> None:
         """Make moves until `is_reached` accepts the next one, or the batch at hand is decided."""
         presence = self._presence
-        # Half of a step's calls find nothing to do. Those are not marked as a wait.
+        # Half of the calls in a step find nothing to do, so WAITING is marked only at a first move.
         is_marked = False
         waiting_since: float | None = None
         while True:
@@ -348,7 +354,7 @@ class Stepper:
         """Return what to do next, or None if the script may go on. Call this under the lock."""
         move = self._replica.next_move(at_vote=self._attempt.is_at_vote)
         self._timekeeper.book(move)
-        # These two come first whatever has happened, because all ranks of the group do them.
+        # _HandOver and Apply come first even after a failure: all ranks of the group must do them.
         given = self._given()
         if given > self._journal.given:
             return _HandOver(given)
@@ -412,8 +418,8 @@ class Stepper:
     def _give_up_optional(self, quorum: Quorum) -> None:
         """Stop making optional reductions, if one of the operations that differ is optional.
 
-        In that case this raises StepInterrupted: some members may have begun their operation, and
-        only a new process group gets them out of it.
+        In that case this raises StepInterrupted, to force a new process group. Some members may
+        have begun their operation, and nothing else gets them out of it.
 
         For a group that runs along, the members give them up only if that lets it join: it differs
         not just once, as after a warm-up, and not in the script's own reductions.
@@ -435,7 +441,7 @@ class Stepper:
     def _blame(self, quorum: Quorum, operation: str) -> NoReturn:
         """Find out whose script is the odd one, after the members have issued different operations.
 
-        Raises ConfigError in that group, and PeerLost in the others.
+        Raises ConfigError in the group with the odd script, and PeerLost in the others.
         """
         if self.along.has_partial_members(quorum):
             self.along.blame(operation)
@@ -465,12 +471,15 @@ class Stepper:
 
     def _issue(self, quorum: Quorum) -> None:
         self._journal.issue_pending(*self.along.whole_part(quorum))
-        # If issuing raises, the thread stays marked as WAITING on purpose. The ledger reads from
-        # that mark how long the failure went undetected.
+        # If issuing raises, the thread stays marked as WAITING on purpose. The time accounting uses
+        # that mark to compute how long the failure went undetected.
         self._timekeeper.mark(Activity.COMPUTING)
 
     def _reduce(self, quorum: Quorum) -> None:
-        """Wait for the step's next unit, and give it to the script once the machine counts it."""
+        """Wait for the step's next unit, and report it to the machine.
+
+        The script gets the results once the machine has counted the unit as complete.
+        """
         self._journal.issue_pending(*self.along.whole_part(quorum))
         if self._attempt.headers:
             # The digest is computed now, while the other members' gradients are on their way.
@@ -482,7 +491,7 @@ class Stepper:
         self._journal.hand_over(given)
 
     def _vote(self, quorum: Quorum, must_be_no: bool) -> None:
-        """Hand in this rank's ballot. If that completes the group's vote, issue the vote."""
+        """Hand in this rank's ballot. If that completes this group's vote, start its allreduce."""
         objection = self._attempt.objection
         if must_be_no and not objection:
             _, whole = self.along.whole_part(quorum)
@@ -569,7 +578,7 @@ class Stepper:
         )
 
     def _weights(self) -> int | None:
-        """Return the digest of this step's part of the weights, or None if none is compared."""
+        """Return the digest of the part of the weights that this step compares, or None."""
         if self._presence.group.size == 1 or self._begun is None or self.along.is_partial:
             return None
         digest = self._comparison.digest(self._begun.batch.step)
@@ -618,7 +627,7 @@ class Stepper:
         )
 
     def _why_not(self, is_evicted: bool) -> str:
-        """Return why the step has not committed, for people."""
+        """Return a message that says why the step has not committed."""
         if is_evicted:
             return (
                 "the others have gone on without this group, which takes over their state and "

@@ -3,9 +3,9 @@
     Timekeeper --> Stopwatch (core/member/stopwatch.py) --> heartbeats, metrics, the job's time
                --> Phases (phases.py) --> the rank monitor
 
-The Stopwatch keeps the account, and everything in this process reads from it. The rank monitor runs
-in another process and cannot read it, so the Timekeeper also writes each change to the monitor's
-shared memory.
+The Stopwatch adds up the time in categories (*accounts*), and everything in this process reads the
+times from it. The rank monitor, which detects hangs, runs in another process and cannot read the
+Stopwatch. So the Timekeeper also writes each change to the monitor's shared memory.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ from everstep.engine.phases import REDUCTION, VOTE, Phases
 
 
 class Timekeeper:
-    """Keeps the time of one start of a Manager. The training thread tells it what it does."""
+    """Tracks the time from a Manager's start to its end. The training thread reports to it."""
 
     def __init__(self, replica: ReplicaState) -> None:
         self._replica = replica
@@ -45,7 +45,7 @@ class Timekeeper:
         self._phases.mark(activity)
 
     def book(self, move: Move) -> None:
-        """Choose the account for the coming time by the next move. Call this under the lock."""
+        """Charge the coming time to the account for `move`. Call this under the machine's lock."""
         self._replica.book(move, time.monotonic())
 
     def wait_for_reduction(self) -> None:
@@ -62,7 +62,7 @@ class Timekeeper:
 
     @contextlib.contextmanager
     def section(self, name: str) -> Iterator[None]:
-        """While the block runs, the lighthouse does not call this member stuck."""
+        """Keep the lighthouse from treating this member as stuck while the block runs."""
         self._stopwatch.open_section(name, time.monotonic())
         try:
             yield
@@ -79,7 +79,7 @@ class Timekeeper:
 
     @contextlib.contextmanager
     def loading(self) -> Iterator[None]:
-        """While the block runs, the script waits for a batch."""
+        """Count the block's time as the script's wait for a batch of data."""
         self._stopwatch.load(time.monotonic(), is_over=False)
         try:
             yield

@@ -1,15 +1,16 @@
-"""The recovery transport over a process group, and the choice of a Manager's transport.
+"""Sends the training state to a joiner over a process group, and picks a Manager's transport.
 
-Over a process group, one donor sends flat buffers to one joiner. The two form a Gloo group of their
-own, and send these in order:
+A *transport* moves the state from a *donor*, a member that has it, to a joiner. The state travels
+in *chunks* of bytes, and a *manifest* describes its structure. In this file's transport, one donor
+and one joiner form a Gloo group of their own, and send these messages in order:
 
     both     a proof that they know the job token (an HMAC)
     donor    the size of its manifest, and then the manifest
-    joiner   for each chunk, the xxh3_64 of its own copy if it may have one, and otherwise zeros
-    donor    a byte for each chunk that says whether it follows
-    donor    each chunk that follows, with its xxh3_64
+    joiner   for each chunk, the xxh3_64 of its own copy, or zeros if it cannot have the chunk
+    donor    a byte for each chunk that says whether the chunk will be sent
+    donor    each of those chunks, with its xxh3_64
 
-Chunks go through buffers of their own at both ends. So nothing writes to the joiner's tensors after
+Chunks pass through staging buffers at both ends. So nothing writes to the joiner's tensors after
 a fetch has ended, whether it succeeded or not. A GPU's tensors are copied to the host on a separate
 stream, while training goes on (recovery/snapshot.py).
 """
@@ -44,7 +45,7 @@ from everstep.settings.config import is_loopback
 # The ranks of joiner and donor in their own process group.
 JOINER = 0
 DONOR = 1
-# This many chunks are on their way while another one is copied and hashed.
+# The number of chunks in flight while the next one is copied and hashed.
 AHEAD = 2
 # The manifest's size is sent as an integer of this many bytes.
 _SIZE_BYTES = 8
@@ -116,7 +117,7 @@ class _Pair:
     def meet(self) -> None:
         """Connect to the other end. Each end proves that it knows the job token."""
         self.group.configure(self._membership)
-        # The key belongs to this transfer only, so a proof from another transfer is worth nothing.
+        # The signed text includes this transfer's key, so another transfer's proof is not valid.
         proofs = [
             sign(self._token, b"live state", self.key.encode(), bytes([rank]))
             for rank in (JOINER, DONOR)
@@ -233,7 +234,7 @@ class GroupFetch:
         self._pair.abort()
 
     def _receive_chunks(self) -> None:
-        """Tell the donor which chunks may be here already, and receive those that it sends."""
+        """Send the digests of the chunks that this joiner may have, and receive all it lacks."""
         arrival = self._arrival
         count = arrival.chunk_count
         held = [

@@ -1,7 +1,7 @@
 """Finds where an iteration of the script's loop ends, from the order in which its optimizers step.
 
-A joiner's script starts at the beginning of an iteration. So the members let it in only when their
-own scripts are there too (rule T4b in docs/protocol.md).
+A joiner's script starts at the beginning of an iteration. So the members admit a joiner only when
+their own scripts are about to begin an iteration too (rule T4b in docs/protocol.md).
 
 Each step is some optimizer's turn, and is noted as one letter. The first optimizer has "A", the
 second "B", and three more letters stand for steps without a known optimizer. An iteration is the
@@ -10,12 +10,12 @@ shortest sequence of letters that repeats:
     AAAAABAAAAAB    a GAN's critic makes five steps, and then its generator makes one
     AAA-AAA-        the script reduces a loss for its log after every third step
 
-Joiners and checkpoints take the letters over with the state, so their values must not change.
+The letters are sent to joiners and stored in checkpoints, so do not change which letter means what.
 """
 
 from typing import Any
 
-# The letters of this many steps are kept. An iteration of half as many steps is recognised.
+# The letters of this many steps are kept. An iteration can be at most half as long.
 STEPS_KEPT = 512
 # If the kept letters do not repeat, the script may have changed its order. Then only this many of
 # the latest are searched.
@@ -74,8 +74,8 @@ class Turns:
         known = set(self._taken) - {ANY_OPTIMIZER}
         has_one_optimizer = len(self._letters) < 2 and not known & {BY_SCRIPT, ONLY_REDUCTIONS}
         if has_one_optimizer or known == {BY_SCRIPT}:
-            # Every step is an iteration, except a skipped one. That may be a zero_grad() between
-            # two backward passes, of which the first has changed the weights for a while.
+            # Every step ends an iteration, except a skipped step. A skipped step may really be a
+            # zero_grad() between two backward passes, with the weights temporarily changed.
             return not self._taken.endswith(ANY_OPTIMIZER)
         if len(known) < 2:
             # Another optimizer may still take its turn, unless none has in STEPS_KEPT steps.

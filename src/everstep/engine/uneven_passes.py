@@ -1,17 +1,17 @@
 """Lets the groups make different numbers of backward passes in one step.
 
 Without `no_sync()` each pass is reduced, and some loops make more passes in some steps: at the end
-of an epoch, or for a penalty in every third step. A group that has returned counts its batches from
-the start. So it makes its extra passes in other steps than the others do.
+of an epoch, or for a penalty in every third step. A restarted group counts its batches from zero
+again. So its extra passes fall into different steps than those of the other groups.
 
-Once a step has had several passes of one module, the members therefore announce each pass, and the
-end of their passes. Loops with one pass in a step never pay for that.
+Therefore, once any step has had several passes of one module, each member announces every pass, and
+also announces that it has made its last. Loops with one pass per step never pay for announcements.
 
-1. A member that is at `step()` while another announces a pass fills in: it takes part with a weight
-   of 0.
-2. The member that fills in has already clipped or unscaled its gradients, while the other does so
-   after the extra pass, and their gradients would differ. So in one last reduction all members take
-   the gradients of those that made the most passes.
+1. If a member has reached `step()` while another announces a pass, the waiting member *fills in*:
+   it takes part in that pass's reductions with a weight of 0.
+2. A member that fills in has already clipped or unscaled its gradients, while the other member does
+   so after the extra pass. Their gradients would differ. So in one last reduction, all members take
+   the gradients of the members that made the most passes.
 """
 
 import dataclasses
@@ -25,12 +25,12 @@ from everstep.core.types import MemberId, Quorum
 from everstep.engine.header import Contribution
 from everstep.engine.journal import TensorReduction
 
-# An announcement is reduced by MAX. These are the places of its numbers.
+# An announcement is a tensor of integers that is reduced with MAX. These constants index into it.
 # The number of the module whose pass comes next, counted from 1, or 0 after the last pass.
 _MODULE = 0
 # How many passes the member's own script has made in this step.
 _OWN_PASSES = 1
-# From here on there is a flag for each module: the member has filled in for a pass of it.
+# From this index on, there is one flag for each module: whether the member has filled in for it.
 _FILLED = 2
 
 
@@ -52,7 +52,8 @@ class Passes(Protocol):
 class Announcement(TensorReduction):
     """Tells the other members of this one's next backward pass, or that it has made its last.
 
-    It is reduced over all members, since the passes of one that runs along must count too.
+    It is reduced over all members, including joiners that still copy the state (running_along.py),
+    since their passes must count too.
     """
 
     def __init__(
@@ -70,9 +71,9 @@ class _Step:
     """What has happened since the last vote."""
 
     own_passes: int = 0
-    # The script is at `step()`, so whatever is reduced now is no pass of its own.
+    # The script has reached `step()`, so any further pass is not one that the script has made.
     is_closed: bool = False
-    # For each module that this member has filled in for, these are the gradients that it had.
+    # This member's gradients from before it filled in, by the index of the module.
     own_gradients: dict[int, list[torch.Tensor | None]] = dataclasses.field(default_factory=dict)
     # While this is set, it replaces the weight of this member's batches.
     weight: int | None = None
@@ -92,7 +93,8 @@ class UnevenPasses:
         """`announce(numbers, waits)` reduces an Announcement. With `waits` it blocks until done."""
         self._modules = modules
         self._announce = announce
-        # This is the same on all members: it changes with a commit, and joiners take it over.
+        # Whether passes are announced. All members agree on this, since it changes only when a step
+        # commits, and joiners take it over with the state.
         self.are_announced = False
         # These describe the members of the history's first step: how many they were, and their
         # highest incarnation. Joiners take them over. The list is empty before that step.
@@ -126,7 +128,7 @@ class UnevenPasses:
         for module in modules:
             module.end_open_pass()
         step.is_closed = True
-        # The gradients of a member that runs along are worth nothing.
+        # A member without the job's state has useless gradients. With -1 it never has most passes.
         own_passes = step.own_passes if holds_state else -1
         while True:
             numbers = self._numbers(own_passes)

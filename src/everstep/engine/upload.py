@@ -6,8 +6,8 @@ import torch
 def upload(target: torch.Tensor, values: torch.Tensor) -> None:
     """Copy `values`, which lie on the CPU, into `target`.
 
-    A copy from ordinary memory makes the host wait until the GPU has done all that is queued. One
-    from pinned memory is queued behind that work, and torch keeps the memory until it is read.
+    A copy from pageable memory makes the host wait for all work that is queued on the GPU. A copy
+    from pinned memory is asynchronous, and torch keeps that memory alive until the GPU has read it.
     """
     if target.is_cuda:
         target.copy_(values.to(target.dtype).pin_memory(), non_blocking=True)

@@ -1,7 +1,8 @@
 """The numbers that the members exchange in a vote, and what their minimum means.
 
-A vote is one reduction with MIN over all members. Most values are sent twice, once negated. The
-minimum of the negated ones is the negated maximum, so every member learns whether all were equal.
+The *vote* decides whether a step commits. It is one reduction with MIN over all members. Most
+values are sent twice, as x and as -x. That yields both the minimum and the maximum of x, so every
+member learns whether all members sent the same value.
 """
 
 from collections.abc import Sequence
@@ -22,7 +23,7 @@ _SEQ_MASK = (1 << _SEQ_BITS) - 1
 class VoteNumbers(NamedTuple):
     """A member's vote, in the order in which it travels."""
 
-    # This is 1 for ok and 0 for no, so one no makes the minimum 0.
+    # This is 1 for "ok" and 0 for "no", so a single "no" makes the minimum 0.
     is_ok: int
     # The quorum that the member wants for the next step.
     negated_proposal: int
@@ -30,7 +31,7 @@ class VoteNumbers(NamedTuple):
     # A digest of the optimizers' settings.
     settings: int
     negated_settings: int
-    # A digest of a part of the weights. A member without one sends numbers above any digest.
+    # A digest of a part of the weights. A member with no digest sends numbers above any digest.
     weights: int
     negated_weights: int
 

@@ -1,7 +1,9 @@
 """Finds the parameters that the script gave to its Manager, and lays their bytes out in parts.
 
-The members compare a digest of one part in each step (comparison.py). `WatchedParameters` finds the
-parameters, a `Layout` divides their bytes into parts, and a part consists of `Piece`s.
+To detect diverging weights, the members compare a digest of one *part* in each step
+(comparison.py). `WatchedParameters` finds the parameters, and a `Layout` divides their bytes into
+parts of equal size. A part consists of `Piece`s, each a byte range of one parameter. `Digest`
+hashes the pieces.
 """
 
 import dataclasses
@@ -23,7 +25,7 @@ from everstep.recovery.snapshot import memory_of
 
 # Scripts change these settings of an optimizer while they train.
 _CHANGEABLE = ("lr", "weight_decay", "momentum", "betas")
-# A part of this size takes 5 us to read. A smaller model is one part.
+# A model gets at most one part for each this many bytes, which take 5 us to read.
 PART_BYTES_MIN = 64 << 10
 
 
@@ -104,7 +106,7 @@ class Piece:
 
 @dataclasses.dataclass(frozen=True)
 class Watched:
-    """A parameter, and its name for people: "layers.2.weight of 'model'"."""
+    """A parameter, and its name in messages: "layers.2.weight of 'model'"."""
 
     name: str
     parameter: Tensor
@@ -147,7 +149,7 @@ class Layout:
         )
 
     def pieces(self, part: int) -> list[Piece]:
-        """Return the pieces that a part consists of. They are looked up only once."""
+        """Return the pieces that a part consists of. The result is cached."""
         if part not in self._pieces:
             pieces = []
             for index, low, high in self._ranges(part):
@@ -181,7 +183,10 @@ class Layout:
         )
 
     def _ranges(self, part: int) -> Iterator[tuple[int, int, int]]:
-        """Yield the index of each parameter in the part, and the range of its bytes in there."""
+        """Yield (index, begin, end) for each parameter that has bytes in the part.
+
+        `begin` and `end` are byte offsets within the parameter.
+        """
         total = self._begins[-1]
         begin = part * total // self.parts
         end = (part + 1) * total // self.parts
@@ -199,7 +204,7 @@ class WatchedParameters:
     """
 
     def __init__(self, parts_max: int, host: str) -> None:
-        """A large model is compared in `parts_max` parts.
+        """The parameters are divided into at most `parts_max` parts.
 
         `host` is the type of device whose memory is read directly.
         """
@@ -207,14 +212,14 @@ class WatchedParameters:
         self._host = host
         self._modules: dict[str, torch.nn.Module] = {}
         self._optimizers: dict[str, torch.optim.Optimizer] = {}
-        # The live tables of parameters and children in the modules, as the layout found them.
+        # The modules' own live dicts of parameters and of children, collected with the last layout.
         self._tables: list[Mapping[str, object]] = []
         # The objects in `_tables` and in the optimizers' groups when the layout was made.
         self._seen: list[object] = []
         self._layout: Layout | None = None
 
     def watch(self, name: str, thing: object) -> None:
-        """Watch a module or an optimizer, or the one that `thing` is a method of.
+        """Watch `thing` if it is a module or an optimizer. For a bound method, watch its object.
 
         Anything else has no parameters, and is ignored.
         """
@@ -248,7 +253,7 @@ class WatchedParameters:
     def take_over(self, settings: Sequence[float]) -> str:
         """Adopt the `settings()` of another member.
 
-        Return a text for people about the first setting that was different here, or "".
+        Return a message that describes the first setting that changed, or "" if none did.
         """
         theirs = iter(settings)
         found = ""
@@ -309,7 +314,7 @@ class WatchedParameters:
         return list(chain(chain.from_iterable(in_modules), chain.from_iterable(in_optimizers)))
 
     def _all(self) -> Iterator[tuple[str, Tensor]]:
-        """Yield each parameter with its name for people. A parameter may come several times."""
+        """Yield each parameter with its name for messages. A parameter may come several times."""
         for name, module in self._modules.items():
             for path, parameter in module.named_parameters():
                 yield f"{path} of {name!r}", parameter
@@ -319,7 +324,7 @@ class WatchedParameters:
                     yield f"parameter {index} of group {number} of {name!r}", parameter
 
 
-# A digest uses this much of a device's memory for copies.
+# `sum_of` copies at most this many bytes at a time, to limit its use of device memory.
 BATCH_BYTES = 32 << 20
 _SEED_MASK = (1 << 64) - 1
 # `sum_of` lays the bytes out in rows of this many words.
@@ -374,9 +379,9 @@ class _Copy:
 def sum_of(blocks: Sequence[Tensor]) -> Tensor:
     """Return a checksum of these flat uint8 tensors, as an int64 scalar on their device.
 
-    It changes with every change of one word. The words lie in rows of 1024. Each row and each
-    column is summed and gets a weight of its own, so the place of a word matters too. Integers add
-    up alike on every device, in any order.
+    Changing any single 32-bit word changes the checksum. The words are arranged in rows of 1024.
+    Each row sum and each column sum is multiplied by a weight of its own, so a word's position
+    matters too. Integer sums are the same on every device, in any order of addition.
     """
     total = torch.zeros((), dtype=torch.int64, device=blocks[0].device)
     for batch in batches(blocks, BATCH_BYTES):
@@ -386,14 +391,14 @@ def sum_of(blocks: Sequence[Tensor]) -> Tensor:
         weights = _weights(words.device)
         rows = (words.sum(1, dtype=torch.int64) * weights[: len(words)]).sum()
         columns = (words.sum(0, dtype=torch.int64) * weights[:_COLUMNS]).sum()
-        # A word counts with 2 * its row's weight + its column's weight, which is odd. So the
-        # change of one word never adds a multiple of 2**64, which would get lost.
+        # Each word is multiplied by (2 * row weight + column weight), an odd number. So changing
+        # one word never adds a multiple of 2**64, which would be lost in the overflow.
         total = total * 3 + rows * 2 + columns
     return total
 
 
 def batches(blocks: Iterable[Tensor], limit: int) -> Iterator[list[Tensor]]:
-    """Yield the same bytes in order, at most `limit` at a time. Only a larger block is cut."""
+    """Group the blocks, in order, into lists of at most `limit` bytes. Larger blocks are split."""
     batch: list[Tensor] = []
     room = limit
     for block in blocks:
@@ -410,7 +415,7 @@ def batches(blocks: Iterable[Tensor], limit: int) -> Iterator[list[Tensor]]:
 
 @functools.cache
 def _weights(device: torch.device) -> Tensor:
-    """Return odd numbers without a pattern, one for each row of a batch, alike on every member."""
+    """Return pseudo-random odd numbers, one for each row of a batch, the same on every member."""
     count = BATCH_BYTES // (_COLUMNS * _WORD_BYTES)
     digests = (xxhash.xxh3_64_intdigest(number.to_bytes(4, "little")) for number in range(count))
     return torch.tensor(

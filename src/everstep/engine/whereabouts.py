@@ -1,4 +1,4 @@
-"""Adds to heartbeats, for display: the script's current line, and the step where its loop ends."""
+"""Adds the script's current line and its final step to heartbeats, for the status display."""
 
 import sys
 import threading
@@ -20,7 +20,7 @@ def with_whereabouts(beat: Heartbeat, last_step: int) -> Heartbeat:
 
 
 def _own_line() -> str:
-    """Return the script's line at which the main thread is, as "train.py:48", or ""."""
+    """Return the line of the script that the main thread is running, as "train.py:48", or ""."""
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
     places = []
     while frame is not None:

@@ -1,9 +1,9 @@
-"""The quorum's process group as if it had only its whole members.
+"""A view of the quorum's process group that hides the joiners which still copy the state.
 
-A *partial* member is a joiner that still copies the state, and the others are *whole*. A partial
-member takes part in every operation and gets every result, but contributes nothing: its input is
-replaced by the neutral element. In this view it has the same rank as the last whole member. So the
-reductions of a step need not know that anybody runs along.
+Such a joiner is a *partial* member, and the other members are *whole*. A partial member takes part
+in every operation and gets every result, but contributes nothing: its input is replaced by the
+neutral element, such as 0 for a sum. In this view it has the same rank as the last whole member. So
+the reductions of a step need not know about partial members.
 """
 
 import dataclasses
@@ -20,10 +20,10 @@ _GREATEST = (1 << 63) - 1
 
 
 class WholeMembers(ProcessGroupWithVotes):
-    """A view of a process group that is configured already. All its members must use one."""
+    """A view of a configured process group. If one member uses this view, all members must."""
 
     def __init__(self, everybody: ProcessGroupWithVotes, partial: Collection[int]) -> None:
-        """`partial` are the ranks that run along."""
+        """`partial` holds the ranks that the partial members have in `everybody`."""
         super().__init__(everybody)
         self._everybody = everybody
         self._whole = [rank for rank in range(everybody.size) if rank not in partial]

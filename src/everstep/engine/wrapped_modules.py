@@ -1,4 +1,8 @@
-"""The modules that a script has wrapped, and checks that its optimizers step only their weights."""
+"""Keeps track of the modules that a script has wrapped in es.DistributedDataParallel.
+
+It also checks that optimizers update only weights whose gradients are averaged over the groups, and
+only after the groups have agreed on the step.
+"""
 
 from collections.abc import Iterable, Iterator
 from typing import Protocol
@@ -11,7 +15,7 @@ from everstep.errors import ConfigError
 
 
 class Reducer(Passes, Protocol):
-    """Follows one module's passes, and averages its gradients. reducer.py has the only one."""
+    """Averages one module's gradients. reducer.py has the only implementation."""
 
     # A forward pass has trained the module since the last vote.
     is_used: bool
@@ -23,13 +27,13 @@ class Reducer(Passes, Protocol):
         """Average the gradients, unless a backward pass has done so in this step."""
 
     def flush(self) -> None:
-        """Issue what else the step needs before its vote."""
+        """Issue the remaining reductions before the vote, such as the broadcast of the buffers."""
 
     def step_decided(self, is_committed: bool) -> None:
         """Keep the buffers if the step has committed, and else restore their earlier values."""
 
     def let_go(self) -> None:
-        """Stop following the module."""
+        """Remove the hooks from the module."""
 
 
 class WrappedModules:
@@ -41,7 +45,7 @@ class WrappedModules:
         self._optimizers: dict[str, torch.optim.Optimizer] = {}
         # How many modules were ever wrapped, including those that were replaced since.
         self.wrapped_so_far = 0
-        # A module is tensor parallel, so all ranks of the group need the same samples.
+        # True if all ranks of the group must get the same samples, as with tensor parallelism.
         self.share_batches = False
 
     def add(self, name: str, reducer: Reducer) -> None:
@@ -96,7 +100,10 @@ class WrappedModules:
             )
 
     def refuse_early_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Raise ConfigError if this optimizer, which is about to step, trains a wrapped module."""
+        """Raise ConfigError if this optimizer, which is about to step, trains a wrapped module.
+
+        An optimizer that makes inner steps, as in Reptile, is allowed (`_is_inner`).
+        """
         first = next(_parameters_of(optimizer), None)
         if first is None or not self.averages(first) or self._is_inner(optimizer, first):
             return

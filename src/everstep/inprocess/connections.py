@@ -37,9 +37,9 @@ class Connections:
         self.world_size = 1
 
         self._open_before_call: set[OpenSocket] = set()
-        # Duplicates keep severed connections open until the next call, because a peer that has not
-        # left its function yet may still send into them. If they were closed, the peer's Gloo could
-        # lose track of that send, and wait for ever for the send to complete.
+        # These duplicated descriptors keep the severed connections open until the next call. A peer
+        # that is still in its function may send on such a connection. If it were closed, the peer's
+        # Gloo could lose track of that send, and wait for ever for the send to complete.
         self._duplicates: list[socket.socket] = []
         # Sockets are remembered by inode, since a duplicate is the same connection.
         self._severed_inodes: set[int] = set()
@@ -97,7 +97,7 @@ class Connections:
                 )
 
     def forget_cuts(self) -> None:
-        """Forget what has been cut, so that the next call's end cuts everything anew."""
+        """Forget which sockets were cut, so that they can be cut again to end the next call."""
         self._severed_inodes.clear()
         self._knocked_inodes.clear()
 

@@ -109,7 +109,7 @@ class Interrupter:
         self._is_closed = False
 
         # A thread holds this lock while it cuts connections or sends the signal. The function holds
-        # it within an `atomic` block, which therefore cannot be interrupted.
+        # the lock within an `atomic` block, so nothing interrupts such a block.
         self._atomic = threading.RLock()
         self._atomic_depth = 0
         self._has_called_abort = False
@@ -158,8 +158,8 @@ class Interrupter:
     def renew(self) -> None:
         """Forget why the last attempt ended, so that the reason does not end the next one.
 
-        Call this on the thread that receives the restart server's messages (meeting.py), so that it
-        stays in order with that thread's calls of `interrupt`.
+        Call this on the thread that receives the restart server's messages (meeting.py). That
+        thread also calls `interrupt`, so the two calls happen in the order of the messages.
         """
         with self._changed:
             self._end_reason = ""
@@ -228,7 +228,7 @@ class Interrupter:
 
     @contextlib.contextmanager
     def atomic(self) -> Iterator[None]:
-        """Put off the function's end until right after the block."""
+        """Defer any interruption of the function until the block has ended."""
         with self._atomic:
             self._atomic_depth += 1
             try:
@@ -260,7 +260,10 @@ class Interrupter:
         self._raise_if_due()
 
     def _raise_if_due(self) -> None:
-        """Raise Interrupted if the function is to end, and this is a safe place for that."""
+        """Raise Interrupted if the function must end.
+
+        It is not raised within an `atomic` block, an import, or the function's own clean-up.
+        """
         if not self._must_end() or self._atomic_depth or self._is_cleaning_up(sys.exc_info()[1]):
             return
         if not _is_importing():
@@ -274,14 +277,14 @@ class Interrupter:
     def _is_cleaning_up(self, handled: BaseException | None) -> bool:
         """Return whether the function handles an exception that came after it was told to end.
 
-        The function is then in its `except` and `finally` blocks, which may run for `limit_s`.
+        If so, the function is in its `except` or `finally` blocks, which may run for `limit_s`.
         """
         return handled is not None and handled is not self._handled_before_end
 
     def _cut(self, *, stores_too: bool = False, all_new: bool = False) -> None:
         """Make every collective of this process fail. The caller holds `_atomic`.
 
-        `stores_too` also cuts the waits for stores and peers by which a process group is created.
+        `stores_too` also cuts the waits for stores and peers that occur in `init_process_group`.
         `all_new` also cuts every connection that the function has opened.
         """
         gloo_sockets = self.connections.cut_collectives()
@@ -327,8 +330,8 @@ class Interrupter:
     def _look_for_hang(self) -> None:
         """Make the function fail if it hangs.
 
-        A function that sends heartbeats hangs when they stop. Any other function hangs when a
-        single call does not return to Python.
+        A function that sends heartbeats counts as hung when they stop for `hang_s`. Any other
+        function counts as hung when the main thread runs no Python code for that long.
         """
         if here.words[W_ASKED]:
             self.fail(f"it hangs{self._position().at_line}, as its agent says")
@@ -361,7 +364,7 @@ class Interrupter:
         return _Position(stack, f" at {where}" if where else "")
 
     def _end_function(self) -> None:
-        """Cut and signal until the function has ended. Cut more the longer that takes."""
+        """Cut connections and send the signal until the function ends. Later rounds cut more."""
         began_at = time.monotonic()
         with self._atomic:
             if not self._must_end():

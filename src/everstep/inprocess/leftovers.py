@@ -6,14 +6,14 @@ import traceback
 
 import torch
 
-# With more objects than this, a collection takes over a few milliseconds, so freezing pays off.
+# With more objects than this, a collection takes several milliseconds, so `gc.freeze` pays off.
 OBJECTS_MAX = 10_000
 
 
 def clear_frames(error: BaseException | None) -> None:
     """Drop the local variables in the tracebacks of an error and of its causes.
 
-    They hold the model, and objects that refer to the process groups.
+    Those variables would keep the model and the process groups alive.
     """
     # An error may be its own cause, as after `raise error from error`.
     cleared: set[int] = set()
@@ -31,7 +31,8 @@ def collect_garbage() -> None:
 
     Nothing is frozen if any surviving object refers to a tensor. That object and its tensor may
     become garbage in the next attempt, and must be collected then. A model that was made before the
-    call does not prevent freezing: it refers to its gradients, but it is frozen already.
+    restartable function was called does not prevent freezing, although it refers to its gradients:
+    that model is frozen already, so the search for referrers does not see it.
     """
     gc.collect()
     if len(gc.get_objects()) > OBJECTS_MAX:

@@ -188,7 +188,7 @@ class _Run:
         self._meeting: Meeting | None = None
 
         # The TCPStore from which the attempts create their process groups. Before the first
-        # attempt, this field holds the launcher's store instead, to keep that alive.
+        # attempt, this field holds the launcher's store instead, so that it is not freed.
         self._store: object = None
         self._store_at = ("", 0)
         self._hosts_store = False
@@ -209,7 +209,7 @@ class _Run:
         )
 
     def run(self) -> object:
-        """Return the function's result, or None if this rank is a spare in the last attempt."""
+        """Make attempts until one succeeds. Return the function's result, or None on a spare."""
         if dist.is_initialized():
             raise ConfigError(
                 "a restartable function makes its own process groups: "
@@ -283,7 +283,7 @@ class _Run:
             if is_culprit and self._error is not None:
                 raise self._error
             raise NotRestarted(f"no restart is left of {limit}; {cause}") from self._error
-        # The errors of the other ranks are only consequences of the culprit's.
+        # The culprit is the rank whose failure ended the attempt. Other errors are consequences.
         self._show_error(logging.ERROR if is_culprit else logging.DEBUG)
         _log.log(
             logging.WARNING if self._group.rank == begin.ranks[0] else logging.INFO,
@@ -375,7 +375,7 @@ class _Run:
         return PrefixStore(prefix, self._store), self._attempt.rank, self._attempt.world_size
 
     def _clean_up(self) -> None:
-        """Remove all of the attempt from this process, except what the script keeps on purpose."""
+        """Free all that the failed attempt left behind, except what the script keeps on purpose."""
         self._ended_at = time.monotonic()
         self._interrupter.settle()
         callbacks = self._interrupter.early_end_callbacks
@@ -388,7 +388,7 @@ class _Run:
         attempt = dataclasses.replace(self._attempt, error=self._error)
         self._options.finalize(attempt)
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-            # This raises if the GPU is of no more use to this process.
+            # This raises if a CUDA error has made the GPU unusable for this process.
             torch.cuda.synchronize()
         leftovers.collect_garbage()
         self._free(groups)
@@ -402,13 +402,13 @@ class _Run:
         # The thread is not a daemon, because it must finish before the interpreter shuts down.
         freeing = threading.Thread(target=groups.clear, name="everstep-restartable-groups")
         freeing.start()
-        # If the script made its own store, its next one will use the same port. Wait until the old
-        # store is freed, so that no rank connects to it by mistake.
+        # If the script made its own store, the next attempt will make one on the same port. Wait
+        # until the old store is freed, so that no rank connects to it by mistake.
         if used_scripts_store:
             freeing.join()
 
     def _warn_of_threads(self) -> None:
-        """Name the threads that the function has started and left running."""
+        """Log a warning about threads that the function has started and left running."""
         new = [
             thread for thread in leftovers.scripts_threads() if thread not in self._known_threads
         ]
@@ -430,7 +430,10 @@ class _Run:
         self._inbox.put(message)
 
     def _receive(self, *kinds: type[_Message]) -> _Message:
-        """Return the next message of these kinds. Skip others, which are for an earlier attempt."""
+        """Return the next message of these kinds. Skip others, which are for an earlier attempt.
+
+        Raises NotRestarted if an `Over` message with a reason arrives.
+        """
         while True:
             message = self._inbox.get()
             if isinstance(message, Over) and message.why:

@@ -8,8 +8,8 @@
 
 The Accelerator believes that it trains alone, in one process. This module adds what several groups
 need: it picks this group's samples, averages the gradients, and registers the state that a joining
-group takes over. Only the *first* group, the one with rank 0 among those that made the last step,
-saves and logs.
+group takes over. Only the *first* group saves and logs. That is the lowest-ranked of the groups
+that made the last step.
 """
 
 import contextlib
@@ -71,7 +71,7 @@ class Accelerated:
         self._averaged: dict[torch.nn.Module, DistributedDataParallel] = {}
         # Whether this is the main process, which saves and logs for all groups.
         self.is_first = False
-        # accelerate has found LOCAL_RANK, so it would average gradients and share out samples among
+        # accelerate sees LOCAL_RANK, so it would average gradients and divide the samples among
         # this group's ranks by itself. Make it believe that there is only one process.
         self._states = (importlib.import_module("accelerate").PartialState(), accelerator.state)
         for state in self._states:
@@ -191,7 +191,7 @@ class _ReplicaGroup(Accelerated):
         return super().prepare_optimizer(own, optimizer, **more)
 
     def prepare_data_loader(self, own: Callable[..., Any], loader: Any, **more: Any) -> Any:
-        """Share the first loader out among the groups. Each group reads later ones in full."""
+        """Divide the first loader's samples among the groups. Later loaders are not divided."""
         if self._loader is None:
             self._loader = _TrainingLoader(self, self._accelerator, loader)
             return self._loader
@@ -203,9 +203,9 @@ class _ReplicaGroup(Accelerated):
             self._set_num_processes(processes)
 
     def save_state(self, own: Callable[..., Any], *args: Any, **more: Any) -> Any:
-        """Save a checkpoint and return its folder in the main process. Elsewhere return None."""
+        """In the main process, save a checkpoint and return its folder. Elsewhere return None."""
         if not self.is_first:
-            # Count along, so that this group continues the numbering if it becomes the first.
+            # Count the checkpoint anyway, so the numbering goes on if this group becomes first.
             self._project.iteration += 1
             return None
         assert self._loader is not None
@@ -229,7 +229,7 @@ class _ReplicaGroup(Accelerated):
             self._loader.go_on(place["samples"])
 
     def skip_first_batches(self, own: Callable[..., Any], loader: Any, num_batches: int = 0) -> Any:
-        """Skip nothing of the training data, which continues where the checkpoint says."""
+        """Skip no training batches, since that loader already resumes at the saved position."""
         return loader if loader is self._loader else own(loader, num_batches)
 
     def split_between_processes(self, _: object, inputs: Any, **__: Any) -> Any:
@@ -243,7 +243,7 @@ class _ReplicaGroup(Accelerated):
             self.look_who_is_first()
 
     def end_training(self, own: Callable[[], Any]) -> None:
-        """End the job as leaving `with manager:` does, so that a restarted group ends too."""
+        """End the job like the exit from `with manager:`, so that a restarted group ends too."""
         own()
         self.manager.__exit__(None, None, None)
 
@@ -251,7 +251,7 @@ class _ReplicaGroup(Accelerated):
 class _TrainingLoader(SharedLoader):
     """The training data, as `accelerator.prepare(...)` returns it to the script."""
 
-    # accelerate reads this to drop the samples that it has added to a last batch. We add none.
+    # accelerate reads this to drop the samples that pad an epoch's last batch. We never pad.
     remainder = 0
 
     def __init__(self, group: _ReplicaGroup, accelerator: Any, loader: Any) -> None:
@@ -263,7 +263,7 @@ class _TrainingLoader(SharedLoader):
         self.end_of_dataloader = False
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Join the job, and yield those of the epochs 0 to `count - 1` that are still to train."""
+        """Join the job, and yield each epoch in `range(count)` that the job has not finished."""
         if not self._group.manager.is_running:
             self._group.manager.start().leave_with_script()
         for epoch in self._sampler.epochs(count):

@@ -5,8 +5,8 @@
 
 The Trainer believes that it trains alone, in one process. This module adds what several groups
 need: it picks this group's samples, averages the gradients, and registers the state that a joining
-group takes over. Only the *first* group, the one with rank 0 among those that made the last step,
-writes checkpoints and logs.
+group takes over. Only the *first* group writes checkpoints and logs. That is the lowest-ranked of
+the groups that made the last step.
 """
 
 import json
@@ -72,7 +72,7 @@ def prepare(trainer: Any, **manager: Any) -> None:
 
 
 class _ReplicaGroup(Accelerated, Checkpoints):
-    """Replaces methods of a Trainer and of its callback handler, besides those of its Accelerator.
+    """Replaces methods of a Trainer, of its callback handler, and of its Accelerator.
 
     Each replacement gets the original method as `own`, followed by the arguments of the call.
     """
@@ -148,7 +148,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return self._loader
 
     def get_resumed_dataloader(self, _: object, loader: Any, __: int) -> Any:
-        """Skip no batches, since the loader already continues where the checkpoint says."""
+        """Skip no batches, since the loader already resumes at the saved position."""
         return loader
 
     def set_initial_training_values(
@@ -187,16 +187,16 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         batches, items = own(*args)
         if items is not None and self._trainer.args.average_tokens_across_devices:
             items = torch.as_tensor(items, dtype=torch.float32)
-            # Suppress the advice about reducing counts. An average count stays valid after a group
-            # has failed, and users cannot change this code anyway.
+            # Suppress the warning that a count was reduced before a group failed. An average count
+            # stays valid after such a failure, and users cannot change this code anyway.
             engine_of(self.manager).advice.speaks_of_counts = False
             self.manager.allreduce(items).wait()
         return batches, items
 
     def evaluation_loop(self, own: Callable[..., Any], *args: Any, **more: Any) -> Any:
-        """Evaluate everything in every group, and return the first group's numbers in all.
+        """Run the whole evaluation in every group, but return the first group's metrics in all.
 
-        The groups decide by these numbers, for example to stop early, and must decide alike.
+        Decisions such as early stopping depend on these metrics, and all groups must decide alike.
         """
         output = own(*args, **more)
         numbers = {
@@ -216,7 +216,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return output
 
     def _save_checkpoint(self, own: Callable[..., Any], *args: Any, **more: Any) -> None:
-        """Return when the first group has written the checkpoint. If it dies, the next writes."""
+        """Have the first group write the checkpoint, and wait. If it dies, the next one writes."""
         trainer = self._trainer
         state = self._trainer.state
 
@@ -279,7 +279,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             job_metrics = self.manager.metrics(loss=logs["loss"])
             del job_metrics["loss"]
             for callback in self._trainer.callback_handler.callbacks:
-                # Only W&B, TensorBoard and the like get them. The terminal does not.
+                # The job's metrics go to W&B, TensorBoard and the like, but not to the terminal.
                 if type(callback).__module__.startswith("transformers.integrations"):
                     callback.on_log(args, state, control, logs=dict(job_metrics))
         return control

@@ -105,9 +105,9 @@ class Compose:
 class Wrapper:
     """Decorates a function, so that it is called again within its process after a failure.
 
-    A rank may make no progress for `soft_timeout`. After that it has `hard_timeout - soft_timeout`
-    to end the function. Raises TypeError for an argument that neither this class nor NVIDIA's
-    Wrapper has.
+    A rank counts as hung after `soft_timeout` without progress. It then has
+    `hard_timeout - soft_timeout` to end the function. Raises TypeError for an argument that neither
+    this class nor NVIDIA's Wrapper has.
     """
 
     def __init__(

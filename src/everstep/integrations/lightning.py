@@ -6,8 +6,8 @@ The Trainer believes that it trains alone, on one device. When a group joins the
 progress of the other groups is loaded into its Trainer's loops. To the Trainer that looks like a
 run that resumes from a checkpoint in the middle of an epoch.
 
-Only the *first* group, the one with rank 0 among those that made the last step, writes checkpoints
-and logs. Lightning sees that group's rank 0 as its global rank 0.
+Only the *first* group writes checkpoints and logs. That is the lowest-ranked of the groups that
+made the last step. Lightning sees that group's rank 0 as its global rank 0.
 """
 
 import contextlib
@@ -84,7 +84,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         self._trainer: Any = None
         self._module: DistributedDataParallel | None = None
         self._loader: SharedLoader | None = None
-        # The checkpoint that the job resumes from. It is dropped once the loader has its position.
+        # The checkpoint that the job resumes from, until the loader's position is restored from it.
         self._checkpoint: dict[str, Any] = {}
         self._has_joined = False
         # Whether this process is rank 0 of its replica group.
@@ -94,7 +94,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
 
     @property
     def root_device(self) -> torch.device:
-        """The device of this process, by its LOCAL_RANK, whatever number the Trainer was given."""
+        """This process's device. LOCAL_RANK selects it, even if the Trainer has fewer `devices`."""
         devices = self.parallel_devices
         place = local_rank()
         if place < len(devices):
@@ -112,7 +112,10 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         return bool(self.global_rank == 0)
 
     def _note_first(self, is_first: bool) -> None:
-        """Tell Lightning whether this process writes and logs, and hand the logs over."""
+        """Tell Lightning whether this process writes and logs.
+
+        A process that loses this role flushes its loggers. One that gains it continues the logs.
+        """
         has_changed = self._has_joined and is_first != self.is_global_zero
         if has_changed and not is_first:
             # Flush the loggers now, since Lightning allows that only on global rank 0.
@@ -279,8 +282,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         # The Trainer adds one to `completed` after this call.
         counted.total.completed = step - 1
         if loop.batch_progress.current.ready % self._trainer.accumulate_grad_batches:
-            # The epoch's last step came before the accumulation was complete. If a group died in
-            # it, more batches follow, and they must not add to this step's gradients.
+            # This step ended the epoch with fewer batches than `accumulate_grad_batches`. If a
+            # group died during the step, more batches follow. They must not add to its gradients.
             self.lightning_module.zero_grad()
         self._note_end_of_epoch()
         return result
@@ -332,7 +335,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         return super().broadcast(obj, src)
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **more: Any) -> None:
-        """Return when the first group has written the checkpoint. If it dies, the next writes."""
+        """Have the first group write the checkpoint, and wait. If it dies, the next one writes."""
         manager = self._manager
         write = super().save_checkpoint
         if manager is None or not self._has_joined:

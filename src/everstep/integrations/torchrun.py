@@ -5,6 +5,9 @@
 HOST:PORT is the lighthouse. torch finds this module through the entry-point group
 `torchrun.handlers`. docs/from-torchrun-and-nvidia.md says how the backend behaves, and how it
 differs from torch's c10d backend.
+
+A *round* is one agreement of the nodes on their ranks and their TCPStore. A *spare* is a node that
+waits because the round is full.
 """
 
 import datetime
@@ -55,13 +58,13 @@ from everstep.settings.worker_environment import copy_of_environment
 
 check_torch(torch)
 
-# torch's agents number their workers through the keys that begin with these prefixes.
+# torch's agents assign their workers' ranks through store keys with these prefixes.
 ROLE_INFO = "torchelastic/role_info/"
 ASSIGNED_RANKS = "torchelastic/assigned_ranks/"
 
 # How long a newly connected handler waits for a possible message that the rendezvous is closed.
 CLOSED_NEWS_S = 0.2
-# How long a node waits for the news that a round is over, once the round's store has failed.
+# After the round's store has failed, how long a node waits for a message that the round is over.
 ROUND_OVER_NEWS_S = 1.0
 # How long it may take to connect to the round's store.
 STORE_CONNECT_TIMEOUT = datetime.timedelta(seconds=10)
@@ -181,8 +184,8 @@ class EverstepRendezvousHandler(RendezvousHandler):
     def num_nodes_waiting(self) -> int:
         """Return the number of waiting nodes that the job has room for.
 
-        torch's agent joins a new round whenever the result is above 0. So it is made at least 1
-        when this node's round is over. It is 0 while the lighthouse cannot be reached, since
+        torch's agent joins a new round whenever the result is above 0. So this returns at least 1
+        if this node's round is over. It returns 0 while the lighthouse cannot be reached, since
         training needs the lighthouse only when the nodes change.
         """
         self._connect()
@@ -235,7 +238,7 @@ class EverstepRendezvousHandler(RendezvousHandler):
             self._client.start()
             # A handler that is dropped without `shutdown` leaves the rendezvous all the same.
             finalizer = weakref.finalize(self, self._client.shutdown, "its handler is gone")
-            # That is not needed when the process exits, since its link closes then.
+            # The finalizer need not run at exit, since the connection closes with the process.
             finalizer.atexit = False
             self._is_started = True
 
@@ -243,8 +246,8 @@ class EverstepRendezvousHandler(RendezvousHandler):
         """Host the round's store, and return its address. The agent with rank 0 does this."""
         host = self._local_addr or self._client.link_address
         if not self._local_addr and (not host or is_loopback(host)):
-            # The lighthouse is on this very host or behind a tunnel, so the link's address is of
-            # no use to other nodes.
+            # The lighthouse is on this host or behind a tunnel, so the local address of the
+            # connection to it is of no use to other nodes.
             host = socket.getfqdn()
         self._server = TCPStore(host, 0, is_master=True, wait_for_workers=False, multi_tenant=True)
         return joined((host, self._server.port))
@@ -271,10 +274,10 @@ def _as_torch(error: EverstepError) -> Exception:
 class AgentStore(TCPStore):
     """A connection of torch's agent to the round's store, which the workers may use as well.
 
-    The agent with rank 0 hosts the store. The agents assign their workers' ranks through it, and an
-    agent exits if an operation raises meanwhile. So if the round ends just then, this class returns
-    made-up answers. The agent starts its workers, and its next call of `num_nodes_waiting` makes it
-    restart them in the next round.
+    The agent with rank 0 hosts the store. The agents assign their workers' ranks through the store,
+    and an agent exits if one of those operations raises. So if the round ends during the
+    assignment, this class returns made-up answers instead of raising. The agent then starts its
+    workers, and its next call of `num_nodes_waiting` makes it restart them in the next round.
     """
 
     def __init__(self, client: NodeClient, info: RoundInfo) -> None:
@@ -337,7 +340,7 @@ class AgentStore(TCPStore):
             return instead
 
     def _wait_for(self, keys: Sequence[str]) -> None:
-        """Wait until the keys are set. Unlike torch's own wait, this ends with the round."""
+        """Wait until the keys are set. Unlike torch's own wait, this raises if the round ends."""
         deadline = time.monotonic() + self.timeout.total_seconds()  # type: ignore[attr-defined]
         while not self._client.wait_changed(self._is_over, 0.0):
             if self.check(list(keys)):

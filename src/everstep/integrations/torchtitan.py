@@ -4,8 +4,8 @@
 
 torchtitan's trainer believes that it trains alone, on the ranks of its group. This module adds what
 several groups need: it averages the gradients, picks the group's part of the data, repeats aborted
-steps, and registers the state that a joining group takes over. Only the *first* group, the one with
-rank 0 among those that made the last step, writes checkpoints and logs.
+steps, and registers the state that a joining group takes over. Only the *first* group writes
+checkpoints and logs. That is the lowest-ranked of the groups that made the last step.
 """
 
 import contextlib
@@ -64,15 +64,15 @@ def __getattr__(name: str) -> Callable[[], Any]:
 
 
 def over_groups(config: Any) -> Any:
-    """Return the same `Trainer.Config` for a process of a replica group, with a few more settings.
+    """Return a copy of this `Trainer.Config` that trains as a replica group.
 
-    torchtitan's `--help` shows the docstrings of those settings.
+    The copy has a few more settings, whose docstrings torchtitan's `--help` shows.
     """
 
     @dataclasses.dataclass(kw_only=True, slots=True)
     class Config(type(config)):  # type: ignore[misc]  # known when it is called
         min_replicas: int = 1
-        """With fewer replica groups no step is made; those that are there wait."""
+        """The minimum number of replica groups for a step. With fewer, the groups wait."""
         semi_sync_method: Literal["diloco", "local_sgd"] | None = None
         """Each group trains alone, and all average their weights now and then.
 
@@ -107,7 +107,7 @@ def over_groups(config: Any) -> Any:
 class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # untyped base
     """Overrides methods of the configuration's own trainer. `over_groups` combines the two."""
 
-    # The first of the groups that made the last step writes checkpoints and logs for all.
+    # Whether this is the first group, which writes checkpoints and logs for all.
     is_first = False
 
     optimizers: Any
@@ -143,7 +143,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             )
         )
         self._diloco = self._set_up_diloco(config) if config.semi_sync_method else None
-        # The number of the trainer's steps in one step of the Manager.
+        # How many of the trainer's steps make up one step of the Manager.
         self._interval = self._diloco.interval if self._diloco else 1
         if not self._diloco:
             self._parts = [
@@ -221,12 +221,12 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         self.optimizers = types.SimpleNamespace(
             step=self._step_diloco, zero_grad=self.optimizers.zero_grad
         )
-        # No gradients are averaged, so use the trainer's own method in place of ours.
+        # DiLoCo averages no gradients, so use the trainer's own method in place of ours.
         self.forward_backward_step = super().forward_backward_step  # type: ignore[method-assign]
         return diloco
 
     def _build_metrics(self, config: Any, has_quantization: bool = False, **arguments: Any) -> Any:
-        """Build the trainer's metrics, so that only the first group logs to TensorBoard and W&B."""
+        """Build the metrics processor such that only the first group logs to TensorBoard or W&B."""
         quiet = dataclasses.replace(config, enable_tensorboard=False, enable_wandb=False)
         processor = quiet.build(has_quantization=has_quantization, **arguments)
         begin = functools.partial(processor._build_metric_logger, config=config, **arguments)
@@ -398,9 +398,9 @@ class _Data(ShardedLoader[int]):
         super().__init__(manager, range(groups), open_part)
 
     def state_dict(self) -> dict[str, object]:
-        """Return this rank's position, under a key of its own.
+        """Return this rank's position in the data, under a key that includes the rank.
 
-        The ranks of a group write one checkpoint, and their loaders are at different positions.
+        The ranks of a group write one checkpoint together, but are at different positions.
         """
         return {self._key: super().state_dict(), "groups": self._groups}
 

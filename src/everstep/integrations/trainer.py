@@ -1,8 +1,9 @@
 """What the integrations of Hugging Face, accelerate and Lightning have in common.
 
 Each of these trainers believes that it trains alone. So it needs a loader that yields only this
-replica group's batches, and a way to let one group write checkpoints for all. That is the *first*
-group: the one with rank 0 among those that take part in the step. It changes when that group dies.
+replica group's batches, and a way to let one group write checkpoints for all. The writer is the
+*first* group: the lowest-ranked of the groups that made the last step. If that group dies, the next
+one becomes the first.
 """
 
 import functools
@@ -63,10 +64,10 @@ def announced_workers(manager: Manager) -> int:
 def let_first_write(
     manager: Manager, note_first: Callable[[bool], object], write: Callable[[], object]
 ) -> None:
-    """Call `write` in the first replica group, and return in every group when it has written.
+    """Call `write` in the first replica group, and make every group wait until it has returned.
 
     All groups call this together. If the first group dies meanwhile, the next one writes.
-    Just before `write`, `note_first` is called with whether this group is the first by then.
+    Just before `write`, `note_first(is_first)` is called, since the first group may have changed.
     """
 
     def write_if_first(_: object) -> float:
@@ -127,7 +128,7 @@ class SharedLoader:
     def position(self) -> dict[str, Any]:
         """Return the job's position in the data, for a checkpoint.
 
-        Its list of contributing groups is empty, since other groups may train after a resume.
+        The list of contributing groups is left empty, since other groups may train after a resume.
         """
         return self._sampler.state_dict() | {"contributors": []}
 
@@ -143,7 +144,7 @@ class SharedLoader:
     def go_on(self, position: dict[str, Any]) -> None:
         """Continue at a position from a checkpoint.
 
-        A Trainer without Everstep has saved only the epoch. Then `position` is `{"epoch": n}`.
+        For a checkpoint that was written without Everstep, `position` is just `{"epoch": n}`.
         """
         if not is_position(position):
             cursor = round(position["epoch"] * len(self.dataset))
@@ -166,7 +167,7 @@ class SharedLoader:
 
     @property
     def batches_left(self) -> int:
-        """How many batches of the epoch this process has yet to draw, if the groups stay."""
+        """How many more batches this process draws in the epoch, if no group joins or leaves."""
         return 0 if self.is_at_end else max(1, len(self._sampler) - self._sampler.batches_drawn)
 
     @property

@@ -7,7 +7,8 @@ the threads that watch workers, from the threads that wait for rendezvous rounds
 A *replica group* is the set of workers that hold one copy of the model. The *lighthouse* is the
 server that coordinates the job. Each replica group of this node has its own *link* (connection) to
 the lighthouse. The workers keep running while the lighthouse is down, and the links reconnect by
-themselves. To *drain* a node is to stop its workers gracefully, without restarting them.
+themselves. To *drain* a node is to stop its workers gracefully, without restarting them. An
+*incident* is a message about a failure, which the lighthouse sends to every node for its log.
 
 A *plain world* is a job without replica groups, as under torchrun. It is handled as one group with
 an empty name. A world is *regrouped* when its script asks for replica groups: the workers are
@@ -315,6 +316,7 @@ class Agent:
         self._logged_failure = ""
         self._has_warned_of_manager = False
         # The groups in which a script closed its es.Manager without an error, and exited cleanly.
+        # The dict is used as a set.
         self._done: dict[str, None] = {}
         # These groups have ended with their training complete.
         self._finished: list[str] = []
@@ -322,7 +324,7 @@ class Agent:
         self._is_regrouped = False
         # True if the job was finished or stopped while this node was still starting.
         self._is_too_late = False
-        # These exceptions have been reported for workers that had not made a step yet.
+        # The exceptions before a worker's first step that were reported in full already.
         self._reported_causes: set[str] = set()
 
     # ---- the loop
@@ -376,8 +378,8 @@ class Agent:
         if len(self._signals) > 1:
             # A shell gives this code to a program that a signal has ended.
             return 128 + self._signals[-1]
-        # One group may have failed for good while another has completed the training. A user who
-        # allows restarts expects failures, so that is a success.
+        # One group may have failed for good while another has completed the training. The job then
+        # counts as a success, since a user who allows restarts expects failures.
         if self._finished and code == CODE_DO_NOT_RESTART:
             code = CODE_OK
         return ExitCode.USER_CODE if unsaved and code == CODE_OK else code
@@ -417,7 +419,7 @@ class Agent:
         if (closed := self._seats.closed) is not None:
             self._perform(self._machine.receive(JobFinished(), time.monotonic()))
             if not self._is_too_late and not self._has_manager():
-                # Workers that are still loading would find no job, and begin a new one.
+                # Stop the workers. They are still loading, and would begin a new job otherwise.
                 self._is_too_late = True
                 if closed.is_stopped:
                     # The operator's order misses a group whose link was not open yet.
@@ -426,7 +428,7 @@ class Agent:
                     why = "the other nodes have finished the job while this one was starting"
                     log.info("%s", why)
                     self._queue.put(Closed.with_code(group, CODE_OK, why))
-        # The seat changes if a spare took over this node's group while this node was cut off.
+        # The seat changes if a spare node took over this node's group while this node was cut off.
         seat = self._seats.seat
         if seat is not None and str(seat.number) != group:
             self._move(group, str(seat.number))
@@ -545,7 +547,7 @@ class Agent:
             return
         if number not in self._notices:
             self._signals.append(number)
-        # The SIGTERM that follows a notice asks for nothing new.
+        # A notice and the SIGTERM that follows it count as one signal, which kills no worker.
         if is_first or len(self._signals) > 1:
             self._queue.put(DrainAsked(signal.Signals(number).name))
 
@@ -608,8 +610,8 @@ class Agent:
         revived.start()
 
     def _stop_workers(self, group: str, how: Stop) -> None:
-        # A worker with an es.Manager gets SIGTERM, and leaves at a step boundary. Any other worker
-        # gets the signal that the agent received, as under torchrun.
+        # In a plain world without an es.Manager, workers get the signal that the agent received, as
+        # under torchrun. All others get SIGTERM, at which a Manager leaves at a step boundary.
         passes_signal_on = bool(self._signals) and group == WORLD and not self._has_manager()
         number = self._signals[0] if passes_signal_on else signal.SIGTERM
         # Workers that are being restarted as replica groups have trained nothing, and only wait to

@@ -91,7 +91,7 @@ def seat_client(world: JobSettings, target: LinkTarget) -> SeatClient:
 
 @contextlib.contextmanager
 def leaving_on_signals(world: JobSettings) -> Iterator[None]:
-    """Within the block, exit at once on any shutdown signal. Use it only while no workers run."""
+    """Exit at once on any shutdown signal during the block. Use this only while no workers run."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return

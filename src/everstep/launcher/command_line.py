@@ -96,8 +96,8 @@ class _Parser(argparse.ArgumentParser):
             if name in BY_NAME and BY_NAME[name].of == "torchrun"
         ]
         candidates = of_torchrun or list(matches.values())
-        # An ambiguous abbreviation counts as unknown. Otherwise argparse would refuse it even where
-        # it stands among the script's own arguments.
+        # An ambiguous abbreviation counts as unknown. Otherwise argparse would reject it even if it
+        # is one of the script's own arguments.
         return candidates if len(candidates) == 1 else []
 
     def error(self, message: str) -> NoReturn:

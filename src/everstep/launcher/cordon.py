@@ -2,7 +2,7 @@
 
 Slurm calls that draining, and Kubernetes cordoning. Work that runs on the node is left alone.
 
-A wrong health check fails on every node that the scheduler tries, and would take a whole cluster
+A faulty health check fails on every node that the scheduler tries, and would take a whole cluster
 out of service. So `--cordon-nodes N` cordons only the first N nodes that a job excludes. The
 lighthouse records the order of the exclusions. If it does not answer, no node is cordoned.
 """
@@ -78,10 +78,10 @@ class SlurmNode:
 
 @contextlib.contextmanager
 def cordon_if_excluded(settings: JobSettings, target: Callable[[], LinkTarget]) -> Iterator[None]:
-    """After the block, cordon this node if `--cordon-nodes` is set and the job has excluded it.
+    """Cordon this node after the block, if `--cordon-nodes` is set and the job has excluded it.
 
     `target` is called after the block, since failover may change the lighthouse's address.
-    Raises ConfigError before the block if the option is set, and no scheduler can be contacted.
+    Raises ConfigError before the block if the option is set, but no usable scheduler is found.
     """
     if not settings.said.cordon_nodes:
         yield

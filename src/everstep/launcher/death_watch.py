@@ -166,7 +166,7 @@ class WatchedProcess:
             return ExitStatus()
         if result.si_code == os.CLD_EXITED:
             return ExitStatus(code=result.si_status)
-        # A SIGKILL that we did not send is blamed on the OOM killer if its counter has risen.
+        # A SIGKILL that we did not send is blamed on the OOM killer if the OOM count has risen.
         is_killed_by_others = result.si_status == signal.SIGKILL and not self._is_killed_by_us
         is_oom_killed = is_killed_by_others and oom_kills() > self._oom_kills_at_start
         return ExitStatus(signal=result.si_status, is_oom_killed=is_oom_killed)
@@ -207,7 +207,7 @@ def _kill_members(leader: int) -> int:
 
 
 def _end_group(leader: int) -> None:
-    """End all that is left of a reaped worker's group, and reap those that became our children."""
+    """Kill what is left of a reaped worker's process group, and reap any orphans we inherited."""
     begun = time.monotonic()
     while time.monotonic() < begun + GROUP_END_S:
         with contextlib.suppress(ChildProcessError):
@@ -248,7 +248,7 @@ def _own_counter() -> str | None:
 def oom_kills(path: str | None = None) -> int:
     """Return how many processes the OOM killer has killed, or 0 if the counter is unreadable.
 
-    `path` is the file that counts them. By default it is that of this process's memory cgroup.
+    `path` is the file with the counter. It defaults to the file of this process's memory cgroup.
     """
     try:
         text = Path(path or _own_counter() or "").read_text(encoding="utf-8")

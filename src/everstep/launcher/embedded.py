@@ -1,8 +1,8 @@
 """Runs the job's lighthouse on a thread of the agent, if no separate lighthouse is given.
 
 The *lighthouse* is the server that coordinates a job, and the *agent* is a node's `everstep run`
-process. An embedded lighthouse dies with its agent. The next lighthouse rebuilds the job's state
-from what the clients report. When the job ends, its web page is saved for `everstep report`.
+process. An embedded lighthouse dies with its agent. The next lighthouse rebuilds its view of the
+job from what the clients report. When the job ends, its web page is saved for `everstep report`.
 """
 
 import contextlib
@@ -28,7 +28,8 @@ from everstep.settings.config import LighthouseSettings, is_loopback
 
 # How long a finished agent waits for the other nodes to learn of the end and disconnect.
 OTHERS_S = 5.0
-# How long a finished node keeps its lighthouse up for nodes that still work. torchrun waits too.
+# How long a finished node keeps its lighthouse up for nodes that still work. torchrun also waits
+# for the other nodes at its exit.
 LAST_NODES_S = 300.0
 # How long a node that does not know its own address waits for another node to connect to it.
 FIRST_CONTACT_S = 30.0
@@ -148,10 +149,10 @@ def see_job_end(hosted: Hosted, target: LinkTarget) -> None:
 
 
 def wait_for_other_nodes(hosted: Hosted) -> None:
-    """After this node has finished, keep its lighthouse up for nodes whose workers still run.
+    """Keep this finished node's lighthouse up for other nodes whose workers still run.
 
-    A node that came back during the last steps may still be loading. Only the lighthouse can tell
-    that node that the job is over. Otherwise the node would keep waiting for the finished job.
+    A node that was restarted during the last steps may still be loading. Only the lighthouse can
+    tell that node that the job is over. Otherwise the node would keep waiting for the finished job.
     """
     if not _wait_for_disconnects(hosted, OTHERS_S):
         log.info(

@@ -7,9 +7,9 @@ Without failover, the command line says where the lighthouse is (embedded.py). W
 agent joins the job's *council*: the agents that elect one of themselves to run the lighthouse. Its
 workers connect to the agent's *door*, a port that leads to the current lighthouse.
 
-A plain world (a job as under torchrun) may be restarted as replica groups, and has failover from
-then on. Until then only the agent at `--rdzv-endpoint` is in the council. The other agents just ask
-where the lighthouse is, and connect to it directly.
+A *plain world* is a job without replica groups, as under torchrun. It gets failover only if it is
+restarted as replica groups. Until then only the agent at `--rdzv-endpoint` is in the council. The
+other agents just ask where the lighthouse is, and connect to it directly.
 """
 
 import contextlib
@@ -36,7 +36,8 @@ from everstep.link.known_nodes import KnownNodes
 from everstep.settings.config import is_loopback
 from everstep.settings.host_lists import scheduled_hosts
 
-# With several endpoints, each waits this much longer than the previous one to found the council.
+# With several endpoints, the agent at the n-th one (from 0) waits n times this long before it
+# creates a new council.
 FOUND_AFTER_S = 10.0
 LOOK_S = 0.02
 # The interval between retries for a host name that does not resolve.
@@ -61,7 +62,7 @@ class Access:
         # begins a new job.
         self.is_complete = False
         self._news: CouncilNews | None = None
-        # This agent has found the council at these addresses without joining it.
+        # If this agent has found the council without joining it, this holds the council's address.
         self._found_at: tuple[str, ...] = ()
 
     @property
@@ -74,7 +75,7 @@ class Access:
         )
         store = meeting.store
         if meeting.failover is Failover.ON and store is not None and not is_this_host(store[0]):
-            # This node has replaced node 0, whose name must not become the workers' MASTER_ADDR.
+            # This node has replaced node 0. The old node's name must not become the MASTER_ADDR.
             return dataclasses.replace(meeting, store=None)
         return meeting
 
@@ -90,7 +91,7 @@ class Access:
             self._join(is_wanted=failover is Failover.ON)
 
     def regroup(self) -> None:
-        """Take part in failover, if it applies, now that the world restarts as replica groups."""
+        """Switch failover on, if the job allows it, when a plain world restarts as groups."""
         if self._news is not None:
             self._news.is_quiet = False
         elif self._found_at:
@@ -179,7 +180,7 @@ class Access:
     def _connect_directly(self, standing: Standing) -> None:
         """Connect straight to the lighthouse, without joining the council.
 
-        Either that lighthouse has no failover, or this node belongs to a plain world.
+        This is done if that lighthouse has no failover, or if this node belongs to a plain world.
         """
         endpoints = self._settings.meeting.endpoints
         if standing.leader is None:
@@ -220,7 +221,7 @@ def _listed(settings: JobSettings) -> list[str]:
 
 
 def _wait_for_leader(node: FailoverNode, settings: JobSettings) -> Standing:
-    """Wait until an agent leads, or until an endpoint turns out to have no failover.
+    """Wait until the council has a leader, or until an endpoint turns out to have no failover.
 
     The timeout is the join timeout if a council exists but has no leader, and otherwise the connect
     timeout. Raises LighthouseUnreachable.

@@ -33,7 +33,7 @@ log = logging.getLogger("everstep.launcher")
 
 
 def say_which_node_is_needed(settings: JobSettings) -> None:
-    """At the start of a job of replica groups, log whether it depends on the lighthouse's node."""
+    """Log whether a job of replica groups depends on one node. Call this when the job starts."""
     meeting = settings.meeting
     if not meeting.endpoints:
         if settings.said.failover and meeting.lighthouse is not None:
@@ -59,7 +59,7 @@ class CouncilNews:
         self._node = node
         self._target = target
         self._known = known
-        # True for a plain world, which has no failover to report unless it becomes replica groups.
+        # True while the job has no replica groups, and so has no failover to report.
         self.is_quiet = False
         self._leader: Peer | None = None
         self._voters: tuple[Peer, ...] = ()
@@ -85,7 +85,10 @@ class CouncilNews:
             thread.join()
 
     def forget_job(self, *, finished_with: str) -> None:
-        """Note that the job has ended. Call this after the `watching` block."""
+        """Drop the stored voters, since the job has ended. Call this after the `watching` block.
+
+        `finished_with` is the council's id if the training is complete, and otherwise "".
+        """
         self._store(msgspec.structs.replace(self._known, voters=(), finished_with=finished_with))
 
     def _look(self, standing: Standing) -> None:

@@ -54,7 +54,7 @@ def open_port(settings: JobSettings) -> Port:
 
 
 def own_address(settings: JobSettings, port: Port, others: Iterable[str]) -> str | None:
-    """Return this agent's host:port, or None while there is no route to any of the `others`.
+    """Return this agent's host:port, or None while no host that the `others` could use is known.
 
     The host is the local address from which this machine reaches the others. Workers choose their
     address in the same way.

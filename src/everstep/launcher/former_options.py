@@ -64,7 +64,7 @@ def _named(option: Option, said: "Said") -> str:
 
 
 def toml_table(text: str, where: str) -> object:
-    """Parse TOML, and leave every value as the text that a YAML file would have."""
+    """Parse TOML, and return every value as a string, as it would be read from a YAML file."""
     if sys.version_info >= (3, 11):
         import tomllib
     else:

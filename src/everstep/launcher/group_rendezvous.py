@@ -51,7 +51,7 @@ log = logging.getLogger("everstep.launcher")
 
 @dataclasses.dataclass(frozen=True)
 class NeededIn:
-    """This node gets no round in `group`, and should move to `needed_in`, which lacks a node."""
+    """This node is not needed in `group`, and should move to `needed_in`, which lacks a node."""
 
     group: str
     needed_in: str
@@ -81,7 +81,7 @@ class GroupRendezvous(NodeClient):
         # To request a round, the agent puts its restart count into this queue. None ends the
         # thread.
         self._wanted: queue.SimpleQueue[int | None] = queue.SimpleQueue()
-        # These events describe the current round as the agent knows it.
+        # The last result of `_look`. The agent is sent only events that are not in this list yet.
         self._reported_events: list[RestartEvent] = []
         self._is_leaving = False
         self._thread = threading.Thread(

@@ -37,10 +37,10 @@ class NodeHealth:
 
     All groups of a node share one NodeHealth, and any thread may use it.
 
-    The quick checks block only the first join. Later they run on a background thread. If this is
-    the job's only node they never block, since no other machine could take its place.
+    Only the node's first join waits for the quick checks. Later they run on a background thread. If
+    this is the job's only node, no join waits for them, since no other machine could replace it.
 
-    Two kinds of fault do not exclude the node, and are only logged once:
+    Two kinds of fault do not exclude the node. They are logged if the first check finds them:
 
     - An error that a GPU had before this agent began. Otherwise no job could ever use that GPU.
     - A clock that differs from the lighthouse's. The lighthouse's clock may be the wrong one.
@@ -57,7 +57,7 @@ class NodeHealth:
         is_alone: bool = False,
         pause_s: float = PAUSE_S,
     ) -> None:
-        """Remember how to check. Nothing is checked yet.
+        """Store the settings. Nothing is checked before the first call of `verdict`.
 
         - `command` is run by /bin/sh. "" means no command. OFF also turns off the quick checks.
         - `failures_max` is the number of failures within an hour that excludes the node. With 0,
@@ -78,7 +78,7 @@ class NodeHealth:
         self._must_check = command != OFF
         # Only one thread at a time makes the quick checks in the background.
         self._background_lock = threading.Lock()
-        # A thread has been started for the quick checks, and has not begun them yet.
+        # True from the start of a background thread until that thread begins the quick checks.
         self._is_due = False
         # Clock and GPU faults of the first check, which are only logged. None before that check.
         self._tolerated: set[Finding] | None = None

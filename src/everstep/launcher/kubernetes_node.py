@@ -1,6 +1,6 @@
 """Marks this pod's node as excluded, using the Kubernetes API and the pod's service account.
 
-A taint keeps new pods off the node. A condition tells people, and tools that repair nodes, why.
+A taint keeps new pods off the node. A node condition gives the reason, for people and repair tools.
 The account needs `get` and `patch` on `nodes`, and `patch` on `nodes/status`.
 """
 
@@ -73,8 +73,8 @@ class KubernetesNode:
         node, now = self._request("GET", "")
         taints = node["spec"].get("taints", [])
         if all(taint["key"] != TAINT for taint in taints):
-            # A patch replaces the whole list. With `resourceVersion`, it fails instead of undoing a
-            # concurrent change.
+            # A patch replaces the whole list of taints. With `resourceVersion`, the patch fails
+            # instead of overwriting a concurrent change.
             version = {"resourceVersion": node["metadata"]["resourceVersion"]}
             taints = [*taints, {"key": TAINT, "effect": "NoSchedule"}]
             self._request("PATCH", "", {"metadata": version, "spec": {"taints": taints}})

@@ -81,7 +81,10 @@ def _for_one_group(settings: JobSettings, group: str) -> Advice:
 
 
 def _given_options(settings: JobSettings, without: tuple[str, ...]) -> list[str]:
-    """Return the options as they were given, also those that came from variables and files."""
+    """Return the given options as command-line words, even those from variables and files.
+
+    Secret options and the options named in `without` are left out.
+    """
     words = []
     for option in OPTIONS:
         if option.is_secret or option.name in without or not settings.said.is_given(option.name):

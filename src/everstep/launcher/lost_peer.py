@@ -1,4 +1,4 @@
-"""Recognises the exception with which a worker ends because another rank has died.
+"""Recognises the exception that a worker gets when another rank has died.
 
 That exception's traceback does not show the root cause, and would bury the dead rank's output. So
 the worker prints one line instead. The full exception is still in the worker's error file

@@ -25,7 +25,7 @@ from everstep.settings.config import is_ipv6, is_loopback, lighthouse_url
 from everstep.settings.spelling import FLAG, bare
 
 # With the static backend the given port belongs to the workers' store, as under torchrun. The
-# lighthouse listens this far below that port, or this far above it if the port is 20000 or less.
+# lighthouse listens on that port minus PORT_DISTANCE, or plus if the port is 20000 or less.
 PORT_DISTANCE = 10_000
 # The default port of each rendezvous backend.
 PORTS = {"static": 29500, "c10d": 29400, "everstep": 29520}
@@ -48,9 +48,9 @@ class Meeting:
 
     # The URL to connect to. None stands for this agent's own lighthouse, wherever that listens.
     lighthouse: str | None = None
-    # This node runs a lighthouse in its agent, at `lighthouse_bind` and `lighthouse_port`.
+    # Whether this node runs a lighthouse in its agent, at `lighthouse_bind` and `lighthouse_port`.
     hosts_lighthouse: bool = False
-    # If another process has that port already, this node connects to `lighthouse` instead.
+    # If this is set and another process has that port, this node connects to `lighthouse` instead.
     hosts_only_if_free: bool = False
     lighthouse_bind: str = "127.0.0.1"
     lighthouse_port: int = 0  # 0 takes any free port
@@ -58,7 +58,7 @@ class Meeting:
     store: tuple[str, int] | None = None
     # No other node can ever join.
     is_alone: bool = False
-    # If the lighthouse runs in an agent: each HOST:PORT that the command line gives for it.
+    # Each HOST:PORT that the command line gives for a lighthouse that runs in an agent.
     endpoints: tuple[str, ...] = ()
     # The `endpoints` on which this agent may listen.
     own_endpoints: tuple[str, ...] = ()
@@ -219,7 +219,7 @@ def _static_meeting(
 def _at_an_agent(
     values: Values, host: str, port: int, *, hosts: bool, only_if_free: bool
 ) -> Meeting:
-    """Return the meeting at a lighthouse in one node's agent. If `hosts`, that is this node."""
+    """Return the Meeting for a lighthouse in an agent. `hosts` is True if this agent runs it."""
     is_alone = hosts and values.nnodes[1] == 1 and not values.has_groups
     if port == 0 and is_alone:
         return ALONE

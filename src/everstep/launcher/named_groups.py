@@ -27,7 +27,7 @@ def group_ids(
     `--replica-group-id` takes precedence. Without it, the groups are:
 
     - named after the Slurm job, if that Slurm job is only a part of the training job;
-    - else numbered, if this node is the job's only one or has a number;
+    - else numbered, if this node runs all of the job's groups, or has a number;
     - else named after the host.
     """
     count = _groups_on_node(values)
@@ -71,7 +71,7 @@ def group_ids(
 def _expects_other_groups(values: Values, count: int) -> bool:
     """Return whether the job has more groups than the `count` of this node.
 
-    Without `--num-replica-groups`, a single group is assumed to be one of several.
+    Without `--num-replica-groups`, the job is assumed to have more if this node runs only one.
     """
     total = values.num_replica_groups
     return total > count if total else count == 1
@@ -126,11 +126,11 @@ def may_change_group(values: Values, number: NodeNumber, groups: tuple[str, ...]
 
 
 def groups_to_choose_from(values: Values, number: NodeNumber, groups: tuple[str, ...]) -> int:
-    """Return the job's number of groups if another node may have this node's number, or else 0.
+    """Return how many groups the job has if this node's number may not be unique, or else 0.
 
-    Each Kubernetes Job and each Slurm step numbers its nodes from 0, so numbers may collide. Slurm
-    reports how many tasks a step has, so a step that covers all groups is known to be the only one.
-    Kubernetes reports no such count.
+    Each Kubernetes Job and each Slurm step numbers its nodes from 0, so two nodes may have the same
+    number. Slurm reports how many tasks a step has. If they are enough for all groups, the job has
+    no other step, and the numbers are unique. Kubernetes reports no such count.
     """
     total = values.num_replica_groups or 0
     if number.number is None or values.is_given("node_rank"):

@@ -72,7 +72,7 @@ def quick(devices: Sequence[str], target: LinkTarget) -> Iterator[Finding]:
 
 
 def shared_memory() -> Finding:
-    """Check /dev/shm. A small one suits many jobs, but a full one breaks DataLoaders and NCCL."""
+    """Check /dev/shm. Only a full one is fatal, since it breaks DataLoaders and NCCL."""
     free, error = _probe_free_space("/dev/shm")
     remedy = ""
     if free < SHARED_MEMORY_MIB:
@@ -135,7 +135,7 @@ def clock(target: LinkTarget) -> Finding | None:
 
 
 def gpus(devices: Sequence[str] = ()) -> Iterator[Finding]:
-    """Ask nvidia-smi about these devices, named as in CUDA_VISIBLE_DEVICES, or else about all."""
+    """Check GPUs with nvidia-smi. `devices` are as in CUDA_VISIBLE_DEVICES, and () means all."""
     query = ["nvidia-smi", f"--query-gpu={GPU_FIELDS}", "--format=csv,noheader"]
     if devices and not devices[0].startswith("MIG"):
         query.append(f"--id={','.join(devices)}")

@@ -1,9 +1,11 @@
 """`everstep run --notify`: polls the lighthouse for alarms, and sends them as notifications.
 
-The lighthouse (the job's coordinating server) gives each alarm to only one of the job's agents
-(core/status/alarms.py). It also gives each agent a *turn*: a number that says when to report an
-outage of the lighthouse itself. The agent with turn 0 sends the first notification of an outage,
-the agent with turn 1 sends a reminder an hour later, and so on.
+The *lighthouse* is the job's coordinating server, and an *agent* is a node's `everstep run`. The
+lighthouse gives each alarm to only one of the job's agents (core/status/alarms.py).
+
+The lighthouse cannot report its own outage, so it gives each agent a number in advance: its *turn*.
+The agent with turn 0 sends the first notification of an outage, the agent with turn 1 sends a
+reminder an hour later, and so on.
 
 Under failover an outage means that most *voters* (the agents that elect the lighthouse) are lost,
 and probably the agent with turn 0 too. So each voter that is left notifies without regard to turns.
@@ -62,11 +64,12 @@ class Notifier:
         # `time.monotonic()` when the lighthouse stopped answering, and the latest error.
         self._gone_since: float | None = None
         self._why_gone = ""
+        # `time.monotonic()` when this agent last sent a notification of an outage.
         self._told_gone_at: float | None = None
         # The exit code and the reason of the group that ended last on this node.
         self._code: int | None = None
         self._why_ended = ""
-        # Whether the lighthouse knows of that end. If so, another agent can send the notification.
+        # Whether the lighthouse knows that the group has ended. If so, another agent can notify.
         self._is_end_known = False
 
     @contextlib.contextmanager
@@ -96,7 +99,7 @@ class Notifier:
         self._target = dataclasses.replace(target, connect_timeout_s=REQUEST_S)
 
     def group_ended(self, code: int, why: str, *, is_known: bool) -> None:
-        """Note how a group has ended here, and whether the lighthouse could be told."""
+        """Record how a group has ended on this node. `is_known` is True if the lighthouse knows."""
         self._code = code
         self._why_ended = why
         self._is_end_known = is_known
@@ -185,7 +188,10 @@ class Notifier:
         )
 
     def _compose_body(self, *lines: str) -> str:
-        """Compose a notification without the lighthouse. In an outage, add its last headline."""
+        """Return the text of a notification that this agent writes without the lighthouse.
+
+        During an outage, the text includes the job's last known status.
+        """
         settings = self._settings
         first = f"job {settings.job_id}: {script_line(settings)}, seen from {socket.gethostname()}"
         paragraphs = ["\n".join(explanation.one_line(line) for line in (first, *lines) if line)]
@@ -212,8 +218,8 @@ class Notifier:
         if is_answered:
             self._ask(is_last=True)
             return
-        # The lighthouse does not answer, so only the agent with turn 0 notifies. Even that agent
-        # skips it if the lighthouse knew of this end, and so has already had a notification sent.
+        # The lighthouse does not answer, so only the agent with turn 0 notifies. If the lighthouse
+        # knew that the group had ended, the notification has been sent already.
         if self._code is None or self._turn or self._is_end_left_to_others:
             return
         how = {CODE_OK: "has finished", CODE_DRAINED: "was stopped"}.get(self._code, "has failed")

@@ -1,4 +1,7 @@
-"""Reads the files of `--config` and `--ft-cfg-path`. Each option's value stays text here."""
+"""Reads the config files that `--config` and `--ft-cfg-path` name.
+
+The values are returned as text, and options.py parses them.
+"""
 
 import logging
 import re
@@ -31,7 +34,10 @@ class Unquoted(str):
 
 
 def config_file(path: str) -> dict[str, Written]:
-    """Return the values in the file of `--config`, by option name. Raises ConfigError."""
+    """Return the values in the file of `--config`, by option name.
+
+    Raises ConfigError if the file is unreadable or malformed, or has an unknown key.
+    """
     where = f"--config {path}"
     parse = toml_table if path.lower().endswith(".toml") else _yaml
     table = parse(_text(path, where), where)
@@ -49,7 +55,11 @@ def config_file(path: str) -> dict[str, Written]:
 
 
 def ft_file(path: str, may_lack_section: bool) -> dict[str, Written]:
-    """Return the values in a file's section `fault_tolerance`. Raises ConfigError."""
+    """Return the values in the section `fault_tolerance` of a YAML file, by option name.
+
+    Raises ConfigError if the file is unreadable or invalid. A file that is not empty must have the
+    section, unless `may_lack_section` is set.
+    """
     where = f"--ft-cfg-path {path}"
     table = _yaml(_text(path, where), where)
     section = _find_section(table)
@@ -127,10 +137,13 @@ def _written(name: str, value: object, where: str) -> Written | None:
 
 
 def _table(table: Mapping[str, str], has_limits: bool, where: str) -> dict[str, str]:
-    """Return a table's entries. Null drops a key, or with `has_limits` means "no limit"."""
+    """Return a table's entries as text.
+
+    An entry whose value is null is dropped. With `has_limits` it is kept, and means "no limit".
+    """
     found = {}
     for key, value in table.items():
-        # To YAML, {step: 1,5} is a table with the second key 5.
+        # This catches a decimal comma: YAML reads {step: 1,5} as the two keys `step` and `5`.
         if key[:1].isdecimal() and not value:
             raise ConfigError(f"{where}: {key} has no value; write a fraction as 1.5, not as 1,5")
         if not _is_null(value):

@@ -16,7 +16,7 @@ NODES_MAX = 100_000
 STREAMS_MAX = 3  # stdout and stderr
 
 # This matches a quoted text, a continued line, an escaped character or a comment, as in a shell.
-# YAML may have folded the line break behind a backslash into a blank.
+# A continued line may also end in a backslash and a space, since YAML folds line breaks to spaces.
 SHELL_PARTS = re.compile(
     r"""'[^']*'|"(?:\\.|[^"\\])*"|"""
     r"(?P<continued>\\\n|(?<= )\\ (?= *-))|\\.|(?P<comment>(?<!\S)#.*)"
@@ -42,7 +42,7 @@ def _ranks(text: str) -> frozenset[int] | None:
 
 
 def _streams(text: str) -> Mapping[int, int]:
-    """Parse `--tee` or `--redirects` into stream bits by local rank. Any rank may be looked up."""
+    """Parse `--tee` or `--redirects` into a defaultdict from local rank to a mask of streams."""
     if ":" in text:
         return _streams_by_rank(spelling.pairs(text, ":"))
     of_all = _stream(text)
@@ -102,7 +102,7 @@ def _optional_host(text: str) -> str:
 
 
 def _health_check(text: str) -> str:
-    """Return the command unchanged, OFF for a word that disables all checks, or "" for none."""
+    """Return the command unchanged, or "" if there is none. A word like "off" gives OFF."""
     said = spelling.word(text)
     if said in (OFF, "no", "0", "disabled"):
         return OFF
@@ -113,7 +113,7 @@ def _health_check(text: str) -> str:
 
 
 def _split_at_commas(text: str) -> tuple[str, ...]:
-    """Split a text as torchrun splits its filters: two commas stand for one within an item."""
+    """Split a text at commas, as torchrun splits its filters. ",," stands for a literal comma."""
     if not text:
         return ()
     return tuple(item.replace("\0", ",") for item in text.replace(",,", "\0").split(","))

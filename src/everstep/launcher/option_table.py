@@ -1,7 +1,8 @@
 """Every option of `everstep run`: its name, the kind of its value, its default and its purpose.
 
-The parser, the help, the variables, the keys of files and the tables in docs/ are all made from
-the three classes here. To add an option, add an attribute to one of them.
+Options are declared in EverstepOptions, TorchrunOptions and FtLauncherOptions. To add an option,
+add an attribute to one of these classes. The parser, the help, the environment variables, the keys
+of config files and the tables in docs/ are all generated from them.
 """
 
 import dataclasses
@@ -59,15 +60,15 @@ class Option:
     of: str = ""
     kind: Kind[object]
     help: str
-    # The default, as one would write it. None: the value is None unless it is given.
+    # The default, as text. If this is None, the option's value is None unless the user gives one.
     default: str | None = None
-    # The help shows this in place of the value, for example HOST:PORT.
+    # The placeholder for the value in the help (argparse's `metavar`), for example HOST:PORT.
     value: str = ""
     # The default behaviour in words, for the help, where `default` does not explain it.
     otherwise: str = ""
-    # Only `--help-all` and the documents show these details.
+    # Further help text, which only `--help-all` and the pages in docs/ show.
     more: str = ""
-    # False for an option that is accepted but ignored. One warning lists all such options given.
+    # False for an option that is accepted but ignored. Giving such an option causes a warning.
     has_effect: bool = True
     # True if the value must never be printed.
     is_secret: bool = False
@@ -507,8 +508,8 @@ class FtLauncherOptions:
     )
 
 
-# These keys of NVIDIA's ft_launcher are accepted and ignored. Everstep either handles their subject
-# automatically, handles it by other means, or lacks the feature.
+# These keys of NVIDIA's ft_launcher are accepted and ignored. They configure features that are
+# automatic in Everstep, work differently, or do not exist.
 NEEDLESS_FT_KEYS = (
     "log_level",
     "rdzv_impl",

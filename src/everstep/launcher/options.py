@@ -81,7 +81,7 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
         return self._origins.get(name, "default")
 
     def named(self, name: str) -> str:
-        """Return the option's name for errors: its flag, plus the variable or file that set it."""
+        """Return the option's flag for error messages, plus the variable or file that set it."""
         flag = BY_NAME[name].flag
         if not self.is_given(name) or self.said(name).origin == COMMAND_LINE:
             return flag
@@ -91,7 +91,7 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
         if not self.is_given(option.name) and option.default is None:
             return None
         if option.is_secret and not isinstance(self.said(option.name).value, str):
-            # The usual error would repeat the value.
+            # The usual error message would print the secret value.
             raise ConfigError(f"{self.named(option.name)} must be one text, not a list or a table")
         return option.kind.of(self.said(option.name).value, self.named(option.name))
 
@@ -99,7 +99,10 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
 def read(
     arguments: Sequence[str], environ: Mapping[str, str], prog: str = "everstep run"
 ) -> Values:
-    """Read the command line, the environment and any config files. Raises ConfigError."""
+    """Read the options from the command line, the environment and any config files.
+
+    Raises ConfigError if a value or a file is invalid.
+    """
     direct = _in_environment(environ) | _from(command_line.parse(arguments, prog), COMMAND_LINE)
     in_files: dict[str, Said] = {}
     if "config" in direct:
@@ -131,7 +134,8 @@ def _in_environment(environ: Mapping[str, str]) -> dict[str, Said]:
 def _check_that_nodes_can_meet(values: Values, environ: Mapping[str, str]) -> None:
     """Refuse a job of several nodes whose options do not say where they meet.
 
-    An older PyTorchJob sets only RANK and WORLD_SIZE, and each of its pods would train alone.
+    An older Kubernetes PyTorchJob sets only RANK and WORLD_SIZE. Without this check, each of its
+    pods would train alone.
     """
     rank = spelling.bare(environ.get("RANK", ""))
     size = spelling.bare(environ.get("WORLD_SIZE", "1"))

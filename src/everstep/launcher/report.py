@@ -1,6 +1,6 @@
 """Tells people why workers failed: each cause in one line, and torchrun's table of failures.
 
-The root cause is the failure that came first. The time of an exception is when the worker wrote its
+The *root cause* is the earliest failure. The time of an exception is when the worker wrote its
 error file (monitor/error_file.py, or torch's `@record`). The time of any other death is when the
 agent saw it.
 """
@@ -40,7 +40,7 @@ WOULD_FAIL_AGAIN = re.compile(
     r"|NameError|ConfigError)\b"
     r"|.*\bNo module named\b"
 )
-# This matches the exceptions that a peer, the lighthouse or the network has caused.
+# This matches exceptions that seem to be caused by a peer, the lighthouse or the network.
 OF_OTHERS = re.compile(
     r"connect|network|timed? ?out|unreachable|resol|http|gaierror|peer|lighthouse|rendezvous"
     r"|Dist\w*Error|GroupFailed|RecoveryFailed|StepInterrupted|OperationsDiffer|Node\w+:",
@@ -71,14 +71,14 @@ class Failure:
     at: float  # seconds since the epoch
     raised: Raised | None = None
     files: WorkerFiles = dataclasses.field(default_factory=WorkerFiles)
-    # Why the worker could not be started, or why the agent ended it. Otherwise it is empty.
+    # Why the worker could not be started, or why the agent ended it. It is "" in all other cases.
     detail: str = ""
-    # The agent had asked the worker to end before it failed.
+    # True if the agent had already sent the worker a signal to end when the worker failed.
     was_told: bool = False
 
     @property
     def since(self) -> float:
-        """The time of the failure. An exception comes earlier than the end of its process."""
+        """The time of the failure: when the worker raised, or else when its process ended."""
         return min(self.at, self.raised.at) if self.raised is not None else self.at
 
     @property
@@ -104,7 +104,10 @@ class Failure:
 
 
 def first_failure(failures: Sequence[Failure]) -> Failure:
-    """Return the likely root cause. A worker that was asked to end comes after all the others."""
+    """Return the likely root cause: the earliest failure.
+
+    A worker that was asked to end is chosen only if all the failed workers were.
+    """
     return min(failures, key=lambda failure: (failure.was_told, failure.since))
 
 
@@ -169,8 +172,8 @@ def _without_quoted_frames(stack: str, text: str) -> str:
 def _cause_in(stack: str) -> str:
     """Return the exception that a traceback ends with, and the script's own innermost line.
 
-    A DataLoader quotes its worker's traceback in the message of another exception. The quoted
-    exception then comes last, and is the one that is returned.
+    A DataLoader re-raises its worker's exception with the original traceback in the message. The
+    original exception then comes last in `stack`, so it is the one that is returned.
     """
     frames = [*FRAME.finditer(stack)]
     lines = stack[frames[-1].end() :].splitlines() if frames else stack.splitlines()
@@ -222,7 +225,7 @@ def hand_on_error_file(failure: Failure, target: str) -> None:
 
 
 def _described(number: int, failure: Failure, root: Failure | None) -> str:
-    """Return one entry of the table. `root` is the root cause, or None if `failure` is that."""
+    """Return one entry of the table. `root` is the root cause, or None for the root's own entry."""
     status = failure.status
     code = -status.signal if status.signal is not None else status.code
     shown_code = NOT_AVAILABLE if code is None else code

@@ -10,10 +10,10 @@ The agent and this process talk over a SOCK_SEQPACKET socket, the channel:
     READY     to the agent    This process has imported the modules that it was asked to preload.
     GO        from the agent  It carries four descriptors: a file that says what to run, and the
                               three standard streams. If the channel closes instead, this process
-                              exits, since the agent has no use for it.
+                              exits, since the agent no longer needs it.
     GOING     to the agent    The script is about to begin.
-    IMPORTED  to the agent    The script imports torch. The message names the environment
-                              variables that the script has changed until then.
+    IMPORTED  to the agent    The script is importing torch. The message names the environment
+                              variables that the script has changed so far.
     PROBLEM   to the agent    The script or program could not be run. The message says why.
 """
 
@@ -64,8 +64,8 @@ ARG_END_FIELD = 46
 
 _prctl = ctypes.CDLL(None, use_errno=True).prctl
 
-# The ids of this process and of its main thread. A forked child inherits them, and so learns who
-# its parent is, and whether the parent's main thread has forked it.
+# The ids of this process and of its main thread. A forked child inherits them. They tell the child
+# its parent's pid, and whether the fork happened on the parent's main thread.
 _own_ids: tuple[int, int] = (0, 0)
 
 
@@ -95,7 +95,7 @@ def main() -> None:
 def tie_to_agent(agent_pid: int) -> None:
     """Make this process die with the agent, and make its forked children die with this process.
 
-    Call it on the main thread. Raises OSError.
+    Call it on the main thread. Raises OSError if the prctl() call fails.
     """
     global _own_ids
     die_with_parent(agent_pid)
@@ -104,7 +104,7 @@ def tie_to_agent(agent_pid: int) -> None:
 
 
 def _tie_child_to_parent() -> None:
-    """Make a child that was just forked die with its parent, if the main thread has forked it."""
+    """Make a new child die with its parent, if it was forked on the parent's main thread."""
     global _own_ids
     parent_pid, parent_main_thread = _own_ids
     forking_thread = threading.get_ident()
@@ -119,18 +119,18 @@ def _tie_child_to_parent() -> None:
 def die_with_parent(pid: int) -> None:
     """Have the kernel kill this process when the thread that started it ends.
 
-    `pid` is the parent: the process to which that starting thread belongs.
+    `pid` is the id of the parent process.
     """
     if _prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
-    # The parent may have ended before that call. A parent outside of this process's pid namespace
-    # has the id 0.
+    # The parent may have ended before the prctl() call, and then no signal would come. getppid()
+    # returns 0 for a parent outside of this process's pid namespace.
     if os.getppid() not in (pid, 0):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
 def _preload(modules: str, search_path: str) -> None:
-    """Import the comma-separated `modules` ahead of time, as a standby. Raises ImportError."""
+    """Import the comma-separated `modules` in a standby. Raises ImportError if an import fails."""
     if not modules:
         return
     set_first_path(search_path)
@@ -258,8 +258,8 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
         _show_with_traceback(error, None)
         raise
 
-    # Both calls below must stay in this function. The script's frames then follow this frame
-    # directly, so dropping the first frame of a traceback leaves exactly the script's traceback.
+    # Do not move `exec` or `run_module_as_main` into a helper. The script's frames must directly
+    # follow this frame, so that dropping a traceback's first frame leaves exactly the script's.
     try:
         if code is not None:
             exec(code, namespace)
@@ -276,7 +276,7 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
 
 
 def _write_whole_lines_if_shared() -> None:
-    """Write output line by line if other workers may write to the same place.
+    """Make stdout and stderr line-buffered if other workers may share them.
 
     With `-u` a line and its newline are two writes, and another worker's output could come between.
     """
@@ -288,7 +288,7 @@ def _write_whole_lines_if_shared() -> None:
 
 
 def _report_import_of_torch(channel: socket.socket) -> None:
-    """Send IMPORTED at once if torch is imported already, and otherwise when the script does it."""
+    """Send IMPORTED now if torch is imported already, or else when the script imports it."""
     if "torch" in sys.modules:
         # This process was a standby. An earlier start has shown that the script sets no variable
         # that matters to the import of torch.

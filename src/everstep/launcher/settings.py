@@ -1,7 +1,8 @@
 """Turns the options of `everstep run` into JobSettings, which is all that an agent needs to know.
 
-options.py has read each option by itself. Here the options are combined with each other and with
-what the machine has. Options that contradict each other raise a ConfigError.
+An *agent* is the `everstep run` process of one node. options.py parses each option separately. Here
+the options are combined with each other, and with the machine's devices and environment. Options
+that contradict each other raise a ConfigError.
 """
 
 import dataclasses
@@ -59,7 +60,7 @@ class RunAs(enum.Enum):
 class JobSettings:
     """Says what to run, on how many nodes, where they meet, and what follows a failure."""
 
-    # The parsed options (option_table.py). Options that need no further processing are read here.
+    # The parsed options (option_table.py). An option without a field below is read from here.
     said: Values
     run_as: RunAs
     # Workers run in this interpreter, with -u. As under torchrun, PYTHON_EXEC may name it.
@@ -82,10 +83,11 @@ class JobSettings:
     devices: tuple[tuple[str, ...], ...]
 
     # True with `--replica-groups auto`: each node, or each worker, is a group. The other fields
-    # describe one world until automatic_groups.py has converted them.
+    # describe a plain world until automatic_groups.py has converted them.
     has_automatic_groups: bool = False
 
     restart_policy: RestartPolicyName
+    # True with `--max-restarts auto`: workers are restarted as long as the job makes progress.
     has_automatic_restarts: bool = False
 
     # The job's name (--rdzv-id) at the lighthouse. Workers get it as TORCHELASTIC_RUN_ID.
@@ -94,9 +96,10 @@ class JobSettings:
     rendezvous: RendezvousConf
     token: bytes | None = dataclasses.field(repr=False)
 
-    # With None, logs go to a temporary folder.
+    # The folder for the workers' logs. With None, they go to a temporary folder.
     log_dir: Path | None
-    # This template may use ${role_name}, ${rank}, ${local_rank} and ${hostname}.
+    # The template for the prefix of the workers' lines on the console. It may use ${role_name},
+    # ${rank}, ${local_rank} and ${hostname}.
     log_line_prefix: str | None
 
     # The grace period between the first signal and SIGKILL. With 0 a worker is killed at once.
@@ -106,7 +109,7 @@ class JobSettings:
 
     @property
     def token_file(self) -> Path | None:
-        """Return the file that the job token is from, if it is from one."""
+        """Return the path of the job's token file, or None if no file was given."""
         return Path(self.rendezvous.token_file) if self.rendezvous.token_file else None
 
 
@@ -127,9 +130,10 @@ def settings_of(arguments: Sequence[str], environ: Mapping[str, str]) -> JobSett
 
 
 def job_settings(values: Values, machine: Machine) -> JobSettings:
-    """Combine the options with what the machine has. Raises ConfigError.
+    """Combine the options with the machine's devices and environment.
 
-    This may ask the name server whether an endpoint is this machine.
+    Raises ConfigError if the options contradict each other or do not fit the machine. This may make
+    a DNS lookup, to find out whether an endpoint is this machine.
     """
     for name in ("lighthouse", "token_file", "tls_ca"):
         if values.is_given(name) and not getattr(values, name):
@@ -258,7 +262,10 @@ def _conf(values: Values) -> RendezvousConf:
 
 
 def _token(conf: RendezvousConf, meeting: Meeting, environ: Mapping[str, str]) -> bytes | None:
-    """Return the job token. An agent's lighthouse that is open to the network must have one."""
+    """Return the job token (the job's shared secret), or None if there is none.
+
+    Raises ConfigError if an agent would open its lighthouse to the network without a token.
+    """
     token = job_token(None, conf.token_file or None, environ)
     if token is None and meeting.lighthouse_port and not is_loopback(meeting.lighthouse_bind):
         raise ConfigError(
@@ -346,7 +353,7 @@ def _workers_per_node(values: Values, groups: int, machine: Machine) -> int:
     """
     text = values.nproc_per_node
     name = values.named("nproc_per_node")
-    # The devices of a ROCm build are not counted, so such a machine may well have some.
+    # `machine.devices` does not list ROCm GPUs, so with a ROCm build an empty list proves nothing.
     has_no_gpus = not machine.devices and machine.accelerator != "hip"
     if text == "cpu" or (text == "auto" and has_no_gpus):
         return machine.cpus

@@ -11,7 +11,7 @@ log = logging.getLogger("everstep.launcher")
 
 
 def check_start(settings: JobSettings) -> None:
-    """Raise ConfigError if the agent cannot work here, and warn of what would hurt later."""
+    """Warn of mistakes in the Slurm setup. Raise ConfigError if no temporary folder is writable."""
     temporary_folder()
     task = slurm_task(settings.environment)
     if task.is_in_batch_script:

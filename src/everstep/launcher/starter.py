@@ -6,7 +6,7 @@ Each worker is an interpreter of its own, which begins in script.py. It is eithe
 The first start of a script always gets a new interpreter, since the script may set environment
 variables before it imports torch. When the script imports torch, the worker reports which variables
 the script has changed. If none of them can affect an import (see READ_LATER), a standby is
-prepared. The worker's next start takes that standby, and saves seconds.
+prepared. The worker's next start uses that standby, which saves several seconds.
 """
 
 import concurrent.futures
@@ -38,16 +38,16 @@ IMPORT_S = 600.0
 EXEC_S = 30.0
 # This argument makes room for the worker's title in `ps`, which overwrites the arguments.
 PADDING = "." * 4096
-# `python -c` puts the current folder into `sys.path`. This code removes it, since a file in that
-# folder could shadow a standard module.
+# Each interpreter is started as `python -c CODE`, which puts the current folder into `sys.path`.
+# CODE removes that folder first, since a file in it could shadow a standard module.
 CODE = """\
 import sys
 if not getattr(sys.flags, 'safe_path', False): del sys.path[0]
 from everstep.launcher.script import main
 main()"""
-# A standby can become a worker only if their environments differ in nothing but variables with
-# these prefixes. These variables identify a worker, or are first read when a device or a process
-# group is set up. Any other variable might be read only at interpreter start or during an import.
+# The prefixes of the only variables that may differ between a standby and the worker it becomes.
+# These variables identify a worker, or are first read when a device or a process group is set up.
+# The standby may already have read any other variable, at its start or during an import.
 READ_LATER = (
     "RANK",
     "LOCAL_",
@@ -104,8 +104,8 @@ class Standbys:
     preload: tuple[str, ...] = ("torch",)
     # This folder stands first in `sys.path` while the modules are imported.
     search_path: str = ""
-    # The delay from a worker's import of torch until its standby begins to load. Until then the
-    # workers that have just started need the CPUs more. Standbys load one at a time.
+    # The delay from a worker's import of torch until its standby begins to load. It leaves the CPUs
+    # to the workers that have just started. Standbys load one at a time.
     after_s: float = 5.0
 
 
@@ -119,7 +119,7 @@ class _Interpreter:
 
 
 class Starter:
-    """Starts workers, from a standby where one fits. Any thread may use it.
+    """Starts workers, and uses a standby if its environment fits. Any thread may call it.
 
     `close` ends the standbys, and the thread that has started all workers. Workers that still run
     die with that thread.
@@ -140,7 +140,10 @@ class Starter:
         self._is_closed = threading.Event()
 
     def start(self, launch: Launch) -> WatchedProcess:
-        """Start a worker, and return when its script or program begins. Raises WorkerNotStarted."""
+        """Start a worker, and return once its script or program begins.
+
+        Raises WorkerNotStarted if the process fails or times out before that.
+        """
         with _descriptors(launch) as fds:
             while (standby := self._take_standby(launch)) is not None:
                 # A standby may have died while it waited. Then the next one is tried.
@@ -155,7 +158,7 @@ class Starter:
     def prepare_standby(self, environment: Mapping[str, str]) -> None:
         """Start one more standby, unless there are enough, and wait until it is ready.
 
-        Raises WorkerNotStarted.
+        Raises WorkerNotStarted if the standby fails or times out while it starts or imports.
         """
         with self._loading, open(os.devnull, "r+b") as nowhere:
             if len(self._standbys) >= self._settings.count or self._is_closed.is_set():
@@ -309,12 +312,12 @@ def _fits(standby: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
 
 
 def _send_go(interpreter: _Interpreter, cpus: frozenset[int], fds: tuple[int, ...]) -> None:
-    """Bind the interpreter to its CPUs, and send it GO. Raises WorkerNotStarted."""
+    """Bind the interpreter to its CPUs, and send it GO. Raises WorkerNotStarted if either fails."""
     try:
         if cpus:
             for thread in os.listdir(f"/proc/{interpreter.pid}/task"):
                 os.sched_setaffinity(int(thread), cpus)
-        # Something may have stopped the interpreter while it waited.
+        # A signal such as SIGSTOP may have suspended the interpreter while it waited.
         os.kill(interpreter.pid, signal.SIGCONT)
         socket.send_fds(interpreter.channel, [script.GO], list(fds))
     except OSError as error:

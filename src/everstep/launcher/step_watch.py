@@ -1,8 +1,8 @@
 """Watches the optimizer steps of a script that has no es.Manager, and reports when they stall.
 
-The watch runs in the agent. It sends the step count to the lighthouse (the job's coordinating
-server), for `everstep status` and the web page. It kills no worker, unless `--restart-on-hang` is
-given. core/hangs/stalls.py has the rules for what counts as a stall.
+The watch runs in the agent (the node's `everstep run`). It sends the step count to the lighthouse
+(the job's coordinating server), for `everstep status` and the web page. It kills no worker, unless
+`--restart-on-hang` is given. core/hangs/stalls.py has the rules for what counts as a stall.
 """
 
 import dataclasses
@@ -49,7 +49,7 @@ log = logging.getLogger("everstep.monitor")
 
 @dataclasses.dataclass(frozen=True)
 class _Rank:
-    # The rank monitor knows the worker by this number.
+    # The worker's id in the rank monitor (monitor/reader.py).
     number: int
     probe: StepProbe
     # This file is empty until the worker's script makes an es.Manager.
@@ -89,11 +89,11 @@ class StepWatch:
         self._ended: set[str] = set()
         self._has_started = False
         self._is_over = threading.Event()
-        # The workers are being stopped, so a lack of steps is not a stall.
+        # True once the workers are being stopped. A lack of steps is then not a stall.
         self._is_excused = False
         self._stall: Stall | None = None
         self._has_logged_stacks = False
-        # The script has made a step without a Manager.
+        # True once the script has made a step without a Manager.
         self.has_stepped = False
         # This is called once, when the script is seen to train without a Manager.
         self.on_training: Callable[[], None] | None = None
@@ -119,12 +119,12 @@ class StepWatch:
             threading.Thread(target=self._run, name="everstep-steps", daemon=True).start()
 
     def remove(self, name: str) -> None:
-        """Stop watching a worker. This never blocks, so that its exit is reported at once."""
+        """Stop watching a worker. This never blocks, which would delay the report of its exit."""
         rank = self._ranks.get(name)
         if rank is None:
             return
         self._ended.add(name)
-        # A short script may end between two polls.
+        # Report the final step count, since a short script may run entirely between two polls.
         self._tell_steps(rank, rank.probe.stepped().steps)
         if self._has_started and len(self._ended) == len(self._ranks):
             self._is_over.set()
@@ -156,7 +156,7 @@ class StepWatch:
 
     def _look(self) -> None:
         running = {name: rank for name, rank in self._ranks.items() if name not in self._ended}
-        # The lighthouse watches a script that has a Manager, and knows what it waits for.
+        # A script with a Manager is left to the lighthouse, which knows what the script waits for.
         if self._is_excused or any(map(self._is_member, running.values())):
             return
         stepped = {name: rank.probe.stepped() for name, rank in running.items()}
@@ -231,8 +231,8 @@ def with_plugin(environment: dict[str, str], scratch: Path) -> dict[str, str]:
     """Return an environment in which `import torch` counts the steps, in any program's Python.
 
     torch loads all `torch.backends` entry points at import, so this adds a folder to PYTHONPATH
-    that declares one. Everstep's own package declares none, since every process that imports torch
-    would load it.
+    that declares one. Everstep's own package declares no such entry point, since every process that
+    imports torch would then load Everstep.
     """
     folder = scratch / "plugin"
     about = folder / f"{_PLUGIN}-0.dist-info"

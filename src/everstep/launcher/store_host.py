@@ -1,8 +1,8 @@
 """Hosts the TCPStores that workers find at MASTER_ADDR and MASTER_PORT.
 
-The stores live in a process of their own, since the agent does not import torch. That process
-starts with the first store, and serves a new store for each rendezvous round. So a restart need not
-wait for torch to load again.
+The stores live in a separate process, since the agent (the node's `everstep run`) does not import
+torch. That process is started when the first store is needed. It stays alive and serves a new store
+for each rendezvous round, so a restart need not wait for torch to load again.
 """
 
 import contextlib
@@ -21,7 +21,8 @@ from everstep.errors import ConfigError
 from everstep.settings.config import is_ipv6, is_loopback
 
 BACKLOG = 1024
-# The timeout for a group's previous store to free its port. Its process may still be loading torch.
+# The timeout for a group's previous store to free its port. It is long, since the process that
+# hosts the stores may still be loading torch.
 FREED_S = 60.0
 LOOK_S = 0.01
 MESSAGE_BYTES_MAX = 65536
@@ -40,7 +41,7 @@ class StoreHost:
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
         self._orders: socket.socket | None = None
-        # These groups have had a store before, which may still hold their port for a while.
+        # The groups that have had a store before. The old store may hold its port a while longer.
         self._opened: set[str] = set()
         # Bound sockets, by group. Each reserves a port for the store that rank 0 will open.
         self._reserved: dict[str, socket.socket] = {}
@@ -95,7 +96,7 @@ class StoreHost:
             process.wait()
 
     def _order(self, group: str, host: str, listener: socket.socket | None) -> None:
-        """Tell the process to serve the group's store on `listener`, or with None to close it."""
+        """Tell the process to serve the group's store on `listener`. None closes the store."""
         message = json.dumps([group, host]).encode()
         with self._lock:
             if listener is not None and self._process is None:
@@ -131,7 +132,7 @@ class StoreHost:
         self._on_end(f"the workers' store ended: exit code {code}")
 
     def listen(self, group: str, host: str, port: int) -> socket.socket:
-        """Return a socket that listens for the group's store. Raises ConfigError."""
+        """Return a listening socket for the group's store. Raises ConfigError if binding fails."""
         # In most cases this binds all interfaces, for two reasons. A machine may resolve its own
         # name to a loopback address. And its public address may be on none of its interfaces.
         is_address = ":" in host or host.replace(".", "").isdigit()

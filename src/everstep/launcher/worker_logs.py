@@ -6,9 +6,10 @@
 As under torchrun, N counts the restarts after failures. Workers that start again without a failure,
 because nodes came or went, append to the same files. torchrun would overwrite those files.
 
-A redirected stream goes through a pipe to the agent, which writes the file. A worker that wrote the
-file itself would end with an OSError when the disk is full. With the pipe it only loses its log,
-and the agent warns once. A worker that writes faster than the disk blocks when the pipe is full.
+A redirected stream goes through a pipe to the agent (the node's `everstep run`), which writes the
+file. If the worker wrote the file itself, a full disk would end it with an OSError. With the pipe
+the worker only loses its log, and the agent warns once. If the disk cannot keep up, the pipe fills
+and the worker blocks.
 
 If the console is a terminal, each worker gets a pseudo-terminal whose output the agent passes on.
 That lets the agent record the end of the output, the worker's *last words*, even without a log
@@ -40,7 +41,7 @@ PIPE_BYTES = 1 << 20
 LINE_BYTES_MAX = 1 << 16
 # This matches what a terminal does not show as text: overwritten progress bars, and colour codes.
 NOT_SEEN = re.compile(r"^.*\r(?=[^\r\n])|\x1b\[[\d;?]*[A-Za-z]", re.MULTILINE)
-# How long a restart waits for a stream to deliver the end of a dead worker's output.
+# How long `last_words` waits for each stream to deliver the end of a dead worker's output.
 LAST_WORDS_S = 0.1
 # The timeout for copying the remaining output of workers that have ended.
 DRAIN_S = 2.0
@@ -92,7 +93,7 @@ class WorkerFiles:
     error_file: str = ""
     # The worker's stderr goes to this file, if there is one.
     log: str = ""
-    # The console shows the worker's stderr.
+    # Whether the console shows the worker's stderr.
     is_shown: bool = True
     # The worker's streams that pass through the agent. stderr comes last.
     streams: "tuple[_Stream, ...]" = ()
@@ -173,7 +174,7 @@ class WorkerLogs:
             terminal = self._open_terminal(local_rank, console) if os.isatty(console) else None
             return terminal, "", True
         ours, theirs = os.pipe2(os.O_CLOEXEC)
-        # If this user may not have so large a pipe, the usual size will do.
+        # If the system refuses a pipe of this size, the default size will do.
         with contextlib.suppress(OSError):
             fcntl.fcntl(ours, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
         self._write_ends.append(theirs)
@@ -187,7 +188,8 @@ class WorkerLogs:
     def _open_terminal(self, local_rank: int, console: int) -> int | None:
         """Return a pseudo-terminal for the worker, or None if the system has none left.
 
-        If stdout and stderr go to the same console they share one, which keeps their order.
+        If stdout and stderr go to the same console, they share a pseudo-terminal, which keeps their
+        lines in order.
         """
         where = local_rank, os.fstat(console).st_rdev
         if where not in self._terminals:
@@ -214,9 +216,9 @@ class WorkerLogs:
         self._write_ends.clear()
 
     def finish(self) -> None:
-        """Wait for the output of the workers, which have ended.
+        """Wait until the remaining output is copied. Call this after the workers have ended.
 
-        A process that a worker has left behind may keep a stream open, so the wait has a limit.
+        A worker's leftover child process may keep a stream open, so the wait has a timeout.
         """
         self.started()
         deadline = time.monotonic() + DRAIN_S
@@ -340,7 +342,7 @@ class _Stream(threading.Thread):
         try:
             return os.read(self._fd, CHUNK_BYTES)
         except OSError:
-            # A pseudo-terminal raises once its other end is closed.
+            # Reading a pseudo-terminal fails, instead of returning b"", once its other end closes.
             return b""
 
     def _show(self, chunk: bytes) -> None:

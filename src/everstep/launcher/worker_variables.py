@@ -38,8 +38,8 @@ def rank_environment(
 ) -> dict[str, str]:
     """Return the environment of one rank in a rendezvous round.
 
-    `settings.environment` must be the common environment already. The caller adds what belongs to
-    one process, such as its error file.
+    `settings.environment` must be the result of `common_environment`. The caller adds the variables
+    that are new for each process, such as the path of its error file.
     """
     ranks = round_.workers
     assert ranks is not None, "the lighthouse has numbered them"

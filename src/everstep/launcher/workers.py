@@ -1,8 +1,8 @@
 """Starts the workers of one replica group on this node, stops them, and reports how each has ended.
 
-A worker's end is reported twice. The thread that sees it die reports that at once to the lighthouse
-(the job's coordinating server). The agent's loop gets the exit status later, once the kernel has
-freed the worker's memory.
+A worker's end is reported twice. The lighthouse (the job's coordinating server) is told as soon as
+the worker begins to die. The main loop of the agent (this node's `everstep run`) gets the exit
+status later, once the kernel has freed the worker's memory.
 
 To *fence* a worker is to kill it because the other groups have gone on without it. To *vouch* for
 a worker is to tell the lighthouse the state of its process.
@@ -56,7 +56,7 @@ LOGS_MAX = 16
 EXIT_CODE_FIELD = 49
 
 log = logging.getLogger("everstep.monitor")
-# The rank monitor knows each worker by one of these numbers.
+# This generates the workers' ids for the rank monitor (monitor/reader.py), which detects hangs.
 _numbers = itertools.count()
 
 
@@ -68,12 +68,13 @@ class _Worker:
     process: WatchedProcess
     files: WorkerFiles
     steps_file: Path
-    # The rank monitor knows the worker by this number.
+    # The worker's id in the rank monitor.
     number: int
     died_at: float | None = None  # seconds since the epoch
-    # While the worker dies, this is what /proc shows. Once it is reaped, this is its final status.
+    # None while the worker runs. While it dies, this is the exit status that /proc shows. Once it
+    # is reaped, this is its final exit status.
     status: ExitStatus | None = None
-    # The agent has asked the worker to end.
+    # True once the agent has sent the worker a signal that asks it to end.
     was_told: bool = False
 
 
@@ -84,8 +85,8 @@ class GroupWorkers:
     `fence`, `vouch` and `log_ends`. The agent's `on_gone` is called for every worker, even for one
     that could not be started.
 
-    A worker that has raised an exception is exiting already. It is left `shutdown_timeout_s`
-    without a signal, so that it can print, flush and clean up.
+    A worker that has raised an exception is exiting already. It gets no signal for
+    `shutdown_timeout_s`, so that it can print, flush and clean up.
     """
 
     def __init__(
@@ -159,7 +160,7 @@ class GroupWorkers:
     def _kill_fenced(self, worker: _Worker) -> None:
         """Kill a fenced worker, unless it runs an `es.restartable` function and restarts itself.
 
-        A worker that is cleaning up after an exception gets `shutdown_timeout_s` first.
+        A worker that is cleaning up after an exception is killed only after `shutdown_timeout_s`.
         """
         if self._agent.monitor.restarts_itself(worker.number):
             return
@@ -217,7 +218,7 @@ class GroupWorkers:
             "EVERSTEP_STEPS_FILE": str(steps_file),
             "EVERSTEP_AGENT_FOLDER": str(self._agent.scratch),
         }
-        # The console shows a repeated traceback only once. A log file always gets its own.
+        # The console shows a repeated traceback only once. A log file gets every traceback.
         if settings.has_automatic_restarts and not files.log:
             environment["EVERSTEP_SHOW_ONCE"] = "1"
         # If the file cannot be made, restarts are counted as if the worker had made no step.
@@ -269,7 +270,10 @@ class GroupWorkers:
         return worker
 
     def _cpus(self, place: int) -> frozenset[int]:
-        """Return the CPUs near the GPU of the worker with this LOCAL_RANK. Empty means unbound."""
+        """Return the CPUs near the GPU of the worker whose LOCAL_RANK is `place`.
+
+        An empty set means that the worker is not bound to CPUs.
+        """
         settings = self._agent.settings
         cpus_by_gpu = self._agent.cpus
         gpu = place
@@ -286,7 +290,8 @@ class GroupWorkers:
     def _on_finding(self, name: str, event: Finding) -> None:
         """Log what the rank monitor has found out about the worker `name`, and pass it on.
 
-        This runs on the monitor's thread.
+        Hangs go to the lighthouse, and a script's requests go to the agent. This runs on the
+        monitor's thread.
         """
         report = functools.partial(RankReport, rank=name, detail=event.detail)
         match event:
@@ -314,7 +319,7 @@ class GroupWorkers:
                 log.warning("%s asks for %s: %s", name, action.name, event.detail)
                 self._agent.on_request(action, f"{name} asks for {action.name}: {event.detail}")
 
-    # ---- ending; each worker has a thread that watches it, and calls these
+    # ---- ending; the thread that watches a worker calls these methods
 
     def _on_death(self, worker: _Worker, at: float) -> None:
         """Tell the lighthouse that the worker is dying. `at` is on the monotonic clock."""

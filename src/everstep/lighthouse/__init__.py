@@ -6,7 +6,7 @@ client's WebSocket to it, and a *journal* is the stored record from which it res
 - `app` is the aiohttp app, and `listener` serves it on one port.
 - `jobs` and `rendezvous` pass each link's messages to the right state machine, which `job` runs.
 - `journal` stores what must survive a restart in files, and `etcd` stores it in etcd.
-- `failover` lets any node's *agent* (its `everstep run`) run the lighthouse. `door` is the agent's
-  port that forwards to the lighthouse, and `council_state` replicates the journal among the agents.
+- `failover` lets the lighthouse run in any *agent*, which is a node's `everstep run`. `door` is the
+  agent's port that forwards to the lighthouse. `council_state` replicates the journal among agents.
 - `event_stream` and `site` show the jobs to programs and to people.
 """

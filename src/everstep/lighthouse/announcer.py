@@ -1,7 +1,7 @@
 """`everstep lighthouse --notify`: sends the alarms of all jobs that this lighthouse serves.
 
-Unlike `everstep run --notify`, it can report a job whose nodes have all died. If both commands name
-the same receiver, each alarm is still sent only once.
+Unlike `everstep run --notify`, it can report a job whose nodes have all died. If both commands
+notify the same URL or shell command, each alarm is still sent only once.
 """
 
 import asyncio
@@ -15,15 +15,15 @@ from everstep.link.dial import LinkTarget
 from everstep.link.notify import Notification, Sender, explained
 from everstep.settings.config import LighthouseSettings
 
-# Finding a job's alarms builds a summary of the job. `announce` pauses after each job, for at most
-# ASK_S, so that building takes no more than this share of the server's time.
+# The share of the server's time that may go into building the summaries that alarms are found in.
+# To stay below it, `announce` pauses after each job, but never for longer than ASK_S.
 BUILD_SHARE = 0.01
 
 log = logging.getLogger("everstep.notify")
 
 
 async def announce(settings: LighthouseSettings, jobs: Jobs, address: str) -> NoReturn:
-    """Notify until cancelled. People reach this lighthouse at `address`."""
+    """Send notifications until cancelled. `address` is this lighthouse's, for use in their text."""
     assert settings.notify is not None
     url = address if "://" in address else f"http://{address}"
     loop = asyncio.get_running_loop()

@@ -1,16 +1,18 @@
-"""The lighthouse server: one aiohttp app on one port, many jobs.
+"""The lighthouse, the server that coordinates jobs. It is one aiohttp app on one port.
 
-    /link                 the WebSocket links of members and nodes
+Its clients are replica groups (*members*) and *agents*, which are the nodes' `everstep run`.
+
+    /link                 the WebSockets (*links*) of members and agents
     /api/v1/status        JSON with every job's quorum, round and members
     /api/v1/events        a job's event log, as server-sent events
     /api/v1/watch         summaries for the web page, as server-sent events
     /api/v1/report        ?job=: the job's web page in one file
     /api/v1/log           ?job=&group=: the stack traces of a group that failed, or with &now=1 the
-                          end of what its workers have written until now
+                          latest output of its running workers
     /api/v1/drain         POST ?job=&group=: let a group leave at a step boundary
     /api/v1/stop          POST ?job=: let every group leave at one step boundary
-    /api/v1/restart       POST ?job=&group=: have its agent start a group again
-    /api/v1/kill          POST ?job=&group=: have its agent kill a worker of a group
+    /api/v1/restart       POST ?job=&group=: have the group's agent restart it
+    /api/v1/kill          POST ?job=&group=: have the group's agent kill one of its workers
     /api/v1/alarms        POST ?job=&ask=: take the notifications that are due, for an agent to send
     /api/v1/keep          POST ?job=&group=: if groups' states have diverged, keep this group's
     /api/v1/admit-node    POST ?job=&node=: let an excluded node join again
@@ -104,7 +106,7 @@ class Lighthouse:
 
     @property
     def own_hosts(self) -> list[str]:
-        """This machine's addresses at which members and nodes arrived. Any thread may read them."""
+        """The local IP addresses that members and nodes connected to. Any thread may read them."""
         return self._server.own_hosts if self._server is not None else []
 
     @property
@@ -198,10 +200,10 @@ class Lighthouse:
     async def _assemble(
         self, state: Journals | None, new_machine: NewMachine, doors: Callable[[], tuple[str, ...]]
     ) -> web.AppRunner:
-        """Put the server together.
+        """Build the aiohttp app, and register the shutdown of its parts.
 
-        At shutdown the jobs' state machines are stopped before the links are cut, so they get no
-        LinkClosed events. They end as abruptly as in a crash.
+        At shutdown the jobs' state machines are stopped before the links are cut. So the machines
+        get no LinkClosed events, and end as abruptly as in a crash.
         """
         token = self._settings.token
         closing = self._closing
@@ -231,7 +233,7 @@ class Lighthouse:
         return runner
 
     def _address_for_people(self, listener: socket.socket) -> str:
-        """Return the value of --lighthouse for the commands that messages suggest to people."""
+        """Return the address to print as `--lighthouse` when a message suggests a command."""
         host, port = listener.getsockname()[:2]
         is_everywhere = ipaddress.ip_address(host).is_unspecified
         address = f"{socket.gethostname()}:{port}" if is_everywhere else self.address
@@ -374,11 +376,12 @@ def _errors_told() -> Iterator[None]:
 def serve(settings: LighthouseSettings, on_ready: Callable[[Lighthouse], None]) -> None:
     """Serve until SIGTERM or SIGINT. Call this on the main thread of a process.
 
-    `on_ready` is called when the lighthouse listens. A lighthouse that shares its state with others
-    stands by until it leads, and again when it is deposed.
+    `on_ready` is called each time the lighthouse begins to listen. If several lighthouses share
+    their state in etcd, only the elected one serves. The others wait as standbys, and so does one
+    that has lost the lead.
 
     If SIGTERM is already ignored, it stays ignored. A scheduler sends that signal to all processes
-    of a job, and the groups need the lighthouse in order to leave.
+    of a job, and the groups still need the lighthouse then, to leave at a step boundary.
     """
     ignores_sigterm = signal.getsignal(signal.SIGTERM) is signal.SIG_IGN
 
@@ -463,7 +466,7 @@ def _tls(settings: LighthouseSettings) -> ssl.SSLContext | None:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
         pem_files.present(context, settings.tls_cert, settings.tls_key)
-    except OSError as error:  # ssl.SSLError is one
+    except OSError as error:  # includes ssl.SSLError
         raise ConfigError(
             f"--tls-cert {settings.tls_cert} and --tls-key {settings.tls_key} are no usable pair "
             f"of PEM files: {error}"

@@ -1,10 +1,10 @@
-"""Under failover, stores a job's journal by replicating it with Raft, for one term of one leader.
+"""Under failover, stores a job's state by replicating it among the job's nodes with Raft.
 
-The *council* is the job's agents, and the *voters* are those that run Raft (core/failover/). A
-*record* is the job's stored state. It counts as written when a majority of the voters holds it, so
-a leader that is cut off sends no message that depends on a new record.
+The *council* is the job's agents (the nodes' `everstep run`). The *voters* are the agents that run
+Raft (core/failover/). A *record* is the job's stored state, and counts as written once a majority
+of the voters holds it. So a leader that is cut off sends no message that depends on a new record.
 
-CouncilState is used like a StateDir or an EtcdState.
+A CouncilState lasts for one Raft term of one leader. It is used like a StateDir or an EtcdState.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from everstep.core.messages import JournalRecord
 
 
 class CouncilState:
-    """The lighthouse's state while `raft` leads in its present term. Make it on the council's loop.
+    """Stores the job's record while `raft` leads this term. Create it on the council's event loop.
 
     `propose` adds a record to Raft's log. Call `look` after each event of the council.
     """
@@ -51,7 +51,10 @@ class CouncilState:
         self.look()
 
     def write(self, record: JournalRecord) -> None:
-        """Block until a majority has the record. Call it on another thread. Raises OSError."""
+        """Block until a majority of the voters has the record.
+
+        Raises OSError if this node loses the lead first. Do not call it on the event loop's thread.
+        """
         asyncio.run_coroutine_threadsafe(self._write(record), self._loop).result()
 
     async def _write(self, record: JournalRecord) -> None:
@@ -76,7 +79,7 @@ class CouncilJournal:
         return self._record
 
     def write(self, record: JournalRecord) -> None:
-        """Raises OSError."""
+        """Replicate the record. Raises OSError if this node no longer leads."""
         self._state.write(record)
 
     def __str__(self) -> str:

@@ -3,8 +3,8 @@
 An *agent* is a node's `everstep run`. The agents elect a *leader*, which runs the lighthouse
 (core/failover/council.py). The first bytes of a connection decide where it goes:
 
-    a connection between agents         to this agent's part in the election (link/letters.py)
-    the operator's `force-lead`         to this agent's own pages
+    a connection between agents         to this agent's election traffic (link/letters.py)
+    the operator's `force-lead`         to this agent's own HTTP handlers (failover.py)
     anything else                       to the lighthouse: directly if it runs here, and otherwise
                                         through a relay to the leader's door
 
@@ -13,7 +13,7 @@ that loses power closes no connection, so its peers would wait for TCP's timeout
 the door cuts its relays as soon as another agent leads, and their clients connect again.
 
 While nobody leads, a new connection waits for a few seconds. After that a link (the WebSocket of a
-worker or an agent) is closed, and any other request gets this agent's own pages, which say why.
+worker or an agent) is closed. Any other request gets a 503 from this agent, with the reason.
 """
 
 import asyncio
@@ -32,7 +32,8 @@ from everstep.net.peer_auth import tune
 FORCE_LEAD_PATH = "/api/v1/force-lead"
 # A relay sends this first. The next door then never relays again, so no loop can form.
 RELAYED = b"RELAYED "
-# How long an HTTP request, and how long a link, waits for a leader. Both cover an election.
+# How long an HTTP request (HOLD_S) and a link (HOLD_LINK_S) wait for a leader. Both times are long
+# enough for an election.
 HOLD_S = 3.0
 HOLD_LINK_S = 9.0
 RETRY_S = 0.1
@@ -52,7 +53,7 @@ class Here:
 
 
 class Door:
-    """Serves a socket that listens already. Use it on one event loop."""
+    """Accepts connections on a listening socket, and routes them. Use it on one event loop."""
 
     def __init__(
         self, listener: socket.socket, voters: NewProtocol, own_pages: NewProtocol
@@ -86,8 +87,8 @@ class Door:
     def lead_to(self, destination: Here | Peer | None) -> None:
         """Set where the lighthouse is. None means that this is not known.
 
-        None cuts no relay. The lighthouse may still be alive, and would evict the group whose
-        connection was cut.
+        With None, the existing relays stay open. The lighthouse may still be alive, and would evict
+        any group whose connection was cut.
         """
         if destination == self._destination:
             return
@@ -166,7 +167,7 @@ class Door:
 
 
 class _Visitor(asyncio.Protocol):
-    """A new connection, of which only the first bytes are read until it is passed on."""
+    """A new connection that is not routed yet. Only its first bytes are read, into `head`."""
 
     transport: asyncio.Transport
 
@@ -175,7 +176,7 @@ class _Visitor(asyncio.Protocol):
         self.head = b""
         self.is_relayed = False
         self.is_passed = False
-        # This is resolved when `head` is long enough, or when no more can come.
+        # This is resolved when `head` is long enough for routing, or when the connection is lost.
         self.has_spoken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

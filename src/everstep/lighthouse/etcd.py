@@ -1,9 +1,11 @@
-"""Stores what lighthouses remember in etcd, and elects which of several lighthouses leads.
+"""Stores the jobs' state in etcd, and elects which of several lighthouses leads.
 
-The lighthouse that creates the key PREFIX/leader, under a lease, leads while the lease lives. The
-others stand by. A *record* is the stored state of one job. The leader writes each record in a
-transaction that checks the revisions of the leader key and of the record. So a write fails if it
-was delayed, or if its lighthouse was paused until its lease expired. Messages that depend on a
+A *lighthouse* is a server that coordinates jobs. The lighthouse that creates the key PREFIX/leader
+leads, for as long as the key's lease lives. The others stand by.
+
+A *record* is the stored state of one job. The leader writes each record in a transaction that
+checks the revisions of the leader key and of the record. So a delayed write cannot overwrite a
+newer one, and a lighthouse whose lease has expired cannot write at all. Messages that depend on a
 record are sent after it is written. Nothing is sent once the lease has expired by the local clock.
 
 This module talks to etcd's JSON gateway. It compresses the records, since by default etcd accepts
@@ -44,19 +46,19 @@ LEASE_S = 2
 RENEW_S = 0.5
 # The interval at which a standby lighthouse polls the leader key.
 LOOK_S = 0.2
-# One member of etcd has this time to answer, and then the next one is asked.
+# The timeout of a request to one member of the etcd cluster. After it the next member is asked.
 REQUEST_S = 1.0
 # The number of records read per request. Each may have 1.5 MB, and REQUEST_S must suffice for all.
 RECORDS_A_PAGE = 4
 TRIES_MAX = 5
 PORT = 2379
-# etcd refuses with these texts if it has `auth enable`. They have no error code of their own.
+# etcd's error messages when `auth enable` is on. These errors have no error code of their own.
 WANTS_A_USER = ("user name is empty", "CommonName of client sending a request against gateway")
 NO_USERS = (
     "Everstep cannot log in as a user of etcd; use an etcd without `auth enable`, and let it ask "
     "for client certificates (&cert=FILE&key=FILE)"
 )
-# Two object identifiers in DER: a certificate's list of allowed uses, and the use as a client.
+# The DER encodings of two X.509 object identifiers: extendedKeyUsage, and its value clientAuth.
 EXTENDED_KEY_USAGE = bytes.fromhex("0603551d25")
 CLIENT_AUTH = bytes.fromhex("06082b06010505070302")
 
@@ -78,14 +80,14 @@ class Etcd:
     """A client of etcd that asks its members in turn until one answers. Any thread may use it."""
 
     def __init__(self, url: str) -> None:
-        """`url` is the value of --state. Raises ConfigError."""
-        # urlsplit cannot be used here, since it takes only one host in brackets.
+        """Parse `url`, the value of --state. Raises ConfigError if it or a PEM file is invalid."""
+        # urlsplit cannot be used here, since it fails on a list of bracketed (IPv6) hosts.
         scheme, _, rest = url.partition("://")
         place, _, query = rest.partition("?")
         self.where, _, path = place.partition("/")
         options = dict(parse_qsl(query, keep_blank_values=True))
         if "@" in self.where or {"user", "username", "password"} & set(options):
-            # The URL is not repeated, since it may hold a password.
+            # The error message leaves the URL out, since it may hold a password.
             raise ConfigError(f"--state: give etcd://HOST:PORT/PREFIX without a user: {NO_USERS}")
         members = [_host_and_port(member) for member in self.where.split(",")]
         self._members = [member for member in members if member is not None]
@@ -115,7 +117,7 @@ class Etcd:
                 if self._members[0] == member:
                     # Move this member to the end, so that the next call does not wait for it.
                     self._members = [*self._members[1:], member]
-        # Raise WrongSetup only if all members gave it. Another member may just be down for now.
+        # Raise WrongSetup only if every member failed that way. Other errors may be temporary.
         passing = [error for error in errors if not isinstance(error, WrongSetup)]
         raise (passing or errors)[-1]
 
@@ -142,8 +144,8 @@ class Etcd:
         """Return whether a failed request is explained by the server's certificate.
 
         etcd's JSON gateway forwards each request to etcd, with the server's certificate as its
-        client certificate. If that is not valid for clients, the status is 503. An unhealthy etcd
-        also answers 503, but then its /health fails too.
+        client certificate. If that certificate is not valid for clients, the status is 503. An
+        unhealthy etcd also answers 503, but then its /health fails too.
         """
         is_only_for_servers = (
             EXTENDED_KEY_USAGE in reply.certificate and CLIENT_AUTH not in reply.certificate
@@ -181,7 +183,7 @@ class EtcdState:
     """
 
     def __init__(self, url: str) -> None:
-        """`url` is the value of --state. Raises ConfigError."""
+        """Parse `url`, the value of --state. Raises ConfigError if it or a PEM file is invalid."""
         self._etcd = Etcd(url)
         self._leader = _bytes(f"{self._etcd.prefix}/leader")
         self._jobs = f"{self._etcd.prefix}/jobs/"
@@ -202,7 +204,7 @@ class EtcdState:
         return _now() < self._leads_until and not self._is_over.is_set()
 
     async def lead(self, address: str) -> None:
-        """Wait until this lighthouse leads. Raises ConfigError.
+        """Wait until this lighthouse leads. Raises ConfigError if etcd's setup locks it out.
 
         `address` is this lighthouse's own. The standby lighthouses show it in their logs.
         """
@@ -289,7 +291,7 @@ class EtcdState:
             self._is_over.wait(LOOK_S)
 
     def _take(self, address: str) -> bool:
-        """Try to create the leader's key under a new lease, and say whether that succeeded."""
+        """Try to create the leader's key under a new lease, and return whether that succeeded."""
         asked_at = _now()
         self._lease = self._etcd.call("lease/grant", {"TTL": str(LEASE_S)})["ID"]
         is_free = {"key": self._leader, "target": "CREATE", "create_revision": "0"}
@@ -298,12 +300,15 @@ class EtcdState:
         if not answer.get("succeeded"):
             return False  # the lease ends by itself
         self._elected_at = answer["header"]["revision"]
-        # The lease is counted from before the request, so it ends here no later than in etcd.
+        # Count from before the request, so that the lease expires locally no later than in etcd.
         self._leads_until = asked_at + LEASE_S
         return True
 
     def _read_all(self) -> None:
-        """Read the records of all jobs, and renew the lease after each page. Raises OSError."""
+        """Read the records of all jobs in batches, and renew the lease after each batch.
+
+        Raises OSError if a request fails.
+        """
         self._records.clear()
         key = self._jobs
         # This is the first key that sorts after all keys with the jobs' prefix.
@@ -318,7 +323,7 @@ class EtcdState:
             self._renew()
             if not answer.get("more"):
                 return
-            # The next page begins right behind the last key of this one.
+            # The next batch begins right after the last key of this one.
             key += "\0"
 
     def _renew(self) -> None:
@@ -361,7 +366,7 @@ class EtcdJournal:
         return self._state.read(self._job_id)
 
     def write(self, record: JournalRecord) -> None:
-        """Raises OSError."""
+        """Write the record. Raises OSError unless it is certain that etcd has stored it."""
         self._state.write(self._job_id, record)
 
     def __str__(self) -> str:
@@ -411,7 +416,7 @@ def _tls(options: dict[str, str]) -> ssl.SSLContext:
         context = pem_files.trusting(options.get("ca"))
         if "cert" in options:
             pem_files.present(context, options["cert"], options.get("key"))
-    except OSError as error:  # ssl.SSLError is one
+    except OSError as error:  # includes ssl.SSLError
         raise ConfigError(
             f"--state: {', '.join(options.values())} are no usable PEM files: {error}"
         ) from error

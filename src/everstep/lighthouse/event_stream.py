@@ -1,11 +1,11 @@
 """Keeps the event log of each job, and serves it as server-sent events.
 
     GET /api/v1/events?job=default               the present state, and then each new event
-    GET /api/v1/events?job=default&after=CURSOR  the events after this one
+    GET /api/v1/events?job=default&after=CURSOR  the events after that position in the log
     GET /api/v1/events?job=default&after=oldest  all events that are kept, and then the new ones
 
-The header Last-Event-ID does the same as `after`. With `&follow=0` the stream ends after the events
-that are kept. The format is that of the HTML standard, "Server-sent events".
+The header Last-Event-ID does the same as `after`. With `&follow=0` the stream does not wait for new
+events. The format is defined in the HTML standard, under "Server-sent events".
 
 For each reader the lighthouse keeps a *cursor* (a position in the log), and no queue. So a slow
 reader costs only the write buffer of one connection. If the log has already discarded a reader's
@@ -99,7 +99,10 @@ class EventStreams:
         return summary(job_id, status, self._feeds[job_id].chronicle, time.time(), rows_max)
 
     def last_words(self, job_id: str, group: str) -> str:
-        """Return the stack traces of the group's last failure. Raises LookupError."""
+        """Return the stack traces of the group's last failure.
+
+        Raises LookupError if the job or the group is unknown.
+        """
         feed = self._feeds.get(job_id)
         record = feed.chronicle.groups.get(group) if feed is not None else None
         if record is None:
@@ -113,7 +116,7 @@ class EventStreams:
         }
 
     def forget(self, job_id: str) -> None:
-        """Delete a dropped job's log. With readers, `handle` deletes it when the last one ends."""
+        """Delete a dropped job's log. If it has readers, `handle` deletes it once they are gone."""
         feed = self._feeds.get(job_id)
         if feed is not None and not feed.readers:
             del self._feeds[job_id]

@@ -1,10 +1,10 @@
-"""Lets this node take over the lighthouse when the node that runs it fails. It runs on a thread.
-
+"""Lets this node take over the lighthouse (the job's coordinating server) if its node fails.
 An *agent* is a node's `everstep run`. The *council* is the job's agents, which elect a leader with
 Raft. The *door* is this agent's port, which forwards to the leader's lighthouse (door.py).
 
 The decisions are made in core/failover/council.py. While this agent leads, it runs a lighthouse,
 which starts from the job state that Raft has replicated. Each Raft term gets a new lighthouse.
+All of this runs on one thread of the agent.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ from everstep.link.letters import Letters
 from everstep.link.operate import NOBODY_LEADS
 from everstep.settings.config import LighthouseSettings
 
-# An agent that ends waits at most this long for the others to go on without its vote.
+# An exiting agent waits at most this long for the other agents to stop needing its vote.
 LEAVE_S = 3.0
 LOOK_S = 0.01
 
@@ -72,8 +72,8 @@ class Standing:
 class FailoverNode:
     """One agent in its job's council. Within `with running():`, any thread may use it.
 
-    `listener` is the socket of its door, and `target` leads to that door. `settings` are those of
-    the lighthouse that runs here while this agent leads.
+    `listener` is the socket of this agent's door. `target` has the door's address and the job's
+    credentials. `settings` configure the lighthouse that runs here while this agent leads.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class FailoverNode:
 
     @property
     def own_hosts(self) -> list[str]:
-        """This machine's addresses at which other nodes have arrived."""
+        """The local IP addresses that other nodes have connected to."""
         lighthouse = self._lighthouse
         return [*self._letters.own_hosts, *(lighthouse.own_hosts if lighthouse else ())]
 
@@ -119,7 +119,7 @@ class FailoverNode:
 
     @contextlib.contextmanager
     def running(self) -> Iterator["FailoverNode"]:
-        """Take part until the block ends. Then hand the lead over, and stop being a voter."""
+        """Be in the council until the block ends. Then hand the lead over, and stop voting."""
         ready: concurrent.futures.Future[asyncio.Event] = concurrent.futures.Future()
 
         def thread_main() -> None:
@@ -207,7 +207,7 @@ class FailoverNode:
             self._crashed(error)
 
     def _crashed(self, error: Exception) -> None:
-        """After a bug, start over as a new agent that remembers only the voters' addresses."""
+        """Start over after a bug, as a new agent that remembers only the voters' addresses."""
         log.error("the failover has met a bug; this node joins it anew", exc_info=error)
         self._driver.close()
         if self._state is not None:
@@ -225,7 +225,8 @@ class FailoverNode:
         if state is not None and raft.leads:
             state.look()
         elif state is not None:
-            # Close it here: `state.leads` would not notice a move to another council.
+            # Close the state explicitly. If this agent has joined another council, `state.leads`
+            # would not notice it.
             state.close()
         if not raft.leads:
             self._door.lead_to(raft.leader)
@@ -254,7 +255,7 @@ class FailoverNode:
                         await self._is_changed.wait()
                         self._is_changed.clear()
                 finally:
-                    # The lighthouse cannot end while one of its writes waits.
+                    # Fail the pending journal writes, or the lighthouse could not shut down.
                     state.close()
                     self._lighthouse = None
                     raft = self._council.raft
@@ -267,7 +268,7 @@ class FailoverNode:
         await asyncio.wait({leading})
 
     def _addresses(self) -> tuple[str, ...]:
-        """Return where the job can be found: at this agent, which leads, and at the voters."""
+        """Return the addresses of the job's doors: first this agent's, and then the voters'."""
         peers = (self._council.me, *self._council.voters)
         return tuple(dict.fromkeys(peer.address for peer in peers))
 

@@ -1,7 +1,8 @@
 """Runs the state machine of one job or rendezvous: writes its journal, and keeps effects in order.
 
-An *effect* is an action that the machine returns, such as a message to send. The effect Persist
-writes a record to the journal, and all later effects wait until that record is on disk.
+An *effect* is an action that the machine returns, such as a message to send. The *journal* stores
+the job's state (a *record*) across restarts of the lighthouse. The effect Persist writes a record
+to the journal, and all later effects wait until that record is on disk.
 
 Writes run in an executor, one at a time. Of the records that arrive meanwhile only the newest is
 written, since each replaces the one before. Other jobs do not wait.
@@ -37,14 +38,14 @@ from everstep.link.server import LinkServer
 from everstep.settings.config import LighthouseSettings
 
 WRITE_RETRY_S = 0.5
-# How long a lighthouse that has just started waits for a member that the other members report as
-# gone, if there are several lighthouses. It is short, since members then reconnect more often.
+# A newly started lighthouse waits for a member to reconnect, even if the other members report it as
+# gone. This is the timeout with several lighthouses. It is short, since members then retry faster.
 GONE_RETURN_OF_SEVERAL_S = 0.5
 _REMEDIES = dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free the disk")
-# The Unix time at which 2026 began. The epoch in a quorum id may be taken from the clock, and is
-# then the number of seconds since this time.
+# The Unix time at which 2026 began. A quorum id contains a number called its *epoch*. A restarted
+# lighthouse avoids reusing ids by raising the epoch above the number of seconds since this time.
 FIRST_DAY = 1_767_225_600
-# The maximum of such an epoch. It leaves room for later ones even if the clock is decades ahead.
+# The maximum epoch from the clock. It leaves room for later epochs even if the clock is far ahead.
 CLOCK_EPOCH_MAX = 1 << 30
 # An event's log line is repeated only after this time, unless its fields have changed.
 LOG_REPEAT_S = 60.0
@@ -119,8 +120,9 @@ class Job(Generic[MachineT]):
         self._on_crash = on_crash
         self._on_event = on_event
         self._driver: Driver[Any] = Driver(machine, self._perform, on_crash=self._crashed)
-        # The effects that wait for their turn. A number stands for the Persist with that number,
-        # and blocks the queue until its record is durable. A future is resolved when it is reached.
+        # The effects that are still to be performed. An int is the sequence number of a Persist,
+        # and blocks the queue until its record is durable. A future comes from `wait_durable`, and
+        # is resolved when it reaches the front.
         self._queue: collections.deque[Effect | int | asyncio.Future[None]] = collections.deque()
         # The numbers of the newest Persist, and of the newest one that is durable.
         self._persists = 0
@@ -197,7 +199,7 @@ class Job(Generic[MachineT]):
         self._advance()
 
     def _advance(self) -> None:
-        """Perform the queued effects up to the first record that is not durable, and write that."""
+        """Perform the queued effects. At a Persist that is not durable, stop and start a write."""
         while self._queue and not self._is_closed:
             head = self._queue[0]
             if isinstance(head, int) and head > self._durable:
@@ -276,20 +278,21 @@ class Job(Generic[MachineT]):
     # ---- for people
 
     def _say(self, event: str, fields: dict[str, object], level: int = logging.INFO) -> bool:
-        """Log an event and return True, unless that would just repeat its last line."""
+        """Log an event and return True, or return False if it has just logged the same line."""
         now = time.monotonic()
         fields_before, said_at = self._said.get(event, (None, 0.0))
         if fields == fields_before and now < said_at + LOG_REPEAT_S:
             return False
         self._said[event] = (fields, now)
         words = "".join(f" {key}={_plain(value)}" for key, value in fields.items())
-        extra = {"everstep": {"event": event, "job_id": self.job_id, **fields}}  # for JSON logs
+        # The JSON log format shows these fields (logs.py).
+        extra = {"everstep": {"event": event, "job_id": self.job_id, **fields}}
         log.log(level, "%s job=%s%s", event, _plain(self.job_id), words, extra=extra)
         return True
 
 
 def _plain(value: object) -> str:
-    """Return the value as one word, or quoted. A client's text must not pass for a log line."""
+    """Return the value as text, quoted unless it is one word, so that it cannot fake a log line."""
     text = str(value)
     is_one_word = text != "" and text.isprintable() and not set(text) & set(' "=')
     return text if is_one_word else repr(text)

@@ -34,7 +34,7 @@ from everstep.lighthouse.rendezvous import RendezvousServer
 from everstep.link.server import LinkServer
 from everstep.settings.config import LighthouseSettings
 
-# An operator's request waits this long for the journal to be written.
+# The timeout for writing the journal after an operator's request.
 DURABLE_S = 5.0
 # The number of journals that can be written at the same time.
 WRITERS = 4
@@ -79,9 +79,10 @@ class Jobs:
         # The jobs that were started from a record, and when. Their nodes may be about to come back.
         self.returned_at: dict[str, float] = {}
         self.rendezvous = RendezvousServer(settings, self)
-        # The tasks that close dropped jobs. Such a job cannot start again until its task has ended.
+        # The tasks that are closing dropped jobs. A job cannot start again until it is closed.
         self._closing: dict[str, asyncio.Task[None]] = {}
-        # A job's orders and alarms survive a crash of its state machine, as its agents' links do.
+        # Orders and alarms are kept outside of the job, so they survive a crash of its state
+        # machine. The links of its agents survive that too.
         self._orders: dict[str, Orders] = {}
         self._alarms: dict[str, Alarms] = {}
         self.streams = EventStreams(self._status_of, settings.events_kept_max)
@@ -125,7 +126,7 @@ class Jobs:
         return {**summary, "history": history(status), "doors": status["doors"]}
 
     def alarms(self, job_id: str, ask: Ask) -> Answer:
-        """Return the job's alarms that are due, and count them as sent. Raises LookupError."""
+        """Return the job's due alarms, and mark them as sent. An unknown job raises LookupError."""
         status = self._status_of(job_id)
         if status is None:
             raise LookupError(f"no job {job_id!r} here; jobs: {', '.join(self._jobs) or 'none'}")
@@ -279,7 +280,7 @@ class Jobs:
             job.receive(LinkClosed(link, detail))
 
     def agent(self, job_id: str, event: LinkMessage | LinkClosed) -> None:
-        """Pass to the job what an agent says about its workers, or that its link has ended."""
+        """Pass an agent's report on its workers, or the end of the agent's link, to the job."""
         job = self._jobs.get(job_id)
         if job is not None:
             job.receive(event)
@@ -298,7 +299,7 @@ class Jobs:
         job = Job(job_id, machine, self._server, self._crashed, publish, journal, self._executor)
         self._jobs[job_id] = job
         job.start()
-        # Agents that are already connected do not report their workers again, so replay that.
+        # Connected agents do not report their workers again, so replay their last reports.
         for message in self.rendezvous.running(job_id):
             job.receive(message)
 

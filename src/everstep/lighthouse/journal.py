@@ -1,13 +1,15 @@
 """Stores each job's last record in a file of its own, so that it survives the lighthouse.
 
 A *record* holds all that a restarted lighthouse needs to know of a job, and replaces earlier ones.
+The file is called the job's *journal*.
 
 Each record is written to a new file, which atomically replaces the old one. So a crash leaves the
 old or the new record, intact. journal_formats.py defines the bytes.
 
-A damaged file is set aside, and the lighthouse asks the job's replica groups instead. Even an
-intact file may be outdated. Only the groups can tell (core/lighthouse/strangers.py); the file's
-times, mode and owner prove nothing. A newer release's file is left alone, and its job is refused.
+A damaged file is copied to NAME.damaged, and the lighthouse learns the job's state from its replica
+groups instead. Even an intact file may be outdated, which only the groups' reports can show
+(core/lighthouse/strangers.py); the file's times, mode and owner prove nothing. A file from a newer
+release is left alone, and its job is refused.
 """
 
 import asyncio
@@ -50,7 +52,7 @@ class AnyJournal(Protocol):
 
 
 class Journals(Protocol):
-    """Where a lighthouse keeps its journals: a StateDir, etcd.py or council_state.py."""
+    """The storage of a lighthouse's journals: a StateDir, an EtcdState or a CouncilState."""
 
     @property
     def leads(self) -> bool:
@@ -73,7 +75,7 @@ class StateDir:
         self._unguard: Callable[[], None] = lambda: None
 
     def open(self) -> None:
-        """Make the directory if need be, and lock it; raises ConfigError."""
+        """Make the directory if need be, and lock it. Raises ConfigError if either fails."""
         try:
             self._path.mkdir(parents=True, exist_ok=True, mode=0o700)
             fd = os.open(self._path / "lock", os.O_RDWR | os.O_CREAT, 0o600)
@@ -101,7 +103,7 @@ class StateDir:
         self._unguard = fork_guard.guard(lambda: [self._lock_fd] if self._lock_fd >= 0 else [])
 
     async def lead(self, address: str) -> None:  # noqa: ARG002
-        """Lock the directory, and read every journal in it. Raises ConfigError."""
+        """Lock the directory, and read every journal in it. Raises as `open` and `check` do."""
         self.open()
         self.check()
 
@@ -121,9 +123,9 @@ class StateDir:
         return Journal(self._path / _file_name(job_id), job_id)
 
     def check(self) -> None:
-        """Read every journal there is. Raises ConfigError for one that has another job's name.
+        """Read every journal. Raises ConfigError if a file's name does not match the job in it.
 
-        A journal that cannot be used keeps its own job from starting, and no other.
+        An unusable journal is only logged. Its job will be refused, but other jobs can start.
         """
         for path in sorted(self._path.glob("job-*.journal")):
             try:
@@ -138,15 +140,16 @@ class StateDir:
 class Journal:
     """One job's file. Call `load` first, and use it from one thread at a time."""
 
+    # The advice for the operator if a write fails.
     remedy = "make it writable"
 
     def __init__(self, path: Path, job_id: str | None) -> None:
         self.path = path
-        # None accepts the record of any job.
+        # The job whose record the file must hold. With None, `load` accepts any job's record.
         self._job_id = job_id
         # If `load` returned no record although there is a file, this says why.
         self.doubt = ""
-        # The next write copies such an unreadable file to this path.
+        # If the file is damaged, the next `write` first copies it to this path.
         self._aside: Path | None = None
 
     def load(self) -> JournalRecord | None:
@@ -175,7 +178,7 @@ class Journal:
         return record
 
     def write(self, record: JournalRecord) -> None:
-        """Write and fsync the record. After an OSError the file holds it or the previous record."""
+        """Write and fsync the record. After an OSError the file has the new or the old record."""
         payload = encode_record(record)
         if len(payload) > RECORD_BYTES_MAX:
             raise OSError(f"a record of {len(payload)} bytes exceeds {RECORD_BYTES_MAX}")
@@ -195,7 +198,7 @@ class Journal:
     def _set_aside(self) -> None:
         """Copy an unreadable file aside. The original stays until the new file takes its place.
 
-        If it were moved, a crash could leave no file at all, which would mean a new job.
+        If it were moved instead, a crash could leave no file at all, and the job would seem new.
         """
         # Somebody may have moved it meanwhile.
         if self._aside is not None and self.path.exists():
@@ -216,7 +219,7 @@ class Journal:
 def _file_name(job_id: str) -> str:
     """Return a name that is safe on every file system, and that no other job id shares.
 
-    An id that is too long, or whose name would have capitals, is told apart by a digest.
+    A name that is too long or has capitals is cut and lowercased, and a digest keeps it unique.
     """
     name = quote(job_id, safe="")
     if len(name) > _FILE_NAME_BYTES_MAX or name != name.lower():

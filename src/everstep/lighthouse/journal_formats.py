@@ -47,7 +47,10 @@ def framed(payload: bytes, written_at: float) -> bytes:
 
 
 def read_file(content: bytes) -> JournalRecord:
-    """Return the record in a journal's file. Raises Unreadable or TooNew."""
+    """Return the record in a journal's file.
+
+    Raises Unreadable if the file is damaged, and TooNew if a newer release has written it.
+    """
     version, body = split_version(content)
     if version == 1:
         return _with_counter(decode_record(_last_frame(body)))
@@ -63,7 +66,7 @@ def read_file(content: bytes) -> JournalRecord:
 
 
 def split_version(content: bytes) -> tuple[int, bytes]:
-    """Return the format's number, and what follows its line. Raises Unreadable or TooNew."""
+    """Return the format's number, and the bytes after the first line. Raises like `read_file`."""
     line = _FIRST_LINE.match(content)
     if line is None:
         raise Unreadable(f"it is damaged, or no journal: it begins with {content[:24]!r}")
@@ -77,7 +80,7 @@ def split_version(content: bytes) -> tuple[int, bytes]:
 
 
 def decode_record(payload: bytes) -> JournalRecord:
-    """Decode one record. Raises Unreadable."""
+    """Decode one record. Raises Unreadable if the bytes are no valid record."""
     try:
         return _decoder.decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -120,7 +123,7 @@ def _last_frame(body: bytes) -> bytes:
 
 
 def _with_counter(record: JournalRecord) -> JournalRecord:
-    """Add the newest quorum id, which format 1 did not store, from the record's quorums."""
+    """Derive the newest quorum id from the record's quorums, since format 1 did not store it."""
     quorums = [*record.proposals, *filter(None, [record.current])]
     newest = max((quorum.id for quorum in quorums), default=QuorumId(record.epoch, 0))
     return msgspec.structs.replace(record, newest=newest)

@@ -1,7 +1,7 @@
-"""Serves the lighthouse's port, and protects it from clients that ask too much.
+"""Serves the lighthouse's port, and limits what a client can use up.
 
-It turns connections away when there is no room, cuts those that send no request, and refuses
-requests that are too large or come from foreign web pages.
+It closes new connections when file descriptors run short, and cuts connections that send no
+request. It refuses requests that are too large, or that come from other sites' web pages.
 """
 
 import asyncio
@@ -32,8 +32,8 @@ TOO_LARGE = (
     f"a request to a lighthouse has at most {REQUEST_BYTES_MAX >> 10} kB, with its address and "
     "headers, and none needs a body. In a browser, delete the cookies of this host.\n"
 )
-# Most clients send all of a request before they read, and would lose the answer if they were cut at
-# once. So the rest of a request that is too large is received and dropped for this long.
+# After a 413 response, further bytes are read and discarded for this long. Most clients send all of
+# a request before they read, and would miss the response if the connection were cut at once.
 DROP_S = 5.0
 # This many descriptors are kept free for the journals and whatever else the process opens later.
 FDS_RESERVED = 64
@@ -222,11 +222,11 @@ _http_log.addFilter(_is_news)
 
 
 def refuse_foreign_pages(*, has_token: bool) -> Middleware:
-    """Return a middleware that refuses what a browser asks on behalf of another site's page.
+    """Return a middleware that refuses a browser's requests from other sites' pages.
 
-    Such a request names the other site in `Origin`. A page whose host name suddenly leads to this
-    port (DNS rebinding) has our origin, but `Host` gives it away. That check is needed only
-    without a job token, since such a page does not know the token.
+    Such a request names the other site in `Origin`. With DNS rebinding, the other site's host name
+    resolves to this machine. `Origin` and `Host` then match, but `Host` is not a name of ours.
+    `Host` is checked only if there is no job token, since the other site cannot know a token.
     """
 
     @web.middleware
@@ -249,7 +249,7 @@ def refuse_foreign_pages(*, has_token: bool) -> Middleware:
 
 
 def _is_here(host: str) -> bool:
-    """Say whether a Host header is an IP address, or names localhost or this machine."""
+    """Return whether a Host header is an IP address, or names localhost or this machine."""
     try:
         name = urlsplit(f"//{host}").hostname or ""
         if name in ("localhost", socket.gethostname().lower()) or name.endswith(".localhost"):

@@ -3,8 +3,8 @@
 Each metric has the job's name in the labels `job_id` and `job`. Use `job_id`: Prometheus sets `job`
 to the target that it scrapes, and renames our label to `exported_job`.
 
-A lighthouse remembers jobs and groups that have ended. Metrics of the present, such as `group_up`,
-are left out for them, since alerts would report them as down.
+A lighthouse remembers jobs and groups that have ended. They get no metrics about their current
+state, such as `group_up`, since alerts would report them as down.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,9 @@
 """Passes an operator's requests on to the agents, which alone can end and start processes.
 
-An *agent* is a node's `everstep run`. An order goes only to agents that have reported how they were
-started (core/status/node_news.py).
+An *agent* is a node's `everstep run`. An *order* tells an agent to kill, restart or end a group's
+workers. Orders go only to agents that have reported how they were started
+(core/status/node_news.py). An *outsider* is a group outside of the *quorum*, the set of groups that
+train together.
 """
 
 import asyncio
@@ -15,7 +17,7 @@ from everstep.core.status.node_book import NodeBook
 from everstep.core.status.node_news import NodeNews, Order, OrderKind
 from everstep.core.status.summary import stall_of_members
 
-# This is one of the `jobs` in /api/v1/status.
+# One job's status, as in the `jobs` of /api/v1/status.
 Status = Mapping[str, Any]
 Send = Callable[[Order, list[int]], None]
 
@@ -25,7 +27,7 @@ OUTLIVED = "the job has ended while this group hung in its first steps"
 
 
 class Orders:
-    """The orders for one job. Use it on the server's loop only."""
+    """Sends orders to the agents of one job. Use it on the server's loop only."""
 
     def __init__(self, send: Send) -> None:
         self.book = NodeBook()
@@ -41,7 +43,7 @@ class Orders:
             self._sweep.cancel()
 
     def heard(self, link: int, news: NodeNews) -> None:
-        """Record an agent's news. Send it END_HUNG if its group hangs because of its node."""
+        """Record an agent's news. If its group hangs and its node is to blame, send it END_HUNG."""
         now = time.monotonic()
         self.book.heard(link, news, now)
         if news.stall is None or not news.stall.is_overdue:
@@ -53,7 +55,11 @@ class Orders:
     # ---- one group
 
     def kill(self, name: str, status: Status, *, is_forced: bool) -> str:
-        """Have one node of the group kill its workers. Raises LookupError."""
+        """Have one agent of the group kill a worker.
+
+        Raises LookupError if the group has no connected agent, or if steps may be lost and
+        `is_forced` is not set.
+        """
         links = self._links_of(name)
         if not is_forced:
             _check_that_others_hold_the_state(name, status)
@@ -61,7 +67,10 @@ class Orders:
         return f"{_named(name)}: SIGKILL is on its way, and counts as a failure like any other"
 
     def restart(self, name: str, status: Status, *, is_forced: bool) -> str:
-        """Have the group's workers started again, whether they run or not. Raises LookupError."""
+        """Have the group's workers started again, whether they run or not.
+
+        Raises LookupError if the job is stopped, and in the same cases as `kill`.
+        """
         if self.book.is_stopped:
             raise LookupError(f"{STOPPED}: run its command again to go on")
         why = "an operator restarts it"
@@ -71,9 +80,10 @@ class Orders:
         links = self._links_of(name)
         if not is_forced:
             _check_that_others_hold_the_state(name, status)
-        # A group that waits to be let in has nothing to save, and may not hear SIGTERM.
+        # A group that waits to join is killed at once: it has nothing to save, and might not react
+        # to SIGTERM.
         within_s = 0.0 if _is_outside(name, status) else None
-        # The group's other nodes follow, since this one leaves their rendezvous round.
+        # One order is enough. When that node leaves the rendezvous round, the others restart too.
         self._send(Order(OrderKind.RESTART, name, why, within_s), links[:1])
         return f"{_named(name)}: ending, and starting again; this uses up no restart"
 
@@ -128,7 +138,7 @@ class Orders:
     # ---- the job
 
     def stop(self, members: Iterable[str], status: Status, grace_s: float) -> None:
-        """Let the groups with state end by themselves, and end all others. None starts again."""
+        """Let the groups that hold state end by themselves, and end all others. None restarts."""
         if not self.book.is_stopped:
             self.book.last_stall = stall_of_members(status)
         self.book.is_stopped = bool(self.book.groups())
@@ -170,9 +180,10 @@ def _named(name: str) -> str:
 
 
 def _short_s(status: Status, grace_s: float) -> float | None:
-    """Return how long a group outside of the quorum has to end, or None for its usual time.
+    """Return the shortened time from SIGTERM to SIGKILL for a group outside of the quorum.
 
-    Without a quorum, as after a restart of the lighthouse, that group may have state to save.
+    Return None, which means the usual time, if there is no quorum, as after a restart of the
+    lighthouse. The group may then have state to save.
     """
     return PATIENT_SHARE * grace_s if status["quorum_members"] else None
 

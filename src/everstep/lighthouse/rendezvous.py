@@ -44,8 +44,9 @@ from everstep.settings.config import LighthouseSettings
 if TYPE_CHECKING:
     from everstep.lighthouse.jobs import Jobs
 
-GROUPS_MAX = 20_000  # of all jobs together
-# Agents have this time to answer a request for their workers' logs.
+# The maximum number of rendezvous, over all jobs.
+GROUPS_MAX = 20_000
+# The timeout for agents to answer a request for their workers' logs.
 LOGS_S = 5.0
 LOGS_NODES_MAX = 16
 
@@ -68,8 +69,9 @@ class RendezvousServer:
         self._job_of: dict[int, str] = {}
         # The rendezvous of each link that has sent NodeHello.
         self._rendezvous_of: dict[int, Rendezvous] = {}
-        self._open: dict[tuple[str, str], Rendezvous] = {}  # by job and group
-        # For each job, what the rendezvous of all its groups share.
+        # Every rendezvous, by job and group.
+        self._open: dict[tuple[str, str], Rendezvous] = {}
+        # For each job, the objects that are shared by the rendezvous of all its groups.
         self._shared: dict[str, tuple[Exclusions, Vacancies]] = {}
         # For each link, the workers that its agent reported last.
         self._running: dict[int, WorkersRunning] = {}
@@ -130,7 +132,10 @@ class RendezvousServer:
         return bool(seating)
 
     async def logs(self, job_id: str, group: str) -> str:
-        """Return the end of what the group's running workers have written. Raises LookupError."""
+        """Return the latest output of the group's running workers.
+
+        Raises LookupError if no agent of the group is connected.
+        """
         rendezvous = self._open.get((job_id, group))
         if rendezvous is None or not rendezvous.open_links:
             raise LookupError(f"no agent of group {group!r} is connected: look on its node")
@@ -151,7 +156,7 @@ class RendezvousServer:
         )
 
     def forget(self, job_id: str) -> None:
-        """Drop what the groups of a job have shared, since the job was dropped."""
+        """Delete the exclusions and vacancies of a job that the lighthouse has dropped."""
         self._shared.pop(job_id, None)
 
     def has_nodes(self, job_id: str) -> bool:
@@ -188,7 +193,7 @@ class RendezvousServer:
                 return
             rendezvous = self._rendezvous_of[link] = found
             rendezvous.open_links[link] = None
-            # Make the agent known to the job before it has workers, so that it hears of incidents.
+            # Register the agent with the job before it has workers, so that it gets each Incident.
             self._hear_agent(link, WorkersRunning(()))
             self._jobs.orders(self._job_of[link]).book.came(link, message.group, message.node)
         elif (
@@ -208,7 +213,7 @@ class RendezvousServer:
             self._hear_agent(link, message)
             return
         if isinstance(message, CloseRendezvous) and message.exit_code is None:
-            # An agent of release 0.2.0 has the code only in its reason.
+            # An agent of release 0.2.0 sends the exit code only within the text of `reason`.
             code = exit_code_in_reason(message.reason)
             message = msgspec.structs.replace(message, exit_code=code)
         rendezvous.receive(NodeMessage(link, message))
@@ -235,7 +240,10 @@ class RendezvousServer:
     # ---- machines
 
     def _find(self, job_id: str, group: str) -> "Rendezvous | str":
-        """Return the group's rendezvous, started now if need be, or why there can be none."""
+        """Return the group's rendezvous, and start it if need be.
+
+        If the rendezvous cannot be started, return the reason as a string.
+        """
         found = self._open.get((job_id, group))
         if found is not None:
             return found

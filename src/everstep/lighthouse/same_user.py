@@ -20,9 +20,9 @@ ESTABLISHED = "01"
 
 
 def is_of_this_user(request: web.Request) -> bool:
-    """Ask the kernel who owns the other end of the request's connection."""
-    # A foreign web page whose host name leads here (DNS rebinding) could make this user's browser
-    # send the request. The Host header gives that away.
+    """Return whether the client's socket is on this machine, and belongs to this process's user."""
+    # Another site's page could make this user's browser send the request, if the site's host name
+    # resolves to this machine (DNS rebinding). The Host header then still names that site.
     if request.transport is None or not _names_loopback(request.headers.get("Host", "")):
         return False
     if isinstance(request.protocol, Connection) and request.protocol.is_relayed:

@@ -1,7 +1,7 @@
 """The lighthouse's web page: its three files, and the stream of server-sent events that it shows.
 
     /, /jobs/NAME              the page, which holds no secret, so that anybody may load it
-    /api/v1/watch?job=NAME     summaries of one job, or without `job` of all, about one a second
+    /api/v1/watch?job=NAME     a summary of the job about once a second; without `job`, of all jobs
 
 However many pages are open, each job's summary is built at most once a second. Building takes at
 most BUILD_SHARE of one core, so with very many groups the pages are updated less often.
@@ -73,7 +73,7 @@ class Site:
         )
 
     def report(self, summary: Mapping[str, object], words: Mapping[str, str]) -> str:
-        """Return the page of one job as it is now, in one file that needs no lighthouse.
+        """Return a snapshot of one job's page, as a single HTML file that needs no lighthouse.
 
         `words` has each group's *last words*: the stack traces of its last failure.
         """

@@ -7,6 +7,6 @@ and the `everstep run` process of each node (the *agent*).
 - `client` keeps one link to a lighthouse open, and `server` accepts many.
 - `driver` runs a state machine of `core/` on an event loop, with one timer.
 - `node` and `seat` connect a node's agent to its rendezvous.
-- `operate` and `subscribe` ask a lighthouse over HTTP, and `local_lighthouses` finds those that
-  run on this machine.
+- `operate` and `subscribe` query a lighthouse over HTTP.
+- `local_lighthouses` finds the lighthouses that run on this machine.
 """

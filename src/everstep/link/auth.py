@@ -1,10 +1,11 @@
-"""The handshake, in which both ends of a link prove that they know the job token.
+"""The handshake, in which the lighthouse and a client prove that they know the job token.
 
+The *job token* is the job's shared secret. A *link* is a client's WebSocket to the lighthouse.
     server   Challenge(version, nonce, wants_token)
     client   Answer(version, nonce, job_id, role, mac)
     server   Accepted(mac) or Refused(code, detail)
 
-The token itself never travels. The client's MAC covers both nonces, the version, the job and the
+The token itself is never sent. The client's MAC covers both nonces, the version, the job and the
 role. The server's MAC covers the same under another label, so the server proves itself too.
 
 If neither side has a token, the MACs are empty. This is open mode, which the settings allow on
@@ -88,28 +89,28 @@ def sign(token: bytes, *parts: str | bytes) -> str:
 
 
 def verify(token: bytes, mac: str, *parts: str | bytes) -> bool:
-    """Say whether `mac` is the signature of the parts. The comparison takes constant time."""
+    """Return whether `mac` is the signature of the parts. The comparison takes constant time."""
     return hmac.compare_digest(mac.encode(), sign(token, *parts).encode())
 
 
 def http_key(token: bytes, scope: str) -> str:
     """Return a key that HTTP clients send as `Authorization: Bearer` instead of the token.
 
-    `scope` is "read" or "operate". The key opens HTTP pages and nothing else: it cannot open a
+    `scope` is "read" or "operate". The key is valid for HTTP requests only: it cannot open a
     link, and the token cannot be derived from it.
     """
     return sign(token, "everstep http", scope)
 
 
 def admits(token: bytes | None, bearer: str, scope: str) -> bool:
-    """Say whether `bearer`, which is the token or a key made from it, opens pages of this scope."""
+    """Return whether `bearer` (the token, or an `http_key`) allows requests of this scope."""
     if token is None:
         return True
     given = bearer.encode("utf-8", "surrogateescape")
     accepted = [token, http_key(token, "operate").encode()]
     if scope == "read":
         accepted.append(http_key(token, "read").encode())
-    # `any` would stop at the first match. `sum` compares all, so the time gives nothing away.
+    # `any` would stop at the first match. `sum` compares all, so the timing reveals nothing.
     return sum(hmac.compare_digest(given, right) for right in accepted) > 0
 
 

@@ -28,7 +28,7 @@ from everstep.link.dial import CLOSE_S, CONNECT_S, LinkTarget, dial, trust, why
 from everstep.net import fork_guard
 from everstep.net.peer_auth import tune
 
-# The pause between two tries to connect begins at the first value and doubles up to the second.
+# The pause between connection attempts begins at RETRY_FIRST_S and doubles up to RETRY_MAX_S.
 RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 2.0
 # The maximum pause with several lighthouses. It is shorter, since the next leader may have to
@@ -41,8 +41,8 @@ STABLE_S = 1.0
 LAST_DIAL_S = 1.0
 QUEUE_MESSAGES_MAX = 1024
 URLS_MAX = 16
-# A warning is logged if the first connection takes longer. A lighthouse that starts together with
-# this process is listening by then.
+# A warning is logged after this long without a link. The delay gives a lighthouse that starts
+# together with this process the time to begin listening.
 SAY_AFTER_S = 2.0
 
 log = logging.getLogger("everstep.link")
@@ -95,10 +95,10 @@ class LinkClient(Generic[MessageT]):
         self._decode = decode
         # The frames that wait to be sent. Each link has its own outbox, and None means no link.
         self._outbox: collections.deque[bytes] | None = None
-        # Setting a reason as the result of this future ends the open link.
+        # To end the open link, set the result of this future to the reason.
         self._ending: asyncio.Future[str] | None = None
         self._was_open = False
-        # True once the lighthouse has refused this release's version. The link keeps trying.
+        # True once the lighthouse has refused our protocol version. The client keeps trying.
         self.waits_for_upgrade = False
         # True if the last message was a refusal. The handler reports that, so the disconnect that
         # follows is not logged.
@@ -134,8 +134,8 @@ class LinkClient(Generic[MessageT]):
 
     def start(self) -> None:
         assert self._thread is None, "a LinkClient starts once"
-        # The fork guard needs every socket, also one that is still connecting. A selector of our
-        # own lists them all.
+        # A forked child must not keep our sockets (net/fork_guard.py), not even one that is still
+        # connecting. We create the selector ourselves, since it can list them all.
         self._selector = selectors.DefaultSelector()
         self._loop = asyncio.SelectorEventLoop(self._selector)
         thread = threading.Thread(target=self._thread_main, name="everstep-link", daemon=True)
@@ -143,7 +143,7 @@ class LinkClient(Generic[MessageT]):
         self._thread = thread
 
     def wait_open(self, timeout_s: float) -> bool:
-        """Say whether a link opened within `timeout_s`. Raises the error if it failed for good."""
+        """Return whether a link opened within `timeout_s`. Raises if the client has given up."""
         self._first.wait(timeout_s)
         if self._error is not None:
             raise self._error
@@ -283,7 +283,7 @@ class LinkClient(Generic[MessageT]):
         self._doors = doors
 
     def _try_other_doors(self) -> None:
-        """Dial the job's other nodes too from now on, since the given ones cannot be reached."""
+        """Add the job's other nodes to the addresses to try, after a connection has failed."""
         if not self._doors:
             return
         urls = dict.fromkeys((*(f"http://{door}" for door in self._doors), *self._target.urls))
@@ -400,7 +400,7 @@ class LinkClient(Generic[MessageT]):
             self._ending.set_result(reason)
 
     def _report_once(self, reason: str, is_warning: bool = False) -> None:
-        """Log why there is no link. A lost link gets one warning, and only if the loss lasts."""
+        """Log why there is no link. Warn once if a lost link stays down for SAY_AFTER_S."""
         if self._is_stopping:
             return
         if reason != self._last_reason:

@@ -1,7 +1,7 @@
 """Turns messages into frames and back.
 
 A frame is one binary WebSocket message, which holds one tagged MessagePack map. Decoding raises
-RemoteProtocolError unless the frame is a message that this receiver may be sent. The receiver then
+RemoteProtocolError unless the frame is a valid message for this kind of receiver. The receiver then
 drops the connection that the frame came on, and keeps its other connections.
 """
 
@@ -66,7 +66,7 @@ def decode(
         ) from error
 
 
-# Each direction has its own decoder. All of them raise RemoteProtocolError.
+# Each direction has its own decoder. All of them raise RemoteProtocolError for an illegal frame.
 decode_to_lighthouse: Callable[[Frame], ToLighthouse] = partial(
     decode, msgspec.msgpack.Decoder(ToLighthouse)
 )

@@ -17,10 +17,10 @@ from everstep.errors import ConfigError, LighthouseRefused
 from everstep.link import auth, codec, pem_files
 from everstep.settings import addresses
 
-# One try may take this long for TCP, TLS and the WebSocket handshake.
+# The timeout of one connection attempt, including TCP, TLS and the WebSocket handshake.
 CONNECT_S = 5.0
-# The ping interval when there are several lighthouses. One that does not answer within half of it
-# counts as stopped, since another one may lead by then.
+# The ping interval when there are several lighthouses. If no pong arrives within half an interval,
+# the connection is closed, since another lighthouse may lead by then.
 PING_S = 3.0
 # After one lighthouse has answered, we wait this long for the others. An answer from a second
 # lighthouse means a wrong setup, since only one may lead.
@@ -46,7 +46,7 @@ class LinkTarget:
     # The option or environment variable that `url` came from, for error messages.
     named_by: str = "EVERSTEP_LIGHTHOUSE"
     tls_ca: Path | None = None
-    # The file that the token is from, if it is from one.
+    # The file that the token was read from, if any.
     token_file: Path | None = None
 
     @property
@@ -55,7 +55,7 @@ class LinkTarget:
 
     @property
     def options(self) -> dict[str, object]:
-        """Return the options with which a command reaches this lighthouse, from any folder."""
+        """Return the command-line options that select this lighthouse. Paths are absolute."""
         return {
             "lighthouse": ",".join(map(addresses.shortest, self.urls)),
             "token_file": self.token_file and self.token_file.absolute(),
@@ -88,7 +88,7 @@ async def dial(
     target: LinkTarget,
     on_doors: Callable[[tuple[str, ...]], None] = lambda _: None,
 ) -> aiohttp.ClientWebSocketResponse:
-    """Connect to the lighthouse that leads. Both sides have proved their identity when it returns.
+    """Connect to the lighthouse that leads, and return once both sides are authenticated.
 
     Under failover, `on_doors` gets the addresses of the agents that forward to this lighthouse.
 
@@ -192,12 +192,15 @@ async def _binary(websocket: aiohttp.ClientWebSocketResponse) -> bytes:
 
 
 def trust(target: LinkTarget) -> ssl.SSLContext | None:
-    """Return a TLS context that trusts `tls_ca`, or None if that is unset. Raises ConfigError."""
+    """Return a TLS context that trusts `tls_ca`, or None if `tls_ca` is not set.
+
+    Raises ConfigError if the file is unreadable or has no certificates.
+    """
     if target.tls_ca is None:
         return None
     try:
         return pem_files.trusting(target.tls_ca)
-    except OSError as error:  # ssl.SSLError is one
+    except OSError as error:  # includes ssl.SSLError
         raise ConfigError(
             f"tls_ca {target.tls_ca} is no readable file of PEM certificates: {error}"
         ) from error

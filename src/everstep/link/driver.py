@@ -34,7 +34,7 @@ class Driver(Generic[EventT]):
     called from any thread, and `perform` runs under the lock. Without a lock, everything belongs
     to the loop's thread.
 
-    An exception is a bug. It reaches the caller, or `on_crash` if it comes from a tick.
+    Any exception is a bug. It propagates to the caller, or goes to `on_crash` if a tick raised it.
     """
 
     def __init__(
@@ -90,8 +90,8 @@ class Driver(Generic[EventT]):
     def _arm(self) -> None:
         """Have the timer ring at the machine's next deadline. The caller holds the lock.
 
-        A timer that rings before the deadline is set again. So a running timer is replaced only if
-        the deadline has moved earlier.
+        A running timer is replaced only if the deadline has moved earlier. If the deadline has
+        moved later, the timer rings too early, and `_tick` sets it again.
         """
         deadline = self._machine.next_deadline()
         if deadline is None or self._loop is None or self._is_closed:

@@ -4,8 +4,8 @@ The *leader* is rank 0 of the group, and the *followers* are its other ranks.
 
 Each follower has one connection, which is never reopened. First both ends prove that they know the
 group's key (net/peer_auth.py). The key consists of the job token and a secret that the leader has
-published with its address. Then they send the messages of core/member/replica_events.py in frames
-(net/frames.py). The leader serves them with net/frame_server.py.
+published with its address. Then the ends exchange the messages of core/member/replica_events.py in
+frames (net/frames.py). The leader serves its connections with net/frame_server.py.
 
 When a connection ends, the rank at its other end counts as dead, and the handler is told once.
 """
@@ -32,8 +32,8 @@ FRAME_BYTES_MAX = 16 * 1024 * 1024
 PURPOSE = "replica group"
 RETRY_S = 0.05
 CLOSE_S = 5.0
-# The timeout of a follower's socket, for a send or for the rest of a message that has begun. It is
-# also how long a leader that closes the channel waits for a follower to read.
+# A follower's timeout for sending a message, or for receiving the rest of one that has begun. A
+# leader that closes the channel also waits this long for a follower to read its last messages.
 STALL_S = 2.0
 # Until all followers have connected, the leader's thread checks at this interval whether to end.
 LOOK_S = 0.2
@@ -50,7 +50,7 @@ class Introduction(msgspec.Struct, frozen=True):
 
 
 class _ChannelThread:
-    """The thread of one end of the channel. Until `join`, no forked child keeps its sockets."""
+    """Runs one end of the channel. Until `join`, forked children do not keep that end's sockets."""
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None
@@ -235,11 +235,11 @@ class GroupServer:
         return [rank for rank in range(1, self._size) if rank not in connected]
 
     def workers(self) -> tuple[str, ...]:
-        """Return the names that the agents have for the followers' processes, by rank."""
+        """Return the name that `everstep run` has given each follower's process, in rank order."""
         return tuple(self._workers.get(rank, "") for rank in range(1, self._size))
 
     def send(self, message: ToFollower) -> None:
-        """Send the message to every follower that is connected. It waits for none of them."""
+        """Send the message to every follower that is connected, without blocking."""
         if self._server is not None:
             encoded = frame(message)
             for connection in tuple(self._ranks):
@@ -279,7 +279,7 @@ class GroupServer:
         self.releases.add(said.release)
         self._ranks[connection] = said.rank
         if self._is_closing:
-            # `close` may have looked at the connections before this one was among them.
+            # `close` may have missed this connection, if it ran before the line above.
             _cut(connection.sock)
 
     def on_message(self, connection: Connection, message: ToLeader) -> None:

@@ -1,8 +1,8 @@
-"""Files in which this machine remembers the node addresses of its jobs that have failover.
+"""Saves the node addresses of each job with failover in a file on this machine.
 
-With them a restarted agent, or `everstep status`, finds the job even if the node at
-`--rdzv-endpoint` is dead. The files are only hints: a node that has lost them is invited by the
-job's leader. *Voters* are the agents that elect the leader (core/failover/council.py).
+The file lets a restarted agent (`everstep run`), or `everstep status`, find the job even if the
+node at `--rdzv-endpoint` is dead. It is only a hint: the job's leader invites a node that has lost
+its file. *Voters* are the agents that elect the leader (core/failover/council.py).
 """
 
 import contextlib
@@ -18,7 +18,7 @@ JOBS_MAX = 50
 
 
 class KnownNodes(msgspec.Struct, frozen=True, kw_only=True):
-    """Where one job was last seen. Addresses are host:port."""
+    """The last known addresses of one job's nodes, each as host:port."""
 
     job_id: str
     # The addresses that were given as `--rdzv-endpoint`.
@@ -39,7 +39,7 @@ def remember(known: KnownNodes) -> None:
 
 
 def recall(job_id: str, endpoints: tuple[str, ...]) -> KnownNodes:
-    """Return what is known of this job, which may be nothing."""
+    """Return the job's saved addresses. Without a readable file, the result has no voters."""
     with contextlib.suppress(ConfigError):
         if (known := _read(_path(job_id, endpoints))) is not None:
             return known

@@ -48,7 +48,7 @@ IDLE_S = 5.0
 LETTER_BYTES_MAX = 64 << 20
 # Letters to a peer are dropped while its write buffer holds this many bytes.
 UNSENT_BYTES_MAX = 1 << 20
-# While a connection is being made, at most this many letters wait for it. Older ones are dropped.
+# At most this many letters are queued while a connection is being made. Older ones are dropped.
 WAITING_MAX = 8
 HANDSHAKES_MAX = 1024
 
@@ -65,7 +65,7 @@ class _Connection:
 
 
 class Letters:
-    """One agent's connections to the others. Use it on one event loop, and `close` it there.
+    """One agent's connections to the other agents. Use and `close` it on one event loop.
 
     `deliver` gets each letter that arrives, and each failure to connect.
     """
@@ -76,7 +76,7 @@ class Letters:
         self._badge = Badge(secret=token or b"", purpose="failover", about=job_id.encode())
         self._deliver = deliver
         self._proven: set[_Connection] = set()
-        # The callers that have not proven themselves yet. The oldest comes first.
+        # The incoming connections that are not authenticated yet. The oldest comes first.
         self._unproven: dict[_Connection, None] = {}
         # For each address, the connection on which its last letter arrived, whichever side opened
         # it. Letters to that address are sent on it.
@@ -88,7 +88,7 @@ class Letters:
         self.reasons: dict[str, str] = {}
         # The addresses at which something other than a failover agent of this job answers.
         self.foreign: set[str] = set()
-        # This machine's IP addresses at which other agents have connected.
+        # The local IP addresses that other agents have connected to.
         self.own_hosts: dict[str, None] = {}
 
     def start(self) -> None:
@@ -225,7 +225,8 @@ class Letters:
     async def _close_idle_connections(self) -> None:
         """Close connections on which nothing has arrived for IDLE_S.
 
-        One reason is that an old TCP connection takes minutes to recover after a network outage.
+        After a network outage an old TCP connection takes minutes to recover, so a new one is
+        faster.
         """
         while True:
             since = time.monotonic()

@@ -31,9 +31,10 @@ Summary = dict[str, Any]
 
 
 def all_jobs(token_file: str | Path | None = None) -> tuple[list[Summary], list[LocalLighthouse]]:
-    """Return the summaries of the jobs that run, and of the latest ones that have ended.
+    """Return two lists: the jobs' summaries, and the running jobs that gave no summary.
 
-    The second list has the jobs that run but gave no summary. Raises ConfigError.
+    The summaries cover running and recently ended jobs. Raises ConfigError if the token file or the
+    folder of local_lighthouses.py is unusable.
     """
     given = job_token(token_file=token_file)
     running = {here: _summary_of(here, given) for here in local_lighthouses.running()}
@@ -43,7 +44,10 @@ def all_jobs(token_file: str | Path | None = None) -> tuple[list[Summary], list[
 
 
 def last_ended(job_id: str | None) -> Summary:
-    """Return the last summary of this job, or of the job that ended last. Raises ConfigError."""
+    """Return the final summary of this job, or for None that of the job that ended last.
+
+    Raises ConfigError if none was saved, or if it is damaged.
+    """
     summary = _summary_in(local_lighthouses.kept_report(job_id))
     if summary is None:
         raise ConfigError("what was kept of the job that ended last is damaged")

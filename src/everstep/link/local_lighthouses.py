@@ -1,8 +1,9 @@
 """Keeps track of the lighthouses that this user's agents run on this machine.
 
-`everstep run` gives the lighthouse that it starts a token, since otherwise every user of the
-machine could end the job. The job's other agents and `everstep status` read the token from the
-folder $TMPDIR/everstep-UID, which only this user can open. The folder also holds:
+An *agent* is an `everstep run` process. If an agent starts a lighthouse (the job's coordinating
+server), it protects the lighthouse with a token. Otherwise every user of the machine could end the
+job. The job's other agents and `everstep status` read the token from the folder
+$TMPDIR/everstep-UID, which only this user can open. The folder also holds:
 
 - an *entry* for each lighthouse: a file named after its port, with its address and its job;
 - the *reports* (saved web pages) of the last jobs that ended.
@@ -37,7 +38,8 @@ class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
     # True if the lighthouse listens on loopback only. Otherwise `url` is an agent's failover port
     # (lighthouse/door.py), and the token is one that the user gave.
     is_private: bool = True
-    # Under failover each agent of a job has an entry. Equal endpoints show that they are one job.
+    # The job's `--rdzv-endpoint` addresses under failover, where each agent has its own entry.
+    # Entries with the same job id and endpoints belong to one job.
     endpoints: tuple[str, ...] = ()
     # The absolute path of the job's token file, if the user gave one.
     token_file: str = ""
@@ -46,7 +48,7 @@ class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
 def own_token() -> str:
     """Return the token of this user's local lighthouses, and make it first if there is none.
 
-    Raises ConfigError.
+    Raises ConfigError if the folder is unusable.
     """
     path = _folder() / "token"
     if not path.exists():
@@ -59,7 +61,7 @@ def own_token() -> str:
 
 
 def is_own(token: bytes) -> bool:
-    """Say whether this is the token that `own_token` has made, and not one that the user gave."""
+    """Return whether this token was made by `own_token`, and not given by the user."""
     try:
         return (_folder() / "token").read_bytes() == token
     except (ConfigError, OSError):
@@ -67,7 +69,7 @@ def is_own(token: bytes) -> bool:
 
 
 def announce(here: LocalLighthouse) -> None:
-    """Write the entry of a lighthouse that is listening now. Raises ConfigError."""
+    """Write the entry of a lighthouse that is listening now. Raises ConfigError if that fails."""
     path = _path(here.url)
     _written(path, msgspec.json.encode(here)).replace(path)
 
@@ -116,7 +118,7 @@ def running(job_id: str | None = None) -> list[LocalLighthouse]:
 def keep_report(job_id: str, report: str) -> None:
     """Store the web page of a job that ends, and keep those of the last REPORTS_MAX jobs.
 
-    Raises ConfigError.
+    Raises ConfigError if the page cannot be written.
     """
     path = _report_path(job_id)
     _written(path, report.encode()).replace(path)
@@ -141,10 +143,10 @@ def kept_report(job_id: str | None) -> str:
 
 
 def kept_reports() -> list[str]:
-    """Return the stored web pages of all jobs that have ended. Raises ConfigError."""
+    """Return the stored web pages of ended jobs. Raises ConfigError if the folder is unusable."""
     reports = []
     for path in _folder().glob("*.html"):
-        # Another job's end may have just removed it.
+        # `keep_report` in another process may have just removed the file.
         with contextlib.suppress(FileNotFoundError):
             reports.append(path.read_text(encoding="utf-8"))
     return reports
@@ -163,7 +165,7 @@ def temporary_folder() -> Path:
 
 
 def own_file(name: str) -> Path:
-    """Return the path of a file in the folder. Raises ConfigError."""
+    """Return the path of a file in the folder. Raises ConfigError if the folder is unusable."""
     return _folder() / name
 
 
@@ -173,7 +175,7 @@ def write_file(path: Path, content: bytes) -> None:
 
 
 def newest_files(pattern: str) -> list[Path]:
-    """Return the folder's files of this pattern, the newest first. Raises ConfigError."""
+    """Return the folder's files that match, the newest first. Raises as `own_file` does."""
     return sorted(_folder().glob(pattern), key=_written_at, reverse=True)
 
 
@@ -182,7 +184,7 @@ def _report_path(job_id: str) -> Path:
 
 
 def _written_at(path: Path) -> int:
-    """Return when the file was written, in ns, or 0 if another job's end has just removed it."""
+    """Return when the file was written, in ns, or 0 if another process has just removed it."""
     try:
         return path.stat().st_mtime_ns
     except FileNotFoundError:

@@ -55,8 +55,9 @@ from everstep.link.dial import LinkTarget
 LEAVE_S = 2.0
 # A node that waits for a round logs a warning after this time without news.
 SAY_AFTER_S = 2.0
-# A new lighthouse gives no place away until the nodes that had one could connect again. A node
-# cannot tell that wait from a spare's, so its warnings begin with these words.
+# A newly started lighthouse keeps places free until the job's previous nodes have had time to
+# reconnect. A waiting node cannot tell whether that is why it waits, or whether it is a spare. So
+# its warnings begin with these words.
 MAY_BE_BRIEF = "waiting: for some seconds if the lighthouse has just started or moved"
 
 log = logging.getLogger("everstep.rendezvous")
@@ -86,8 +87,8 @@ class NodeClient:
     - `on_order(order)` gets an operator's orders, if `spec.launched` is set.
     - `show_logs()` returns the end of what the workers have written. It may block.
 
-    The first four run on the link's thread, and must not block or raise. The worker that they are
-    asked about may belong to another node.
+    All callbacks but `show_logs` run on the link's thread, and must not block or raise. The
+    `worker` that a callback gets may belong to another node.
     """
 
     def __init__(self, target: LinkTarget, group: str, spec: NodeSpec) -> None:
@@ -103,7 +104,8 @@ class NodeClient:
         self._client: LinkClient[ToNode] = LinkClient(target, self, codec.decode_to_node)
         self._beating: asyncio.Task[None] | None = None
         self._error: Exception | None = None
-        # The EVERSTEP_WORKER of each worker that was started with a pid, by its name on the link.
+        # Maps a worker's name at the lighthouse to its EVERSTEP_WORKER, if `worker_started` was
+        # given a pid.
         self._tokens: dict[str, str] = {}
         # When the link was lost. It is None while a link is open, and before the first one.
         self._closed_at: float | None = None
@@ -174,7 +176,7 @@ class NodeClient:
     def _say_who_is_missing(self) -> bool:
         """Log what this node waits for.
 
-        Without a link, log nothing and return False: why there is no link matters more.
+        Without a link, log nothing and return False. The link's own warning is then more useful.
         """
         spec = self._machine.spec
         if not self.is_open:
@@ -263,7 +265,7 @@ class NodeClient:
             return self._machine.needs_new_round
 
     def is_in(self, info: RoundInfo) -> bool:
-        """Say whether this node is still in that round, as far as it knows."""
+        """Return whether this node is still in the round `info`, as far as it knows."""
         with self._changed:
             self._raise_if_refused()
             last = self._machine.last
@@ -280,7 +282,7 @@ class NodeClient:
 
     @property
     def waiting(self) -> int:
-        """The number of waiting nodes that have room in the next round. It is 0 without a link."""
+        """The number of waiting nodes that the next round has room for. It is 0 without a link."""
         with self._changed:
             self._raise_if_refused()
             return self._machine.waiting if self.is_open else 0
@@ -311,7 +313,7 @@ class NodeClient:
 
     @takes_close_scope
     def close(self, reason: str = "", timeout_s: float = 2.0) -> bool:
-        """Close the rendezvous for all nodes. Say whether the lighthouse confirmed it in time."""
+        """Close the rendezvous for all nodes. Return whether the lighthouse confirmed in time."""
         with self._changed:
             if self._machine.closed is not None:
                 return True
@@ -353,9 +355,9 @@ class NodeClient:
     def report(self, report: Report) -> bool:
         """Send a report for the job's event log and the logs of its nodes.
 
-        An ExcludeNode keeps this node out from its next join on. Return False if there is no
-        lighthouse now; the report is then sent after the next connect. Any thread may call this,
-        and it never blocks.
+        An ExcludeNode report takes effect when this node next tries to join. Return False if the
+        link is down; the report is then sent after the next connect. Any thread may call this, and
+        it never blocks.
         """
         with self._changed:
             messages = self._machine.report(report)

@@ -1,7 +1,7 @@
 """Sends notifications: as a POST to a chat's webhook, or to the standard input of a command.
 
-Names and error texts come from scripts and their data, so they must stay inert. A command gets
-them on its standard input only. A POST has them in a code block, below Everstep's own title line.
+Names and error texts come from scripts and their data, so they are untrusted. A command gets them
+on its standard input only. A POST has them in a code block, below Everstep's own title line.
 Characters that a chat would read as a mention, a link or the end of that block are escaped.
 """
 
@@ -65,7 +65,7 @@ class NotDelivered(Exception):
 
 
 class Sender:
-    """Delivers notifications in order, on a thread of its own, so that nobody waits for them."""
+    """Delivers notifications in order, on a thread of its own, so that callers never block."""
 
     def __init__(self, receiver: Receiver) -> None:
         self._receiver = receiver
@@ -117,7 +117,7 @@ class Sender:
 
 
 def deliver(receiver: Receiver, notification: Notification) -> None:
-    """Try once to deliver a notification. Raises NotDelivered."""
+    """Try once to deliver a notification. Raises NotDelivered if that fails."""
     if receiver.url:
         _post(receiver.url, payload(receiver.url, notification))
     else:
@@ -154,7 +154,7 @@ def _shortened(body: str, chars_max: int) -> str:
 
 
 def _as_code(text: str) -> str:
-    """Return a block of code in Markdown that the text cannot end, and that mentions nobody."""
+    """Wrap the text in a Markdown code block. Zero-width spaces defuse its fences and @mentions."""
     text = re.sub(r"`(?=`)", f"`{_NO_WIDTH}", text)
     text = re.sub(r"(?<!\w)@", f"@{_NO_WIDTH}", text)
     return f"```\n{text}\n```"
@@ -205,7 +205,7 @@ def _post(url: str, content: dict[str, Any]) -> None:
         reason = why(error.reason) if isinstance(error.reason, OSError) else "no connection"
         raise NotDelivered(f"cannot be reached ({reason})", may_pass=True) from None
     except (OSError, ValueError, http.client.HTTPException) as error:
-        # The request has gone out, and may have been taken.
+        # The request was sent and may have been accepted, so a retry could notify twice.
         raise NotDelivered(f"gives no answer ({type(error).__name__})", may_pass=False) from None
 
 
@@ -241,7 +241,7 @@ def explained(summary: Mapping[str, Any], target: LinkTarget) -> str:
 
 
 def page_line(target: LinkTarget) -> str:
-    """Return a line with the address of the job's page. The key stays out, as it is a secret."""
+    """Return a line with the address of the job's web page, without the secret access key."""
     url = target.urls[0]
     line = f"page: {url}/jobs/{quote(target.credentials.job_id, safe='')}"
     if is_loopback(urlsplit(url).hostname or ""):

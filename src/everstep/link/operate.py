@@ -1,4 +1,4 @@
-"""Asks a lighthouse over HTTP: sends an operator's requests, and reads status and events.
+"""The lighthouse's HTTP client: sends an operator's requests, and reads status and events.
 
     with Subscription(target) as events:
         for event in events: ...              # blocks, and ends when the subscription is closed
@@ -49,7 +49,7 @@ RETRY_MAX_S = 2.0
 SILENT_S = 30.0
 # The interval at which a thread that is blocked on the queue checks whether to stop waiting.
 LOOK_S = 1.0
-# The connect timeout for each of several lighthouses but the last.
+# With several lighthouses, the connect timeout after which the next one is tried.
 NEXT_S = 1.5
 
 log = logging.getLogger("everstep.link")
@@ -111,7 +111,7 @@ def job_status(target: LinkTarget) -> dict[str, Any]:
 
 
 def job_report(target: LinkTarget) -> str:
-    """Return the job's web page as it is now, in one file that needs no lighthouse.
+    """Return a snapshot of the job's web page, as a single HTML file that needs no lighthouse.
 
     Raises as `ask` does.
     """
@@ -123,7 +123,8 @@ def job_report(target: LinkTarget) -> str:
 def connect(target: LinkTarget, url: str, timeout_s: float) -> http.client.HTTPConnection:
     """Connect to `url`, which is one of the target's lighthouses.
 
-    `timeout_s` limits each wait on the connection. Raises OSError or ConfigError.
+    `timeout_s` is the socket's timeout. Raises OSError if connecting fails, and ConfigError if the
+    target's `tls_ca` is unusable.
     """
     parts = urlsplit(url)
     connection = http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)
@@ -356,7 +357,7 @@ class Subscription:
     def _events(self, cursor: str) -> Iterator[JobEvent]:
         """Open one connection, and yield its events after `cursor`.
 
-        They come as server-sent events. Only the data lines matter, and each event has one.
+        The format is server-sent events. Only the `data:` lines matter, and each event has one.
         """
         query = {"job": self._target.credentials.job_id, "follow": str(int(self._follow))}
         if cursor:

@@ -1,9 +1,10 @@
 """While a collective takes long, finds out which hosts of other replica groups are unreachable.
 
 When a network path silently drops packets, TCP notices it only after a quarter of an hour. Until
-then the groups at its ends wait, and all others wait for them. The lighthouse cannot tell who is
-cut off, since all of them wait alike. But a live host answers a connection attempt at once,
-whatever its processes do. So a waiting group *probes* each peer: it tries to connect to it.
+then the two groups on that path wait, and all others wait for them. The lighthouse (the job's
+coordinating server) sees every group waiting, and cannot tell which is cut off. But a reachable
+host answers a connection attempt at once, whatever its processes do. So a waiting group *probes*
+each peer, by trying to open a TCP connection to it.
 """
 
 import asyncio
@@ -19,7 +20,7 @@ LOOK_INTERVAL_S = 0.5
 # The minimum timeout of a probe. The kernel retransmits a SYN after 1 s and after 3 s.
 PROBE_S_MIN = 3.5
 # With more ranks than this, only the peers whose rank differs from ours by a power of two are
-# probed. They include the neighbours in a ring.
+# probed. That includes this rank's two neighbours in a ring allreduce.
 PROBES_MAX = 64
 # A connection attempt that fails with one of these errors has got no answer from the host.
 SILENT = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
@@ -101,7 +102,7 @@ async def _silent_ranks(wait: LongWait) -> list[int]:
 
 
 async def _does_answer(host: str, port: int) -> bool:
-    """Say whether the host answers. A host that refuses the connection has answered too."""
+    """Return whether the host answers. A refused connection counts as an answer."""
     try:
         ipaddress.ip_address(host)
     except ValueError:

@@ -1,4 +1,7 @@
-"""Loads TLS certificates and keys. OpenSSL needs ASCII with line feeds, so others are converted."""
+"""Loads TLS certificates and keys from PEM files.
+
+OpenSSL needs ASCII with line feeds. A file in another encoding is converted in memory first.
+"""
 
 import contextlib
 import os
@@ -13,7 +16,10 @@ FILE_BYTES_MAX = 16 << 20
 
 
 def trusting(authorities: str | Path | None) -> ssl.SSLContext:
-    """Return a client's context that trusts these authorities, or the system's. Raises OSError."""
+    """Return a client's TLS context that trusts the CA file `authorities`, or the system's CAs.
+
+    Raises OSError if the file cannot be loaded.
+    """
     if not authorities:
         return ssl.create_default_context()
     with _for_openssl(authorities) as path:
@@ -21,7 +27,10 @@ def trusting(authorities: str | Path | None) -> ssl.SSLContext:
 
 
 def present(context: ssl.SSLContext, certificate: str | Path, key: str | Path | None) -> None:
-    """Load the certificate and its key, which by default is in the same file. Raises OSError."""
+    """Load a certificate and its key into the context. With no `key`, both are in one file.
+
+    Raises OSError if they cannot be loaded.
+    """
     with _for_openssl(certificate) as chain, _for_openssl(key or certificate) as secret:
         context.load_cert_chain(chain, secret)
 
@@ -42,7 +51,8 @@ def _for_openssl(path: str | Path) -> Iterator[str]:
     except UnicodeDecodeError:
         lines = []
     plain = "\n".join(filter(None, map(str.strip, lines))).encode()
-    # An old-style encrypted key ("Proc-Type:") is not converted: it needs its empty line.
+    # An old-style encrypted key ("Proc-Type:") is not converted. Its format requires an empty line,
+    # which the conversion would remove.
     if not plain or plain == content.strip() or b"Proc-Type:" in plain:
         yield str(path)
         return

@@ -1,7 +1,8 @@
 """Asks the lighthouse for this node's *seat*: the number of its replica group.
 
-A node keeps its seat only while its connection is open, so the connection lasts as long as the
-node's `everstep run`. The lighthouse's side is core/rendezvous/seats.py.
+This serves `--replica-groups auto`, where each node is a group. A node keeps its seat only while it
+is connected, so `everstep run` keeps this connection open until it exits. The lighthouse's side is
+core/rendezvous/seats.py.
 """
 
 import logging

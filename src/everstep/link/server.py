@@ -34,7 +34,7 @@ LINKS_MAX = 20_000
 # A link is dropped if its first message does not arrive within this time. The limit is generous,
 # since a member sends Hello when its first step begins, and may have data to load before.
 FIRST_WORD_S = 900.0
-# The other side has this time to read its last frames before a closed link is cut.
+# After a link is closed, the client has this long to read the last frames. Then the socket is cut.
 CLOSE_GRACE_S = 0.5
 
 # The first byte of a frame: the bit for "final", and the opcode 2, 8 or 10 (RFC 6455, 5.2).
@@ -68,10 +68,14 @@ class LinkListener(Protocol[MessageT]):
 class LinkServer:
     """Serves links, and gives each a number that is never reused.
 
-    `handle` is the aiohttp handler of the links' path. `listener` gets the events of members'
-    links, and `nodes` those of agents' links. `on_proven` gets the request of each accepted client.
-    `may_speak` returns False when another lighthouse may lead, and then nothing more is sent.
-    `doors` returns the addresses that lead to this lighthouse under failover, for Accepted.
+    `handle` is the aiohttp handler for links. The arguments are:
+
+    - `listener` gets the events of the links of replica groups (members).
+    - `nodes` gets the events of the links of agents (the nodes' `everstep run`).
+    - `on_proven` is called with the HTTP request of each client that is accepted.
+    - `may_speak` returns False when another lighthouse may lead, and then nothing more is sent.
+    - `doors` returns the addresses that forward to this lighthouse under failover. Clients get them
+      in the handshake.
     """
 
     def __init__(
@@ -115,14 +119,14 @@ class LinkServer:
 
     @property
     def own_hosts(self) -> list[str]:
-        """This machine's addresses at which the open links arrived. Any thread may read them."""
+        """The local IP address of each open link. Any thread may read them."""
         return [link.own_host for link in list(self._links.values())]
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """Serve one connection, from the upgrade to WebSocket until its end."""
         if "Origin" in request.headers:
-            # Only browsers send an Origin. Any web page could otherwise use its reader's access
-            # to this port.
+            # Only browsers send an Origin. Without this check, any web page could reach this port
+            # through its visitor's browser.
             raise web.HTTPForbidden(text="browsers have no business here")
         if len(self._connections) >= LINKS_MAX:
             raise web.HTTPServiceUnavailable(text=f"{LINKS_MAX} links are open; this is the limit")

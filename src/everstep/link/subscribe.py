@@ -77,8 +77,9 @@ def target(
 ) -> LinkTarget:
     """Return the lighthouse and the job to talk to.
 
-    An argument that is None is taken from the environment. The lighthouse defaults to that of this
-    user's `everstep run` on this machine. Raises ConfigError if no lighthouse is found.
+    An argument that is None is taken from the environment. If no lighthouse is given either way,
+    this uses the one that this user's `everstep run` has started on this machine. Raises
+    ConfigError if there is none, or if several match.
     """
     settings = manager_settings(
         lighthouse=lighthouse,
@@ -109,7 +110,7 @@ def target(
         )
     known = known_nodes.last_seen_at(url, job) if settings.lighthouse else None
     if known is not None:
-        # The job has failover, and the node that was named may be dead.
+        # The job has failover. The node that the user named may be dead, so add the job's others.
         urls = (*url.split(","), *(f"http://{voter}" for voter in known.voters))
         url = ",".join(dict.fromkeys(urls))
         if token is None and known.has_own_token:

@@ -36,7 +36,8 @@ def contents() -> str:
 def look_up(topic: str, width: int) -> str:
     """Return the page of this name, or else every section whose heading has these words.
 
-    A link of the manual, such as `run.md#upgrade`, is a topic too. Raises ConfigError.
+    A link of the manual, such as `run.md#upgrade`, is a topic too. Raises ConfigError if nothing
+    matches.
     """
     pages = _pages()
     file, _, anchor = topic.partition("#")
@@ -116,7 +117,7 @@ def _is_row(marked: tuple[str, bool]) -> bool:
 
 
 def _as_list(table: list[str], width: int) -> Iterator[str]:
-    """Lay a table out as a list, with one line for each cell. Its rows would not fit a terminal."""
+    """Lay a table out as a list with one cell per line, since its rows would not fit a terminal."""
     head, _, *rows = ([cell.strip() for cell in CELL_BORDER.split(row)[1:-1]] for row in table)
     for row in rows:
         filled = [(column, cell) for column, cell in zip(head, row, strict=False) if cell]

@@ -1,4 +1,4 @@
-"""The rank monitor detects hung workers. They write heartbeats, and their agent reads them.
+"""The rank monitor detects hung workers. Each worker writes heartbeats, which its agent reads.
 
 The *agent* is the node's `everstep run` process. Heartbeats go into the *page*, a block of memory
 that a worker shares with its agent (page.py).

@@ -1,4 +1,4 @@
-"""Notes that workers leave in their agent's folder: `everstep run` acts on them, or prints them.
+"""Notes from workers to their agent (the node's `everstep run`), which acts on them or prints them.
 
 Notes are files, so that they outlive the worker, and work even if a shell stands between the agent
 and the script. This module imports next to nothing, since every worker needs it.
@@ -47,7 +47,7 @@ def was_shown_before(error: BaseException) -> bool:
     """Return whether another worker of this agent has shown this exception, at the same lines.
 
     This applies only before a worker's first step, where every rank tends to raise the same
-    exception at every start.
+    exception at every start. If no worker has shown it yet, this call marks it as shown.
     """
     steps_file = show_once_steps_file()
     if not steps_file:

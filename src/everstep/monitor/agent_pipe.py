@@ -23,7 +23,7 @@ LIMITS_A_LINE = 7
 
 
 def tell_timeouts(timeouts: Mapping[str, float | None]) -> bool:
-    """Send all limits that the script has calculated. Return whether the agent got them."""
+    """Send all limits that the script has calculated. Return whether they went into the pipe."""
     whole = _line(timeouts=dict(timeouts))
     if len(whole) <= select.PIPE_BUF:
         return _write([whole])
@@ -36,7 +36,7 @@ def tell_timeouts(timeouts: Mapping[str, float | None]) -> bool:
 
 
 def tell_request(request: WorkloadControlRequest) -> bool:
-    """Send a request of the script. Return whether the agent got it."""
+    """Send a request of the script. Return whether it went into the pipe."""
     reason = request.description[:REASON_CHARS_MAX]
     return _write([_line(action=request.action.name, reason=reason)])
 

@@ -1,7 +1,8 @@
-"""Writes this process's heartbeats and sections into the page that its agent reads (page.py).
+"""Records this process's heartbeats and sections, from which its agent detects hangs.
 
-The *page* is memory that this process shares with its agent. A *section* is a block of the script
-in `with es.section(name):`, and has a *row* in the page. The agent detects hangs from these.
+The *agent* is the node's `everstep run`. The *page* is memory that this process shares with the
+agent (page.py). A *section* is a block of the script in `with es.section(name):`, and has a *row*
+in the page.
 
 Each event is a write of one 64-bit word, which is atomic and so needs no lock. A signal handler
 cannot interrupt an update halfway either, since CPython runs handlers only where a call begins or
@@ -77,7 +78,8 @@ class Beats:
         self._between_beats = Track(self.publisher(page.W_BEAT_COUNT))
         self._outside = Track(self.publisher(page.W_OUT_COUNT))
         self._last_beat_at = 0
-        # An interval lies between two heartbeats, so the first heartbeat must bring this to 0.
+        # The number of intervals between heartbeats. It starts at -1, since the first heartbeat
+        # completes no interval.
         self._intervals = -1
         # For speed, `Track.note` is called only for an interval that is longer than `_ceiling`, or
         # that ends after the time `_due`.
@@ -120,7 +122,7 @@ class Beats:
         self.section(name).__enter__()
 
     def end(self, name: str) -> None:
-        """Close this thread's open section of this name, or else that of another thread."""
+        """Close the named section. If it is not open on this thread, close another thread's."""
         thread = getattr(self._local, "thread", None)
         section = thread.sections.get(name) if thread is not None else None
         if section is None or not section.is_open:
@@ -212,7 +214,11 @@ class Beats:
             track.seed(intervals)
 
     def publisher(self, count_word: int, flags_word: int | None = None) -> Publish:
-        """Return a function that writes what a Track has seen into these words of the page."""
+        """Return a function that writes a Track's count and longest interval into the page.
+
+        They go into `count_word` and the word after it. FLAG_WARM is set in `flags_word`, if given,
+        once the warm-up is over.
+        """
 
         def publish(count: int, longest_ns: int, is_warm: bool) -> None:
             words = self.words
@@ -278,7 +284,10 @@ class Beats:
         return UnwatchedSection(self, name, thread.unwatched_row_start, thread)
 
     def _free_row(self, name: str, rows_max: int) -> int | None:
-        """Return the row that an ended thread had for this name, else a new one, else None."""
+        """Return the index of a row for this name, or None if `rows_max` rows are in use.
+
+        A row that an ended thread had for the same name is reused.
+        """
         for number, row in enumerate(self._rows):
             if row.thread.has_ended and row.name == name:
                 return number

@@ -1,11 +1,13 @@
-"""RankMonitorClient, with the method names that users of NVIDIA's resiliency extension know.
+"""Hang detection with the API of the RankMonitorClient in NVIDIA's resiliency extension.
 
-It differs from NVIDIA's client on purpose:
+The script sends heartbeats, and marks named blocks of code (*sections*). The *agent*, which is the
+node's `everstep run`, ends a rank that exceeds a time limit. This client differs from NVIDIA's on
+purpose:
 
 - It works without a monitor, and warns of that once. The monitor never makes it block or raise.
-- Every open section counts, not only the last one that was opened.
+- The limit of every open section applies, not only that of the section opened last.
 - Limits are learned even if the script never asks to calculate them.
-- Calculating is not a collective. The agent compares what the ranks of its node have calculated.
+- Calculating limits is not a collective. The agent compares the results of its node's ranks.
 """
 
 import dataclasses
@@ -23,7 +25,7 @@ STATE_VERSION = 1
 
 
 class RankMonitorClientError(EverstepError):
-    """The client was used in a wrong order, has nothing to calculate from, or got a newer state."""
+    """The client was initialized twice, has no intervals yet, or loaded a newer release's state."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -150,7 +152,7 @@ class RankMonitorClient:
         calc_out_of_section: bool = True,
         skip_if_not_ready: bool = False,
     ) -> bool:
-        """Calculate the limits of sections, by default of all that this rank has been in.
+        """Calculate the limits of `selected_sections`, or of all sections that this rank has used.
 
         `skip_if_not_ready` and the result are as in `calculate_and_set_hb_timeouts`.
         """
@@ -200,7 +202,7 @@ class RankMonitorClient:
                 f"{__version__} reads formats up to {STATE_VERSION}. Install that release"
             )
         if version != STATE_VERSION:
-            # Another client has saved this state, such as NVIDIA's.
+            # Another implementation, such as NVIDIA's client, has saved this state.
             warn_once("these timeouts are of another client, and are calculated anew")
             return
         self._timeouts = dict(state.get("timeouts", {}))

@@ -23,12 +23,12 @@ DUMP_S = 0.2
 # Up to OTHERS_MAX other ranks dump their stacks too. This is the timeout for all of them together.
 DUMP_OTHERS_S = 0.02
 OTHERS_MAX = 16
-# Extra time for a rank to notice the request to end the call of its restartable function.
+# The extra time that a rank gets to notice the request to abort its restartable function.
 ASKED_S = 2.0
 
 
 class _Kill(NamedTuple):
-    """A SIGKILL that is due at time `at`, unless the rank has exited or ended its call by then."""
+    """A SIGKILL due at time `at`, unless the rank exits or aborts its restartable function."""
 
     at: float
     watched: WatchedRank
@@ -82,7 +82,7 @@ class Ending:
     def tick(self, now: float) -> list[int]:
         """Kill the ranks whose time is up, unless they have aborted their restartable function.
 
-        Return the ranks that were spared for that reason.
+        Return the ranks that have aborted their function in time, and so were not killed.
         """
         obeyed = []
         for rank, kill in list(self._kills.items()):
@@ -100,14 +100,14 @@ class Ending:
         """Forget a rank whose process has ended."""
         kill = self._kills.pop(rank, None)
         if kill is not None and kill.watched.reader.has_ended_function:
-            # The rank had ended its call as requested, so it died of a later cause.
+            # The rank had aborted its restartable function as asked, so something else ended it.
             kill.watched.process.why_ended = ""
 
     def write_reports(self) -> None:
         """Write the reports into the ranks' logs.
 
-        This comes after the signals and without the lock, so that a log on a file system that
-        hangs holds up nobody else.
+        Call this after the signals are sent, and without the monitor's lock. A write to a hung file
+        system then blocks no other thread.
         """
         while self._unwritten:
             fd, text = self._unwritten.pop(0)
@@ -129,11 +129,11 @@ def _take_stacks(hung_rank: int, ranks: Mapping[int, WatchedRank]) -> dict[int, 
 
 
 def _blame(hung: Hung, stacks: Mapping[int, str]) -> tuple[int | None, tuple[tuple[int, str], ...]]:
-    """Return the culprit that the others wait for, and a (rank, where) pair for each that waits.
+    """Return the culprit (the rank that others wait for), and (rank, where) for each waiting rank.
 
-    `hung` says who waits, judging by the section of the script (`es.section`) that each rank has
-    noted in its shared memory (page.py). If it shows no wait, the stack dumps decide. If they do
-    not tell either, the culprit is None.
+    `hung` lists the waiting ranks, judging by the `es.section` that each rank has recorded in its
+    shared memory (page.py). If `hung` shows no waiting, the stack dumps decide. If the dumps are
+    inconclusive too, the culprit is None.
     """
     if hung.waiting or hung.blamed_by is not None:
         return hung.rank, hung.waiting

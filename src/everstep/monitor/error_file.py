@@ -1,8 +1,8 @@
 """Writes the exception that ends a script to the file that torch's `@record` uses.
 
-This happens before the script cleans up. The agent that started the process reads the file
-(launcher/report.py). Without an agent nothing is written. This module imports next to nothing at
-its top, since every worker needs it.
+The file is written before the script cleans up. The agent (`everstep run`) that started the process
+reads it (launcher/report.py). Without an agent nothing is written. Every worker imports this
+module, so its slower imports are inside the functions.
 """
 
 import contextlib
@@ -63,14 +63,15 @@ def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) 
 class Hang(Exception):
     """The reason for ending a process whose main thread was stuck.
 
-    Nobody raises it. It is written to the error file as if the main thread had raised it.
+    This exception is never raised. It is written to the error file as if the main thread had raised
+    it.
     """
 
 
 def write_hang(why: str) -> None:
     """Write the main thread's current stack, as if the script had raised an exception there.
 
-    Another thread calls this, just before it ends the process.
+    A thread other than the main thread calls this, just before it ends the process.
     """
     import sys
     import threading

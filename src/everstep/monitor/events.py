@@ -1,7 +1,7 @@
-"""What scripts ask of their agent, and what the monitor tells the agent.
+"""Defines a script's requests to its agent, and the events that the rank monitor reports.
 
-A *finding* is an event that the monitor reports about one rank. Besides those defined here, it
-passes on Suspected and Cleared from core/hangs/hang.py.
+The *agent* is the node's `everstep run` process. A *finding* is an event about one rank, which the
+monitor reports to the agent. Two more findings, Suspected and Cleared, are in core/hangs/hang.py.
 """
 
 import enum
@@ -17,7 +17,7 @@ REASON_CHARS_MAX = 1000
 class WorkloadAction(enum.Enum):
     """What a script may ask of its launcher, from the mildest request to the most drastic one.
 
-    The names and values are those that users of NVIDIA's launcher know.
+    The names and values are the same as in NVIDIA's launcher.
     """
 
     # Everything goes on as usual.
@@ -44,10 +44,11 @@ class ControlRequested(Finding, frozen=True):
 class RankHung(Finding, frozen=True):
     """The rank has passed its hard deadline, and is being ended."""
 
+    # The activity that has exceeded its time limit, with that limit and its start time.
     clock: Clock
     # The rank that the others wait for, or None if it is unknown.
     culprit: int | None
-    # The ranks that wait, as pairs of the rank and what it waits in.
+    # The waiting ranks, as (rank, where it waits), such as (1, "a collective").
     waiting: tuple[tuple[int, str], ...]
     # Stack dumps by rank: of the hung rank with its child processes, and of some other ranks.
     stacks: dict[int, str]
@@ -84,6 +85,6 @@ class RankHung(Finding, frozen=True):
         return "".join(f"everstep: {part}\n" for part in parts)
 
     def _line_of(self, rank: int) -> str:
-        """Return the script's line at which a rank's main thread is, as "train.py:48", if known."""
+        """Return where a rank's main thread is in the script, such as "train.py:48", if known."""
         frames = main_thread(self.stacks.get(rank, ""))
         return own_line([(file, line) for file, line, _ in frames])

@@ -43,7 +43,7 @@ W_BEAT = 4
 # The number of intervals between heartbeats, and the longest such interval (track.py).
 W_BEAT_COUNT = 5
 W_BEAT_LONGEST = 6
-# These are the same for the intervals outside of all sections.
+# The number of intervals outside of all sections, and the longest such interval.
 W_OUT_COUNT = 8
 W_OUT_LONGEST = 9
 # The agent's safety factor (`--ft-safety-factor`), multiplied by FACTOR_UNIT.
@@ -51,10 +51,10 @@ W_FACTOR = 13
 # How many milliseconds the worker may need to abort a call of its `es.restartable` function. It is
 # 0 if the worker runs no such function.
 W_ENDS_MS = 14
-# The agent sets this to ask the worker to abort that call. The worker clears it when that is done.
+# The agent sets this word to ask the worker to abort that call. The worker clears it afterwards.
 W_ASKED = 15
 # The next six words belong to step_hook.py. W_STEP_PIPE is the agent's descriptor of the pipe
-# through which it requests stack dumps. With 0, the agent does not want steps to be counted.
+# through which it requests stack dumps. It is 0 if the agent does not want steps to be counted.
 W_STEP_PIPE = 58
 # The pid of the process that counts the steps, and the id of its thread that dumps the stacks.
 W_STEP_PID = 59
@@ -86,18 +86,19 @@ R_NAME = 6
 ROW_WORDS = 16
 NAME_BYTES_MAX = 8 * (ROW_WORDS - R_NAME)
 
-# The bits of R_FLAGS:
+# The bits of R_FLAGS. A *learned limit* is a timeout that is derived from past durations.
 # - FLAG_WAITS: the thread waits for other ranks in this section.
-# - FLAG_MIXED: any kind of work may happen in it, so its learned limit has a higher minimum.
+# - FLAG_MIXED: the section may hold any kind of work, so its learned limit has a higher minimum.
 # - FLAG_WARM: this process is past its first few runs of the section, which may be much slower.
-# - FLAG_JUDGED: another component enforces its timeout, so no learned limit applies.
+# - FLAG_JUDGED: another component enforces the section's timeout, so no learned limit applies.
 FLAG_WAITS = 1
 FLAG_MIXED = 2
 FLAG_WARM = 4
 FLAG_JUDGED = 8
 
-# The first NAMES_MAX rows hold one section each. Each later row is shared by all further sections
-# of one thread. The very last row is a dummy: W_ROWS never includes it, so the agent ignores it.
+# The first NAMES_MAX rows hold one section each. Once those are used up, all further sections of a
+# thread share one of the remaining rows. The very last row is a dummy: W_ROWS never includes it, so
+# the agent ignores it.
 NAMES_MAX = 500
 ROWS_MAX = 508
 
@@ -120,7 +121,7 @@ def blank() -> Words:
 
 
 def new_page(safety_factor: float = 0.0) -> tuple[int, Words]:
-    """Make a page in the agent, and return its file and its mapping.
+    """Make a page in the agent, and return its file descriptor and its mapping.
 
     The file is anonymous, and exists as long as some process has it open.
     """
@@ -165,7 +166,8 @@ def show_stacks_on_request() -> None:
     """Install a handler for STACKS_SIGNAL that appends all threads' stacks to the page's file.
 
     launcher/script.py calls this before the script's first line, so that a hang in an import shows
-    its stacks, too. In other processes beats.py calls it. Without a monitor it does nothing.
+    its stacks, too. If script.py did not start the process, beats.py or step_hook.py calls this.
+    Without a monitor it does nothing.
     """
     paths = monitor_paths()
     if paths is None:

@@ -1,6 +1,7 @@
-"""Reads, in the agent, the page of shared memory into which one rank writes its heartbeats.
+"""Reads one rank's heartbeats from its *page*, the memory that it shares with its agent.
 
-page.py has the layout. The result is a View, from which core/hangs/hang.py detects hangs.
+This runs in the agent (`everstep run`). page.py has the page's layout. The result is a View, from
+which core/hangs/hang.py detects hangs. A *section* is a block of the script in `with es.section()`.
 """
 
 from everstep.core.hangs.hang import Section, View
@@ -38,11 +39,11 @@ class PageReader:
 
     @property
     def has_ended_function(self) -> bool:
-        """Whether the rank has ended the call as it was asked to."""
+        """Whether the rank has aborted its restartable function, as `ask_to_end` requested."""
         return self._has_asked_to_end and self._words[page.W_ASKED] == 0
 
     def read(self, state: str = "", cpu_s: float = 0.0) -> View:
-        """Return what the page says, together with the `state` and `cpu_s` from /proc.
+        """Return the page's contents as a View, together with the `state` and `cpu_s` from /proc.
 
         Read the clock before calling this, so that the view is at least as recent as that time.
         """
@@ -88,7 +89,7 @@ class PageReader:
         count = min(self._words[page.W_ROWS], ROWS_MAX)
         while len(self._names) < count:
             self._names.append(page.read_name(self._words, len(self._names)))
-        # One copy takes all rows, so that they show nearly the same instant.
+        # Copy all rows at once, so that they show nearly the same instant.
         words = self._words[row_start(0) : row_start(count)].tolist()
         return [words[start : start + ROW_WORDS] for start in range(0, len(words), ROW_WORDS)]
 
@@ -116,7 +117,8 @@ def _observed(intervals: list[tuple[str, int, int]]) -> dict[str, Observed]:
 def _outside_since(open_sections: list[Section], closed_ns: dict[int, int]) -> float | None:
     """Return the time at which the training thread left its last section, or None if it is in one.
 
-    The training thread is the main thread if that uses sections, else the first thread that did.
+    The main thread counts as the training thread if it uses sections. Otherwise the first thread
+    that used a section does. The result is also None if no thread has used one.
     """
     if not closed_ns:
         return None

@@ -1,4 +1,4 @@
-"""Reads what /proc says of a rank's process and its children, and takes their Python stacks.
+"""Reads the state of a rank's process and its children from /proc, and dumps their Python stacks.
 
 On a signal, faulthandler writes the stacks. Its handler is C code, which needs no GIL. The rank's
 process and its forked children, such as DataLoader workers, all append to the file that holds the
@@ -38,7 +38,7 @@ _KERNEL_TICKS = 12
 
 
 class Process(msgspec.Struct, frozen=True):
-    """What /proc says of one process."""
+    """One process's state, process group and CPU time, as read from /proc."""
 
     pid: int
     # This is a letter such as R, S, D or T. It is "" if the process is gone.
@@ -87,9 +87,10 @@ def blocking(pid: int, signal_number: int) -> frozenset[int]:
 
 
 def has_signal(path: str, name: str, signal_number: int) -> bool:
-    """Return whether the signal is in the mask `name` of a `status` file, or False if it is gone.
+    """Return whether the signal is in the mask `name` of the `status` file at `path`.
 
-    The mask's line looks like "SigBlk: 0000000000010000". Its lowest bit is signal 1.
+    Return False if the process is gone. The mask's line looks like "SigBlk: 0000000000010000". Its
+    lowest bit is signal 1.
     """
     try:
         with open(path, "rb") as file:
@@ -121,10 +122,10 @@ class _Asked(StackSource, frozen=True):
 
 
 def dump(source: StackSource, deadline: float) -> str:
-    """Return the stacks of a rank and then those of its children, or "" if it shows none.
+    """Return the stacks of a rank followed by those of its children, or "" if there are none.
 
-    This returns by `deadline`, on the monotonic clock. If the machine is so busy that the rank has
-    not run by then, it returns up to STARVED_S later.
+    The call returns by `deadline`, on the monotonic clock. If the machine is so busy that the rank
+    has not run by then, the call takes up to STARVED_S longer.
     """
     text = _await(_ask(source.pid, source.fd), deadline, STARVED_S)
     group = in_group(process(source.pid).group)
@@ -183,7 +184,7 @@ def _is_unfinished(asked: _Asked) -> bool:
     if blocking(asked.pid, STACKS_SIGNAL) - asked.blocked_before:
         return True
     # The kernel removes a signal from the pending mask just before the thread blocks it. In that
-    # moment neither mask shows it, but nothing is written yet.
+    # moment neither mask shows the signal, so a dump without any bytes counts as unfinished too.
     return not _bytes_written(asked) and process(asked.pid).state not in GONE
 
 

@@ -1,7 +1,8 @@
 """The agent's rank monitor, which detects and ends hung ranks on this node.
 
-Each rank writes heartbeats into its *page*, a block of shared memory (page.py). The monitor reads a
-page only when one of the rank's deadlines may have passed.
+The *agent* is the node's `everstep run` process. Each rank writes heartbeats into its *page*, a
+block of shared memory (page.py). The monitor reads a page only when one of the rank's deadlines may
+have passed. It reports each event about a rank to the agent as a *finding* (events.py).
 
 One thread serves all ranks. It sleeps until the earliest deadline, or until a script writes into
 the pipe (agent_pipe.py). page_reader.py reads a rank's page, core/hangs/hang.py judges it, and
@@ -64,8 +65,9 @@ class Monitor:
         # Each rank's page, as (descriptor, mapping). It is made before the rank's process starts.
         self._pages: dict[int, tuple[int, Words]] = {}
         self._ranks: dict[int, WatchedRank] = {}
+        # The hangs that were passed to `end_rank`, until the monitor's thread handles them.
         self._found_by_others: list[Hung] = []
-        # Scripts write into this pipe. So do the agent's other threads, to wake the monitor's.
+        # Scripts write into this pipe. The agent's other threads write to wake the monitor thread.
         self._pipe_read = -1
         self._pipe_write = -1
         # Input from the pipe that must wait: an incomplete line, and lines from still unknown pids.
@@ -77,7 +79,7 @@ class Monitor:
 
     def __enter__(self) -> "Monitor":
         self._pipe_read, self._pipe_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        # If this user may not have so large a pipe, the usual size will do.
+        # If the kernel refuses a pipe of this size, the default size will do.
         with contextlib.suppress(OSError):
             fcntl.fcntl(self._pipe_write, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
         self._thread.start()
@@ -94,10 +96,10 @@ class Monitor:
             os.close(fd)
 
     def environment(self, rank: int) -> dict[str, str]:
-        """Make a page for a process that is about to start, and return the variable that names it.
+        """Make a page for a process that is about to start, and return its environment variable.
 
-        Call `add_rank` or `remove_rank` after this. If no page can be made, the result is empty,
-        and the process is not watched.
+        The variable has the paths of the page and the pipe. Call `add_rank` or `remove_rank` after
+        this. If no page can be made, the result is empty, and the process is not watched.
         """
         self.remove_rank(rank)
         try:
@@ -147,7 +149,7 @@ class Monitor:
         self._wake()
 
     def restarts_itself(self, rank: int) -> bool:
-        """Return whether the rank runs a restartable function, which its process calls again."""
+        """Return whether the rank runs an `es.restartable` function, and so restarts in-process."""
         with self._lock:
             return rank in self._ranks and self._ranks[rank].reader.restarts_itself
 
@@ -157,7 +159,7 @@ class Monitor:
         After this, no finding about it is delivered, except one that is already on its way.
         """
         with self._lock:
-            # The rank may have sent a request just before its end, which nobody has read yet.
+            # The pipe may still hold a request that the rank sent just before it ended.
             to_tell = self._read_pipe()
             watched = self._ranks.pop(rank, None)
             self._judge.forget(rank)

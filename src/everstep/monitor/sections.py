@@ -3,7 +3,7 @@
 Entering and leaving each write one word into the *page*: memory shared with the agent (page.py).
 
 `__enter__` and `__exit__` run in every step, so they are kept short, and take no lock. beats.py
-makes these objects, and says why signal handlers cannot disturb them.
+creates the SectionHandles, and explains why signal handlers cannot disturb them.
 """
 
 from time import monotonic_ns as clock
@@ -37,7 +37,7 @@ class SectionHandle:
     )
 
     def __init__(self, beats: "Beats", name: str, row_start: int, thread: "ThreadState") -> None:
-        """`row_start` is the index of the first word of the section's row."""
+        """`row_start` is the index of the first word of the section's row in the page."""
         self._beats = beats
         self._row_start = row_start
         self.name = name
@@ -84,7 +84,7 @@ class SectionHandle:
 
 
 class UnwatchedSection(SectionHandle):
-    """A section for whose name the page has no room.
+    """A section that has no row of its own, because the page is full.
 
     Such a section has no time limit. But the agent must not count the time in it as time outside of
     all sections, which does have a limit. So all of a thread's unwatched sections share one row,
@@ -135,7 +135,7 @@ class ThreadState:
         self.ceiling = NO_CEILING
         self.due = 0
         self._outside = outside
-        # The time before the first section is not measured, so that section must bring this to 0.
+        # This starts at -1, since the time before the first section does not count as a gap.
         self._times_noted = -1
 
     def note_time_outside(self, now: int) -> None:

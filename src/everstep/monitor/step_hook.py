@@ -1,8 +1,8 @@
 """Counts the optimizer steps of any script, and shows its stacks when the agent asks for them.
 
-The count goes into the *page*, the memory that is shared with the agent (page.py). Steps do not
-count as heartbeats, so they activate none of the rank monitor's timeouts. step_probe.py is the
-agent's side.
+The *agent* is the node's `everstep run` process, and step_probe.py is its side. The count goes into
+the *page*, the memory that is shared with the agent (page.py). Steps do not count as heartbeats, so
+they activate none of the rank monitor's timeouts.
 
 A thread dumps the stacks while it holds the GIL. A signal handler would dump them without the GIL,
 which may crash a process whose threads are running. Nothing here may ever crash a script.
@@ -29,7 +29,7 @@ OPTIMIZERS_MAX = 10_000
 
 
 def count_steps() -> None:
-    """Count this process's steps from when it imports torch, if its agent wants that.
+    """Begin to count optimizer steps as soon as torch is imported, if the agent has asked for it.
 
     This does not import torch. It does nothing if a parent process is already counting steps.
     """
@@ -40,7 +40,7 @@ def count_steps() -> None:
     try:
         words = page.open_page(page_path)
     except (OSError, ValueError):
-        # The agent then shows no steps. Heartbeats warn of this, if the script sends any.
+        # The agent then shows no steps. If the script sends heartbeats, beats.py logs a warning.
         return
     counter_pid = words[page.W_STEP_PID]
     is_taken = counter_pid != 0 and os.path.exists(f"/proc/{counter_pid}")
@@ -74,7 +74,8 @@ class _Counter:
             return False
         # torch.compile must not trace the hook. `torch.compiler.disable` would import the whole
         # compiler in the middle of `import torch`, so use the lazy variant that optimizers use.
-        # That name is private. It cannot go into collectives/torch_private.py, which imports torch.
+        # That variant is private to torch. It is not wrapped in collectives/torch_private.py like
+        # the other private names, because that module imports torch.
         never_compiled = getattr(sys.modules["torch"], _NEVER_COMPILED, lambda hook: hook)
         register(never_compiled(lambda *arguments: self.after_step(*arguments)))
         return True
@@ -95,7 +96,7 @@ class _Counter:
         self._words[W_STEP_AT] = 0
 
     def leave_page(self) -> None:
-        """Count into a page that nobody reads, since this is a forked child of the worker."""
+        """Switch to a dummy page in a forked child, whose steps must not count as the worker's."""
         self._words = page.blank()
         self._needs_thread = False
 
@@ -129,8 +130,8 @@ class _Counter:
 class _AwaitOptimizers:
     """An import hook that registers the counter as soon as torch has defined its optimizers.
 
-    It never finds a module itself. It relies on `import torch` importing further submodules after
-    the optimizers, each of which calls the hook.
+    It never finds a module itself. It works because `import torch` imports further submodules after
+    the optimizers, and each of those imports calls the hook.
     """
 
     def __init__(self, counter: _Counter) -> None:

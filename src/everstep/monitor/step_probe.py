@@ -17,12 +17,13 @@ from everstep.monitor.processes import TEXT_BYTES_MAX, StackSource, dump_all, pr
 # handler dumps them without the GIL, within SIGNAL_S.
 ANSWER_S = 1.0
 SIGNAL_S = 0.2
+# The polling interval while the agent waits for the stacks.
 LOOK_S = 0.005
 _STOPPED = ("T", "t")
 
 
 class StepProbe:
-    """The agent's view of one worker's steps. Open it before the worker starts, and close it."""
+    """The agent's view of one worker's steps. Call `open` before the worker starts."""
 
     def __init__(self, page_fd: int, words: Words) -> None:
         self._words = words
@@ -32,7 +33,7 @@ class StepProbe:
         self._shown_before = 0
 
     def open(self) -> None:
-        """Tell the worker to count its steps. Raises OSError."""
+        """Tell the worker to count its steps. Raises OSError if no descriptors are left."""
         self._pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         # Keep a duplicate, since the monitor closes its own descriptor when the worker ends.
         try:
@@ -92,7 +93,7 @@ def sights_of(probes: Mapping[str, StepProbe]) -> dict[str, Sight]:
 
 
 def _io_bytes(pid: int) -> int:
-    """Return how much the process has read and written, or 0 if the kernel does not say."""
+    """Return how many bytes the process has read and written, or 0 if /proc does not show it."""
     try:
         with open(f"/proc/{pid}/io", encoding="ascii") as file:
             counts = dict(line.split(": ") for line in file)

@@ -1,7 +1,7 @@
 """The file in which a worker tells its agent how far it has trained.
 
-The agent reads it after the worker has ended, and refills the restart budget of a group that makes
-progress (core/restarts/restart_policy.py).
+The agent (`everstep run`) reads the file after the worker has ended. If the worker's replica group
+makes progress, the agent refills that group's restart budget (core/restarts/restart_policy.py).
 """
 
 import contextlib
@@ -42,7 +42,7 @@ def read_progress(path: Path) -> Progress | None:
 
 
 class StepsFile:
-    """The worker's end of the file. A write costs a microsecond. Writing stops at an error."""
+    """Writes the file in the worker. A write costs a microsecond. After an error, writing stops."""
 
     def __init__(self, path: str) -> None:
         """`path` is "" for a worker without an agent. Then nothing is written."""

@@ -1,7 +1,7 @@
 """Measures one kind of interval in a worker: how many there were, and the longest recent one.
 
-The agent learns its limits from these two numbers (core/hangs/limits.py). Times are nanoseconds of
-the monotonic clock.
+The agent (`everstep run`) derives its hang timeouts from these two numbers (core/hangs/limits.py).
+Times are nanoseconds of the monotonic clock.
 
 The longest interval *fades*: it decays over time, so that one slow step is eventually forgotten.
 The first few intervals of a process are its *warm-up*, and are not learned from.
@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from everstep.core.hangs.limits import ENOUGH, WARM_UP, Observed, faded
 
-# `note` must be called again after this time at the latest, so that the longest interval can fade.
+# `note` is due again this long after its last call, so that the longest interval can fade.
 WINDOW_NS = 60_000_000_000
 # Every interval is longer than this ceiling, so `note` is called for the very next one.
 NO_CEILING = -1
@@ -34,8 +34,8 @@ class Track:
         # The number of intervals that earlier processes have seen.
         self._seeded_count = 0
         self._count = 0
-        # The original length of the longest interval, and the time at which it began to fade. With
-        # a time of 0, it begins to fade at the next interval.
+        # The original length of the longest interval, and the time at which it began to fade. If
+        # `_peak_at` is 0, the fading begins at the next `note` after the warm-up.
         self._peak_ns = 0
         self._peak_at = 0
         # The length of the longest interval after fading.
@@ -73,5 +73,5 @@ class Track:
 
     @property
     def observed(self) -> Observed:
-        """What was seen so far. With a count of 0 it has the longest interval of the warm-up."""
+        """The count and the longest interval. At count 0, the longest is from the warm-up."""
         return Observed(self._count, (self._longest_ns or self._warm_up_ns) / 1e9)

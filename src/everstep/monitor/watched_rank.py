@@ -34,11 +34,11 @@ class WatchedRank:
     reader: PageReader
     # If the rank hangs, the report with its stacks is written here.
     log_fd: int | None
-    # Reports call the rank by this name.
+    # The rank's name in reports, such as "rank 1 of group 0".
     name: str
-    # This hands a finding about the rank to the agent.
+    # The callback that reports an event about the rank, such as a hang, to the agent.
     tell: Callable[[Finding], None]
-    # The limits that the script has calculated. They may arrive in several lines of the pipe.
+    # The timeouts that the script has sent (agent_pipe.py). They may come in several messages.
     timeouts: dict[str, float | None] = dataclasses.field(default_factory=dict)
 
     @property

@@ -1,4 +1,4 @@
-"""Makes forked children let go of inherited sockets, so that peers see their parent die at once.
+"""Makes a forked child release its parent's sockets, so that peers notice when the parent dies.
 
 A DataLoader worker is a fork of the trainer. It inherits the sockets of the collectives, of the
 stores and of the link to the lighthouse, and keeps them open after the trainer is SIGKILLed. Then
@@ -18,8 +18,8 @@ import os
 import stat
 from collections.abc import Callable, Iterable
 
-# No lock guards these, because a fork could copy it while it is held. Single operations on a dict
-# are atomic under the GIL.
+# These two have no lock, because a fork could copy a lock while it is held. Single operations on a
+# dict are atomic under the GIL.
 _guards: dict[object, Callable[[], Iterable[int]]] = {}
 _devnull_fds: list[int] = []
 
@@ -27,14 +27,14 @@ _devnull_fds: list[int] = []
 def guard(list_fds: Callable[[], Iterable[int]]) -> Callable[[], None]:
     """Make every child forked from now on replace the descriptors that `list_fds` returns.
 
-    Return a function that lifts the guard. It may be called more than once.
+    Return a function that removes the guard, and is safe to call more than once.
 
     `list_fds` runs in the child, right after the fork. Only the forking thread lives on there, so
     `list_fds` must take no lock and wait for nothing. The guard holds a reference to `list_fds`,
     which keeps a bound method's object alive.
     """
     if not _devnull_fds:
-        # This is opened beforehand, since a child may have no descriptor left to open it with.
+        # Open /dev/null in the parent, since a child may have no free descriptor left.
         _devnull_fds.append(os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC))
     key = object()
     _guards[key] = list_fds
@@ -48,7 +48,7 @@ def guard(list_fds: Callable[[], Iterable[int]]) -> Callable[[], None]:
 def _replace_in_child() -> None:
     named: set[int] = set()
     for list_fds in tuple(_guards.values()):
-        # One owner's fault must not leave the sockets of the others open.
+        # An exception in one `list_fds` must not leave the other owners' sockets open.
         with contextlib.suppress(Exception):
             named.update(list_fds())
     for fd in named | _sharing_a_socket_with(named):

@@ -1,9 +1,9 @@
-"""A server that exchanges frames (frames.py) with authenticated peers.
+"""A server that exchanges *frames* (length-prefixed messages, frames.py) with authenticated peers.
 
 Its *gate* (peer_auth.py) owns the listening socket, and passes on the connections that have
 completed the handshake.
 
-One thread runs the server, and `send` never waits for a peer: unread data is queued.
+One thread runs the server. `send` never waits for a peer: it queues what the socket does not take.
 The server knows no protocol. Its handler gets each message, and decides what to send.
 """
 
@@ -20,7 +20,7 @@ import msgspec
 from everstep.net.frames import IllegalFrame, take_message
 from everstep.net.peer_auth import Gate
 
-# This limits the incomplete frames of all peers together, and the queue for each single peer.
+# The limit for the partly received frames of all peers together, and for each peer's send queue.
 BUFFERED_BYTES_MAX = 256 * 1024 * 1024
 _READ_BYTES = 64 * 1024
 # This marks the socket of `serve_until_readable` in the selector.
@@ -32,7 +32,7 @@ _MessageT_contra = TypeVar("_MessageT_contra", contravariant=True)
 
 @dataclass(eq=False)
 class Connection:
-    """The connection to one authenticated peer. `about` is the label from its handshake."""
+    """The connection to one authenticated peer, which has identified itself as `about`."""
 
     sock: socket.socket
     about: bytes
@@ -52,13 +52,13 @@ class Handler(Protocol[_MessageT_contra]):
         """Handle a message. Raise IllegalFrame to have its sender disconnected."""
 
     def on_disconnect(self, connection: Connection) -> None:
-        """Take note that the connection is closed. This is called once, and never within `send`."""
+        """Handle a closed connection. This is called once, and never from within `send`."""
 
 
 class FrameServer(Generic[_MessageT]):
     """Serves the connections of one gate, which it owns. Call `poll` in a loop.
 
-    Any thread may call `send`, `hang_up` and `fds`. The rest belongs to the thread that polls.
+    Any thread may call `send`, `hang_up` and `fds`. Only the polling thread may call the others.
     """
 
     def __init__(
@@ -146,13 +146,13 @@ class FrameServer(Generic[_MessageT]):
         self._handler.on_disconnect(connection)
 
     def fds(self) -> list[int]:
-        """List all sockets for the fork guard, without taking a lock."""
+        """List all sockets for fork_guard.py, without taking a lock."""
         gate = self._gate
         of_peers = [each.sock.fileno() for each in tuple(self.connections)]
         return (gate.fds() if gate is not None else []) + [fd for fd in of_peers if fd >= 0]
 
     def close_gate(self) -> None:
-        """Stop listening. The connections that are open stay so."""
+        """Stop listening. Existing connections stay open."""
         gate = self._gate
         if gate is not None:
             self._gate = None
@@ -209,7 +209,7 @@ class FrameServer(Generic[_MessageT]):
 
 
 def _shut_down(connection: Connection) -> None:
-    """Drop the queue and end the connection. The thread that polls then sees its end."""
+    """Drop the send queue and shut the socket down. The next `poll` then disconnects the peer."""
     connection.unsent.clear()
     with contextlib.suppress(OSError):
         connection.sock.shutdown(socket.SHUT_RDWR)

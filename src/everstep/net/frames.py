@@ -1,8 +1,8 @@
 """The message framing that a job's internal servers and their clients use.
 
-A frame is a length (4 bytes, big endian) and a MessagePack value of that length. A quorum's store,
-a replica group's channel and the ranks of a restartable function all use it, after the handshake of
-peer_auth.py.
+A *frame* is a length (4 bytes, big endian), followed by a MessagePack value of that length. Frames
+are sent after the handshake of peer_auth.py. They are used by a quorum's key-value store, between
+the ranks of a replica group, and between the ranks of an `es.restartable` function.
 """
 
 import socket
@@ -54,7 +54,7 @@ def read_exactly(sock: socket.socket, count: int) -> bytes:
 def take_message(
     received: bytearray, decoder: "msgspec.msgpack.Decoder[_MessageT]", bytes_max: int
 ) -> _MessageT | None:
-    """Remove the first frame from `received` and return its message, or None if it is not whole."""
+    """Remove the first frame from `received` and return its message, or None if it is partial."""
     if len(received) < LENGTH.size:
         return None
     end = LENGTH.size + _checked_length(received, bytes_max)

@@ -11,6 +11,6 @@ def memory_file(name: str) -> int:
     """
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, os.MFD_CLOEXEC)
-    # Pythons that were built for an old C library, such as conda's, lack that function.
+    # Python builds for an old C library, such as conda's Python, lack `os.memfd_create`.
     with tempfile.TemporaryFile(prefix=name) as file:
         return os.dup(file.fileno())

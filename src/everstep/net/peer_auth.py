@@ -1,6 +1,7 @@
 """Authenticates the TCP connections of a job: both ends prove that they know the job token.
 
-The listener uses a `Gate`, and the caller a `Call`. Their handshake has three messages:
+The *job token* is a secret that all of a job's processes share. The listener (the server) uses a
+`Gate`, and the caller (the client) uses a `Call`. Their handshake has three messages:
 
     listener   its nonce                                       16 bytes
     caller     the hello: length, its nonce, MAC and `about`   up to 4 kB
@@ -14,7 +15,7 @@ count for another. The token is never sent. Without a token the secret is empty,
 settings/config.py allows for loopback only.
 
 The listener never blocks on an unauthenticated caller, and keeps at most 4 kB of what that caller
-sends. What follows the handshake is plain TCP: docs/lighthouse.md says what that means.
+sends. After the handshake the traffic is plain TCP. docs/lighthouse.md explains the consequences.
 
 This file also has `seal` and `unseal`, which sign single values, and `tune` for socket options.
 """
@@ -37,17 +38,18 @@ MAC_BYTES = 32
 HELLO_BYTES_MAX = 4096
 # The timeout of the whole handshake, counted from when the connection is accepted.
 HANDSHAKE_S = 5.0
-# The maximum of pending connections, whose callers are not authenticated yet.
+# The maximum number of pending connections, whose callers are not authenticated yet.
 UNPROVEN_MAX = 64
-# When UNPROVEN_MAX connections are pending, a new one replaces the oldest once that is YIELD_S old.
-# Each replacement halves this age, down to YIELD_S_MIN, and a successful handshake resets it. So a
-# flood of silent connections is cleared quickly. A real caller that was dropped connects again.
+# When UNPROVEN_MAX connections are pending, a new one replaces the oldest, provided that the oldest
+# has had a grace period of YIELD_S. Each replacement halves the grace period, down to YIELD_S_MIN,
+# and a successful handshake resets it. So a flood of silent connections is cleared quickly. A real
+# caller that was dropped connects again.
 YIELD_S = 0.1
 YIELD_S_MIN = 0.005
 # The listener's pause when the process has no descriptors left.
 RETRY_S = 0.1
 
-# The maximum of tries to connect, if the listener closes the connection before it has answered.
+# A caller connects up to CALLS_MAX times if the listener closes the connection without an answer.
 # Each pause between two tries is longer than the last by CALL_AGAIN_S.
 CALLS_MAX = 16
 CALL_AGAIN_S = 0.02
@@ -62,7 +64,7 @@ USER_TIMEOUT_MS = 10_000
 
 _LENGTH = struct.Struct(">H")
 _REFUSED = bytes(MAC_BYTES)
-# Each side signs its own name too, so that neither can send the other's proof back.
+# Each side's MAC also covers its role, so that neither side can pass by echoing the other's MAC.
 _CALLER = b"everstep caller"
 _LISTENER = b"everstep listener"
 
@@ -97,15 +99,15 @@ def sign(secret: bytes, *parts: bytes) -> bytes:
 
 
 def seal(secret: bytes, name: str, value: bytes) -> bytes:
-    """Return `value` with a MAC appended, which binds it to the key `name`.
+    """Return `value` with a MAC appended that covers both the value and its `name`.
 
-    Others can pass it on, but they cannot change it.
+    Anybody can forward the result, but only those who know the secret can change it.
     """
     return value + sign(secret, b"everstep sealed", name.encode(), value)
 
 
 def unseal(secret: bytes, name: str, sealed: bytes) -> bytes:
-    """Return the sealed value. Raise NotProven if its proof is wrong."""
+    """Return the value that `seal` has signed. Raise NotProven if its MAC is wrong."""
     value = sealed[:-MAC_BYTES]
     if not hmac.compare_digest(sealed, seal(secret, name, value)):
         raise NotProven(f"{name} was not said by a member of this job")
@@ -128,8 +130,8 @@ class _Visitor:
 class Gate:
     """A listener that lets only authenticated callers in. One thread uses it, and nothing blocks.
 
-    Call `admit` when `fileno()` is readable, or after `next_s()`. `welcomes` gets an authenticated
-    caller's `about`, and may still refuse it. The gate owns `listener`.
+    Call `admit` when `fileno()` is readable, or after `next_s()` seconds. `welcomes` is called with
+    each authenticated caller's `about`, and returns False to refuse it. The gate owns `listener`.
     """
 
     def __init__(
@@ -141,7 +143,7 @@ class Gate:
         self._listener = listener
         self._badge = badge
         self._welcomes = welcomes
-        # The visitors are listed by descriptor, and the oldest comes first.
+        # The pending connections (*visitors*) by descriptor, the oldest first.
         self._visitors: dict[int, _Visitor] = {}
         self._yield_s = YIELD_S
         # While there is no room for another visitor, nobody is accepted until this time.
@@ -154,11 +156,11 @@ class Gate:
         return self._epoll.fileno()
 
     def fds(self) -> list[int]:
-        """List all of the gate's sockets, for the fork guard."""
+        """List all of the gate's sockets, for fork_guard.py."""
         return [fd for fd in (self._listener.fileno(), *self._visitors) if fd >= 0]
 
     def next_s(self) -> float | None:
-        """Return after how many seconds to call `admit` even if nothing arrives. None is never."""
+        """Return the seconds until `admit` is due even without input, or None for no deadline."""
         due = []
         if self._paused_until is not None:
             due.append(self._paused_until)
@@ -204,7 +206,7 @@ class Gate:
             try:
                 sock, _ = self._listener.accept()
             except (BlockingIOError, ConnectionError):
-                # Nobody waits, or the caller has gone again.
+                # No connection is waiting, or its caller has already disconnected.
                 break
             except OSError:  # no descriptors left
                 pause_until = now + RETRY_S
@@ -288,13 +290,13 @@ class Gate:
 class Call:
     """The caller's side of the handshake: connects to a Gate and authenticates, without blocking.
 
-    Repeat `advance` until it returns True, and wait for `events` in between. `sock` does not block,
-    and the user must close it in any case. A gate that closes the connection before it has answered
-    has too many pending connections, so the call then reconnects.
+    Repeat `advance` until it returns True, and poll for `events` in between. `sock` does not block,
+    and must be closed whether or not the handshake succeeds. A gate with too many pending
+    connections closes some without an answer. In that case the Call reconnects.
     """
 
     def __init__(self, address: tuple[str, int], badge: Badge) -> None:
-        """Look up the host's name, which may block, and begin to connect. Raises OSError."""
+        """Resolve the host, which may block, and begin to connect. Raises OSError on failure."""
         try:
             family, _, _, _, target = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
         except UnicodeError as error:
@@ -381,7 +383,7 @@ class Call:
         self._expected = badge.prove(_LISTENER, badge.about, listeners_nonce, own_nonce)
 
     def _read(self, count: int) -> None:
-        """Read until `count` bytes are there. Raise BlockingIOError if they have not all come."""
+        """Fill `_received` up to `count` bytes. Raise BlockingIOError if more must still arrive."""
         while len(self._received) < count:
             more = self.sock.recv(count - len(self._received))
             if not more:
@@ -422,10 +424,10 @@ def wait_for(these: Sequence[Call | Gate], timeout_s: float) -> bool:
 
 
 def tune(sock: socket.socket | None) -> int:
-    """Have the kernel send small frames at once, and notice a dead path.
+    """Set TCP_NODELAY, and the keepalive and timeout options that detect a dead connection.
 
-    Return the socket's descriptor, or -1 if it is gone. `sock` may also be the extra info "socket"
-    of an asyncio transport.
+    Return the socket's descriptor, or -1 if `sock` is None, closed or not an IP socket. `sock` may
+    also come from `get_extra_info("socket")` of an asyncio transport.
     """
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return -1

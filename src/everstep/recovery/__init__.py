@@ -1,9 +1,9 @@
 """Moves live state from a donor's memory to a joiner's.
 
 A *joiner* is a replica group that enters the running job, and a *donor* is a member that gives it
-the state. The donor makes a snapshot and offers it, and the joiner fetches it. What travels is a
-*manifest* (the state's structure), the tensors' raw bytes in *chunks*, and each chunk's checksum,
-its *digest*.
+the state. The donor offers a snapshot of its state, which the joiner fetches. Three things are
+sent: a *manifest* (the state's structure), the tensors' raw bytes in *chunks*, and a *digest* (a
+checksum) of each chunk.
 """
 
 import torch

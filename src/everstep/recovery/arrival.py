@@ -1,4 +1,6 @@
-"""A joiner's receive buffer: where the bytes of a peer's state go, and which are verified.
+"""The buffer in which a *joiner* receives the state, and the record of which bytes are verified.
+
+A joiner is a replica group that enters the running job.
 
 The state consists of *regions*. A region is a block of memory that holds one or more tensors. For
 the transfer, the regions are cut into *chunks* of limited size, each with a *digest* (a checksum).
@@ -35,7 +37,7 @@ class FetchReport(msgspec.Struct):
     """The progress of a fetch. Any thread may read it."""
 
     total_bytes: int = 0
-    # This includes the bytes that the joiner had already.
+    # The bytes that are verified so far, including those that the joiner had already.
     done_bytes: int = 0
     # The `time.monotonic()` at which the manifest was accepted and the memory allocated.
     prepared_at: float = 0.0
@@ -45,7 +47,7 @@ class FetchReport(msgspec.Struct):
     retries: int = 0
     # Maps each donor's address to the number of bytes received from it.
     bytes_from: dict[str, int] = {}
-    # Maps the address of each donor that was given up to the reason.
+    # For each donor that the fetch has stopped using: its address, and the reason.
     lost: dict[str, str] = {}
 
 
@@ -58,15 +60,15 @@ class Arrival:
     The bytes may come from any donor, but all digests must come from the donor of the manifest. The
     states of two donors differ in some bytes, since each has its own random number generators.
 
-    `expected` is this member's own state, or None if there is nothing to compare with. With
-    `in_place`, the peer's state is written straight into this member's tensors wherever they are
-    laid out like the peer's, on the CPU or on its GPU. `load_state_dict` then finds nothing to
-    copy. Until all has arrived, those tensors hold neither the old state nor the new one, so nobody
-    may train with them or serve them.
+    `expected` is the joiner's own state, or None if there is nothing to compare with. With
+    `in_place`, the peer's state is written straight into those of the joiner's CPU and GPU tensors
+    that have the same layout as the peer's. `load_state_dict` then finds nothing to copy. Until all
+    has arrived, those tensors hold neither the old state nor the new one, so nobody may train with
+    them or serve them.
 
-    If the peer has a tensor on its GPU that this member does not have yet, it is allocated on this
-    member's GPU. An example is the state of an optimizer that has not stepped yet. Everything else
-    goes to host memory, because the GPU may have no room for a second copy of anything.
+    A GPU tensor of the peer's that the joiner does not have yet is allocated on the joiner's GPU.
+    An example is the state of an optimizer that has not stepped yet. Everything else goes to host
+    memory, because the GPU may have no room for a second copy of anything.
     """
 
     def __init__(
@@ -90,7 +92,7 @@ class Arrival:
                     self._staging = Staging(source.device)
         self._manifest: Manifest | None = None
         self.chunks = Chunks((), 1)
-        # The payload is written into these regions.
+        # The memory that the received bytes are written into: one flat tensor for each region.
         self._regions: list[torch.Tensor] = []
         # Memoryviews of `_regions`, or None if any region is on the GPU.
         self._memory: list[memoryview] | None = []
@@ -131,13 +133,13 @@ class Arrival:
         self.adopt(manifest)
 
     def wanted(self) -> Sequence[int]:
-        """Return the chunks that must come, in their order. Call it after `begin`."""
+        """Return the chunks to fetch, in the order in which to fetch them. Call `begin` first."""
         return range(self.chunk_count)
 
     def adopt(self, manifest: Manifest) -> None:
-        """Let another donor's manifest define the state. Every chunk must be verified again.
+        """Switch to another donor's manifest. Every chunk must then be verified against that donor.
 
-        The manifest must have the same layout as the one before.
+        The new manifest must have the same layout as the previous one.
         """
         self._manifest = manifest
         self._missing = set(range(self.chunk_count))
@@ -157,9 +159,9 @@ class Arrival:
         return [memory_of(buffer) for buffer in self._buffers[index]]
 
     def filled(self, index: int) -> None:
-        """Say that a chunk's bytes are written, if the chunk will be verified only later.
+        """Report that a chunk's bytes are written, although the chunk is not verified yet.
 
-        The call is optional. It lets the bytes go on to the GPU, and frees their pinned memory.
+        The call is optional. It starts the upload to the GPU, and frees the chunk's pinned memory.
         """
         buffers = self._buffers.pop(index, None)
         if buffers is not None and self._staging is not None:
@@ -188,7 +190,7 @@ class Arrival:
         return digest_of(self._readable(parts))
 
     def landed(self, index: int, digest: bytes) -> bool:
-        """Verify a written chunk against the donor's `Snapshot.digest`, and return if it matches.
+        """Return whether a written chunk matches `digest`, the donor's `Snapshot.digest` of it.
 
         If the digests differ, the chunk counts as damaged and must be fetched again.
         """
@@ -215,7 +217,7 @@ class Arrival:
         return build(self._manifest, self._tensor, Meshes(self.expected).build)
 
     def discard(self) -> None:
-        """Release the memory, to which nothing may write any more.
+        """Release the memory. Nothing may write to it after this call.
 
         A state that `state()` has already returned stays valid.
         """

@@ -1,9 +1,10 @@
 """Decides which donor a joiner asks for which chunks of a state. It uses no clock, I/O or lock.
 
-Every donor offers the same state, but some bytes may differ: each has its own random number
-generators, for example. So one of them, the *primary*, defines the state. A chunk from another
+A *joiner* is a replica group that enters the running job. It fetches the state in *chunks* from
+several members, its *donors*. Their states may differ in some bytes: each donor has its own random
+number generators, for example. So one donor, the *primary*, defines the state. A chunk from another
 donor, or one that the joiner already *held*, needs a *check*: it is accepted only if the primary
-has the same digest (checksum) for it. Otherwise it is fetched again.
+has the same digest (checksum) for it. Otherwise it is fetched again. A chunk has these states:
 
     free ──claim──> claimed ──landed, from the primary──────────────────────> done
      ^                 │ └────landed, from another──> unchecked ──the same──> done
@@ -17,8 +18,8 @@ from typing import NamedTuple
 
 # The maximum number of chunks in one request. They are consecutive: a *run*.
 RUN_CHUNKS_MAX = 16
-# A donor is slow if it needs this multiple of the time that an idle donor would need, and SLOW_S
-# more. The margin is there because any donor may stand still for a moment.
+# A donor is slow if its remaining chunks take longer than SLOW_RATIO * t + SLOW_S, where t is the
+# time that an idle donor would need for them. SLOW_S allows for brief stalls, which any donor has.
 SLOW_RATIO = 2.0
 SLOW_S = 1.0
 
@@ -49,14 +50,14 @@ class _Donor:
 
 
 class ChunkPlan:
-    """The chunks and donors of one fetch, both known by their numbers."""
+    """The state of one fetch. Chunks and donors are identified by their numbers."""
 
     def __init__(
         self, wanted: int | Sequence[int], donor_count: int, held: Iterable[int] = ()
     ) -> None:
-        """`wanted` are the chunks to fetch in their order, or the number of all chunks.
+        """`wanted` lists the chunks in the order of fetching, or is a count to fetch them all.
 
-        `held` are those of them that the joiner seems to have already.
+        `held` lists the wanted chunks that the joiner seems to have already.
         """
         chunks = range(wanted) if isinstance(wanted, int) else wanted
         self._position = {chunk: position for position, chunk in enumerate(chunks)}
@@ -67,7 +68,7 @@ class ChunkPlan:
         self._left = self._count = len(chunks)
         self._free = deque(chunk for chunk in chunks if chunk not in self.digests)
         self._unchecked: deque[int] = deque()
-        # Another donor has sent other bytes for these chunks, so only the primary may send them.
+        # These chunks came from another donor and failed the check. Only the primary may send them.
         self._only_from_primary: deque[int] = deque()
         self._donors = [_Donor() for _ in range(donor_count)]
 
@@ -116,7 +117,7 @@ class ChunkPlan:
         return work
 
     def landed(self, donor: int, chunk: int, digest: bytes, now: float) -> bool:
-        """Note that the chunk has arrived intact. Return whether it is done."""
+        """Note that the chunk has arrived intact. Return False if it still needs a check."""
         self._took(donor, chunk, now)
         self.digests[chunk] = digest
         if donor != self.primary:
@@ -157,7 +158,7 @@ class ChunkPlan:
         return number if slowest.needed_s(now) > limit_s else None
 
     def _took(self, donor: int, chunk: int, now: float) -> bool:
-        """Take the chunk off the donor's work. Return False if it was no longer assigned to it."""
+        """Remove the chunk from the donor's work. Return False if it was no longer part of it."""
         sender = self._donors[donor]
         sender.chunk_s = now - sender.since
         sender.since = now

@@ -1,4 +1,7 @@
-"""Checks whether a peer's state fits this member's, before any of its bytes are fetched."""
+"""Checks that a peer's state has the same names, shapes and dtypes as this replica group's state.
+
+The check runs before any tensor data is fetched. Checkpoints are checked by the same rules.
+"""
 
 import itertools
 from collections.abc import Iterator, Mapping
@@ -24,9 +27,9 @@ _EXTRA_STATE = "_extra_state"
 def check_fit(
     theirs: Mapping[str, object], own: Mapping[str, object], same_keys_under: frozenset[str]
 ) -> None:
-    """Raise StateMismatch, which names what differs, unless a peer's state fits this member's.
+    """Raise StateMismatch if a peer's state does not fit this member's, and list the differences.
 
-    It also raises if the peer could not send its state, and has sent a REFUSAL instead.
+    Also raise StateMismatch if the peer could not send its state, and has sent a REFUSAL instead.
     """
     if REFUSAL in theirs:
         raise StateMismatch(f"this group cannot join: {str(theirs[REFUSAL])[:WHY_CHARS_MAX]}")
@@ -46,12 +49,12 @@ def misfits(
     message, for example "in the checkpoint". The rules are:
 
     - Wherever this member has a tensor, the peer's must have the same shape and dtype. Outside the
-      model it may have grown, as a buffer of past samples does.
+      model the peer's may have more rows, as a growing buffer of past samples does.
     - Each top-level part that this member has must be in the peer's state too.
     - Within the parts named in `same_keys_under` (the model), both must have the same names,
       apart from what a script changes while it trains.
-    - Elsewhere either side may have more. The optimizer of a member that has not stepped yet is
-      empty, and its script may be about to make another one.
+    - Elsewhere either side may have extra entries. An optimizer's state is empty before its first
+      step, and a script may be about to make a new optimizer.
     - What a module keeps as extra state is not compared.
     """
     differences = _top_differences(theirs, own, same_keys_under, where)

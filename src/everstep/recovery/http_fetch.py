@@ -1,5 +1,8 @@
 """The joiner's side of a transfer over HTTP. It fetches one state from all its donors at once.
 
+A *joiner* is a replica group that enters the running job. Its *donors* are the members that send it
+the state, cut into *chunks*. Each chunk has a checksum, its *digest*.
+
 http_transport.py is the donor's side, and lists the requests. chunk_plan.py decides which donor is
 asked for which chunks. Where donors differ, the bytes of the *primary* donor count. The chunks are
 written into an `Arrival` (arrival.py), which holds the joiner's memory for the state.
@@ -35,11 +38,11 @@ from everstep.recovery.snapshot import blocks_of
 PURPOSE = "recovery"
 # This is the length of a snapshot's id.
 ID_BYTES = 8
-# A donor is given up after more than this many failures in a row (connections or damaged chunks).
+# A donor is dropped after more than RETRIES failures in a row (broken connections, damaged chunks).
 RETRIES = 3
 # The first retry comes at once. Each later one waits this much longer than the one before.
 RETRY_S = 0.05
-# A donor is given up if it sends nothing for STALL_S, or offers nothing for OFFER_S.
+# A donor is dropped if it sends nothing for STALL_S, or offers no state within OFFER_S.
 STALL_S = 15.0
 OFFER_S = 60.0
 # The interval at which an idle donor's thread polls for work, and for a slow donor to replace.
@@ -56,11 +59,12 @@ class _Donor:
     def __init__(self, number: int, url: str) -> None:
         self.number = number
         self.url = url
-        # The connection is a `call` while both ends prove who they are, and a `sock` afterwards.
+        # The connection is in `call` during the authentication, and in `sock` afterwards.
         self.call: Call | None = None
         self.sock: socket.socket | None = None
         self.manifest: Manifest | None = None
         self.snapshot_id = ""
+        # Whether the fetch has dropped this donor for good.
         self.is_lost = False
         # The number of failures since the last intact chunk or digest.
         self.failures = 0
@@ -91,10 +95,10 @@ class Fetch:
         self._retries = retries
         self._changed = threading.Condition(threading.RLock())
         self._donors = [_Donor(number, url) for number, url in enumerate(dict.fromkeys(urls))]
-        # These two exist from the first manifest on. All donors must have that manifest's layout.
+        # These two are set when the first manifest arrives. All donors must have the same layout.
         self._plan: ChunkPlan | None = None
         self._layout: Manifest | None = None
-        # These errors say why each lost donor was lost.
+        # For each donor that was dropped, the error that caused it.
         self._errors: list[EverstepError | RemoteProtocolError] = []
         # This is an unexpected exception from a donor's thread. `run` raises it.
         self._fault: Exception | None = None
@@ -168,7 +172,7 @@ class Fetch:
         return self._plan is not None and self._plan.is_complete
 
     def _shut(self) -> None:
-        """End the fetch, so that whatever a donor's thread waits for fails."""
+        """End the fetch. Shut down all connections, and wake the donors' threads."""
         with self._changed:
             self._is_over = True
             for donor in self._donors:
@@ -327,7 +331,7 @@ class Fetch:
                 )
 
     def _check(self, donor: _Donor, answer: http.client.HTTPResponse, chunks: range) -> None:
-        """Compare the primary's digests with chunks that others sent, or that were here already."""
+        """Verify chunks from other donors, or from our own state, by the primary's digests."""
         plan = self._plan
         assert plan is not None
         for chunk in chunks:
@@ -350,7 +354,7 @@ class Fetch:
     # ---- what the donors' threads share
 
     def _admit(self, donor: _Donor, manifest: Manifest, snapshot_id: str) -> None:
-        """Take note that the donor offers this state. The first to do so becomes the primary."""
+        """Record a donor's manifest. The first donor to send one becomes the primary."""
         with self._changed:
             self._check_wanted(donor)
             donor.manifest = manifest
@@ -403,7 +407,7 @@ class Fetch:
             self._changed.notify_all()
 
     def _lose(self, donor: _Donor, error: EverstepError | RemoteProtocolError) -> None:
-        """Give the donor up. End the fetch if no donor is left, or if the state does not fit."""
+        """Drop the donor for good. End the fetch if none is left, or if the state does not fit."""
         with self._changed:
             # A complete state keeps its primary, even if that donor is lost now.
             if self._is_over or self._is_complete or donor.is_lost:
@@ -416,7 +420,7 @@ class Fetch:
             if not left or isinstance(error, StateMismatch):
                 self._shut()
                 return
-            # Only the error's text is logged, so that no log handler keeps its frames.
+            # Log only the error's text, so that no log handler keeps the error's traceback alive.
             log.warning("recovery: %s serves no more: %s", donor.url, str(error))
             heirs = [other for other in left if other.manifest is not None]
             # If no other donor has sent its manifest yet, the next to do so is the primary.

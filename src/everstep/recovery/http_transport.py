@@ -1,6 +1,8 @@
 """The default transport for live state, over HTTP. This file is the donor's side.
 
-A joiner fetches from all donors at once (http_fetch.py), with these requests:
+A *joiner* is a replica group that enters the running job, and a *donor* is a member that sends it
+the state: a *manifest* of its structure, the tensors' bytes in *chunks*, and their *digests*
+(checksums). A joiner fetches from all donors at once (http_fetch.py), with these requests:
 
     GET /manifest                     200 an xxh3_64, the snapshot's id, and the manifest
                                       404 nothing is offered yet
@@ -12,9 +14,9 @@ Before the first request both ends prove that they know the job token (net/peer_
 joiner names the key of the one transfer that it may read. After that, checksums (xxh3_64) protect
 the data against corruption, but not against an attacker on the path. That would need TLS.
 
-Each joiner has a thread, which mostly waits in the kernel. So a slow or dead reader costs one idle
-thread, and delays nobody. Snapshots are read in place (snapshot.py), and their digests are sent
-only while the memory has not changed.
+Each joiner is served by a thread of its own, which mostly waits in the kernel. So a slow or dead
+joiner costs one idle thread, and delays nobody. A snapshot is read straight from the live tensors
+(snapshot.py), and its digests are sent only as long as those tensors have not changed.
 """
 
 import contextlib
@@ -58,7 +60,8 @@ log = logging.getLogger("everstep.recovery")
 class HttpTransport:
     """The RecoveryTransport (transport.py) over HTTP. It offers one snapshot at a time.
 
-    Only this transport can also `lend` and `read` a state while its owner trains (pieces.py).
+    Unlike other transports, it can also transfer a state while the donor trains (pieces.py). For
+    that the donor calls `lend`, and the joiner calls `read`.
     """
 
     name = "http"
@@ -169,7 +172,7 @@ class HttpTransport:
         return [fd for fd in fds if fd >= 0]
 
     def _replace(self, offer: tuple[str, Snapshot] | None) -> None:
-        """Replace the offer. Disconnect the old one's readers, as its tensors may change now."""
+        """Replace the offer, and disconnect the old offer's readers: its tensors may change now."""
         with self._changed:
             old_offer = self._offer
             self._offer = offer
@@ -180,7 +183,7 @@ class HttpTransport:
             self._changed.notify_all()
 
     def _cut(self, is_meant: Callable[[str], bool]) -> None:
-        """Shut down the connections of the joiners for whose key `is_meant` returns True.
+        """Shut down each joiner's connection for which `is_meant(key)` returns True.
 
         The caller holds the lock. Otherwise a socket could be closed, and its number reused.
         """
@@ -208,7 +211,7 @@ class HttpTransport:
             try:
                 thread.start()
             except RuntimeError as error:
-                # The process is at its limit of threads. The joiner asks again, or asks another.
+                # No more threads can be started. The joiner retries, or uses another donor.
                 log.warning("a joiner cannot be given the live state: %s", error)
                 sock.close()
                 return
@@ -216,7 +219,7 @@ class HttpTransport:
             self._joiners[sock] = key, thread
 
     def _serve(self, sock: socket.socket, key: str) -> None:
-        """Answer one joiner, on that joiner's own thread."""
+        """Answer one joiner's requests. Each connection runs this on a thread of its own."""
         try:
             suit_one_host(sock)
             _Requests(sock, key, self)
@@ -307,13 +310,13 @@ class _Requests(BaseHTTPRequestHandler):
 def suit_one_host(sock: socket.socket) -> None:
     """Tune a sending socket if its reader is on the same host.
 
-    BBR, the default congestion control of many hosts, paces what it sends even though no network is
-    involved, so Reno is used. The send buffer is made smaller, so that bytes are read while still
-    in the CPU's cache. By default it holds up to 4 MiB, and three senders overflow the cache.
+    The congestion control is set to Reno, because BBR, the default of many hosts, paces its sending
+    even within one host. The send buffer is made smaller, so that bytes are read while still in the
+    CPU's cache. The default buffer holds up to 4 MiB, so three senders would overflow the cache.
     """
     if sock.getsockname()[0] != sock.getpeername()[0]:
         return
-    # As a rule every host allows Reno, but one may forbid it.
+    # Nearly all hosts allow Reno. On the others the default stays.
     with contextlib.suppress(OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _LOCAL_SEND_BYTES)

@@ -85,11 +85,11 @@ def flatten(state: Mapping[str, object]) -> tuple[bytes, dict[str, torch.Tensor]
 
 
 class _Unread(dict[str, torch.Tensor]):
-    """The tensors of a state that is only checked. Its numpy arrays need not be copied."""
+    """Collects the tensors for `check_travels`. This type makes `_packed_array` skip its copy."""
 
 
 def check_travels(state: Mapping[str, object]) -> None:
-    """Raise ConfigError as `lay_out` would. This copies no tensor and no large array."""
+    """Raise ConfigError if the state cannot be sent. This copies no tensor and no large array."""
     tensors = _Unread()
     _packed(dict(state), "", 0, tensors)
     for number, (path, tensor) in enumerate(tensors.items()):
@@ -101,7 +101,7 @@ def join(path: str, key: object) -> str:
 
 
 def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tensor]) -> object:
-    """Return the value as MessagePack can encode it. Its tensors are added to `tensors`."""
+    """Return the value in a form that MessagePack can encode, and add its tensors to `tensors`."""
     if depth > DEPTH_MAX - 1 and isinstance(value, _CONTAINERS):
         raise ConfigError(f"{path[:200]}… is nested deeper than {DEPTH_MAX}, or contains itself")
     if value is None or type(value) in (bool, float, bytes):
@@ -123,7 +123,7 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
     if type(value) is deque:
         return pack(DEQUE, (_packed_items(value, path, depth, tensors), value.maxlen))
     if type(value) is set or type(value) is frozenset:
-        # Equal sets get equal bytes, although strings hash differently in each process.
+        # Sort, so that equal sets get equal bytes although each process hashes strings differently.
         members = sorted((_packed_key(each, path, depth) for each in value), key=encode)
         return pack(SET if type(value) is set else FROZENSET, members)
     if type(value) is bytearray:
@@ -302,7 +302,7 @@ def raw_view(tensor: torch.Tensor, begin: int, size: int) -> torch.Tensor:
 
 
 def _as_integers(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the same view as integers of the same width. torch cannot copy dtypes like int4."""
+    """View the tensor as integers of the same width, since torch cannot copy dtypes like int4."""
     view = torch.empty(
         0, dtype=_INTEGERS_BY_WIDTH.get(tensor.element_size(), tensor.dtype), device=tensor.device
     )
@@ -312,7 +312,7 @@ def _as_integers(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _place(number: int, path: str, tensor: torch.Tensor) -> _Placed:
-    """Find the bytes of its storage that the tensor covers."""
+    """Find the range of bytes that the tensor covers in its storage."""
     # A lazy conjugation or negation is only a flag, which the bytes would not show.
     tensor = tensor.resolve_conj().resolve_neg()
     begin = int(tensor.storage_offset()) * tensor.element_size()

@@ -1,11 +1,12 @@
-"""The manifest describes a state: its tree, and where the bytes of each tensor lie.
+"""Defines the *manifest*, which describes a state's structure without its tensors' bytes.
 
-It contains none of those bytes. They are the *payload*, which consists of regions, one after
-another without gaps. A *region* is a run of bytes that one tensor views, or several tied ones. The
-byte order is little endian. The payload travels in *chunks*.
+The tensors' bytes are the *payload*. It consists of regions, one after another without gaps. A
+*region* is the bytes of one tensor, or of several tensors that share memory. The byte order is
+little endian. The payload is sent in *chunks*.
 
-The tree is MessagePack. Values that MessagePack does not know stand in it as extensions, which
-`pack` makes: tensors, Python's other containers, large and complex numbers, and numpy values.
+The *tree* is the state's nested containers and plain values, encoded as MessagePack. `pack` encodes
+the types that MessagePack lacks as extension types: references to tensors, containers other than
+dict and list, large and complex numbers, and numpy values.
 
 `decode` trusts nothing. Any manifest that it returns can be built, and all its tensors lie wholly
 inside their regions.
@@ -33,7 +34,7 @@ CHUNK_BYTES_MAX = 64 << 20
 DIGEST_BYTES = 8  # xxh3_64
 _ITEM_BYTES_MAX = 16
 _INT64_MAX = (1 << 63) - 1
-# numpy's bools, integers, floats and complex numbers may travel. Other kinds can hold addresses.
+# numpy's bools, integers, floats and complex numbers can be sent. Other kinds may hold pointers.
 NUMBER_KINDS = "biufc"
 
 # Quantized tensors carry scales and zero points outside their storage; raw bytes would lose them.
@@ -44,7 +45,7 @@ def dtype_name(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
 
 
-# Tensors of these dtypes may travel.
+# Tensors of these dtypes can be sent.
 DTYPES: dict[str, torch.dtype] = {
     dtype_name(value): value
     for value in vars(torch).values()
@@ -72,8 +73,8 @@ class TensorNode(msgspec.Struct, frozen=True, array_like=True):
 class ShardedNode(msgspec.Struct, frozen=True, array_like=True):
     """How a tensor is spread over a group's ranks.
 
-    `shape` and `strides` are those of the whole tensor. `part` is the number of the manifest's
-    tensor that is this rank's part.
+    `spread` describes the device mesh and the placements (sharded.py). `shape` and `strides` are
+    those of the whole tensor. `part` is the index of this rank's local part in `Manifest.tensors`.
     """
 
     spread: str
@@ -132,7 +133,7 @@ class Chunks:
     """
 
     def __init__(self, region_bytes: Sequence[int], chunk_bytes: int) -> None:
-        # These are the numbers of the regions that are not empty, and where each begins.
+        # The numbers of the regions that are not empty, and the offset of each in the payload.
         self._regions = [region for region, size in enumerate(region_bytes) if size]
         sizes = (region_bytes[region] for region in self._regions)
         self._begins = list(itertools.accumulate(sizes, initial=0))
@@ -151,11 +152,11 @@ class Chunks:
         self._cuts.append(self.total_bytes)
 
     def size(self, first: int, end: int | None = None) -> int:
-        """Return the bytes of chunk `first`, or of all chunks from `first` up to `end`."""
+        """Return the size in bytes of chunk `first`, or of the chunks in `range(first, end)`."""
         return self._cuts[first + 1 if end is None else end] - self._cuts[first]
 
     def pieces(self, index: int) -> Iterator[tuple[int, int, int]]:
-        """Yield the pieces of a chunk in order: a region's number, and a begin and end in it."""
+        """Yield (region, begin, end) for each region in a chunk. The offsets are the region's."""
         begin = self._cuts[index]
         end = self._cuts[index + 1]
         at = bisect.bisect_right(self._begins, begin) - 1
@@ -205,7 +206,7 @@ def decode(data: bytes | bytearray, limits: Limits) -> Manifest:
     return manifest
 
 
-# ---- what MessagePack does not know
+# ---- extension types, for values that MessagePack lacks
 
 # These are the codes of the extensions. They are part of the format.
 TENSOR, SHARDED, ARRAY, TUPLE, ORDERED, COUNTER, INTEGER, LARGE_ARRAY = range(8)
@@ -223,7 +224,7 @@ def build(
     make_tensor: Callable[[TensorNode], object] = lambda node: node,
     make_sharded: Callable[[ShardedNode, object], object] = Sharded,
 ) -> dict[str, object]:
-    """Decode the tree, with what `make_tensor` and `make_sharded` return for its tensors."""
+    """Decode the tree. `make_tensor` makes each of its tensors, and `make_sharded` each DTensor."""
 
     def sharded(value: object) -> object:
         node = msgspec.convert(value, ShardedNode)
@@ -274,7 +275,7 @@ def _array(parts: tuple[str, tuple[int, ...], bytes, bool]) -> object:
 
 
 def _large_array(parts: tuple[str, tuple[int, ...], object]) -> object:
-    """Return a numpy array in the memory of a tensor of bytes.
+    """Return a numpy array that views the memory of the uint8 tensor in which it was sent.
 
     If the tree is built without data, the tensor is a TensorNode. Then check its size, and return
     None.

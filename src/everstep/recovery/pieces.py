@@ -1,7 +1,10 @@
 """Transfers a state a few chunks at a time, over several steps, while donor and joiner both train.
 
-`LiveSnapshot` is the donor's side, and `Pieces` is the joiner's. A *piece* is the part of a chunk
-that lies in one region, which is the memory of one tensor or of several tied ones (manifest.py).
+A *joiner* is a replica group that enters the running job, and a *donor* is a member that sends it
+the state. `LiveSnapshot` is the donor's side, and `Pieces` is the joiner's.
+
+A *region* is the memory of one tensor, or of several tied ones. The regions are sent in *chunks*
+(manifest.py), each with a checksum, its *digest*. A *piece* is the part of a chunk in one region.
 
 Two chunks may come from different steps, and a chunk may even be read in the middle of an update.
 The joiner detects that later, by comparing digests while the donor waits at a step's vote
@@ -49,7 +52,7 @@ class Role(NamedTuple):
     # The number of the parameter that the tensor belongs to, or infinity if it belongs to no
     # parameter that an optimizer updates.
     parameter: float = math.inf
-    # Whether it is a weight, which the members compare and must keep equal. Optimizer state is not.
+    # True for a weight, which the members compare and must keep equal. False for optimizer state.
     is_weight: bool = False
 
 
@@ -71,9 +74,9 @@ class LiveSnapshot(Snapshot):
 
     @classmethod
     def of(cls, state: Mapping[str, object], roles: Roles) -> "LiveSnapshot":
-        """Lend `state`, with the small tensors first, and each weight beside its optimizer's state.
+        """Return a snapshot of `state`. Raises ConfigError for a value that cannot be sent.
 
-        Raises as `Snapshot.lend` does.
+        The small tensors come first, and each weight is next to its optimizer state.
         """
         manifest, sources = lay_out(state)
         sizes = manifest.region_bytes
@@ -110,7 +113,7 @@ class LiveSnapshot(Snapshot):
         return digest_of([memory_of(part) for part in self._parts(index)])
 
     def _parts(self, index: int, most: int = CHUNK_BYTES_MAX) -> list[torch.Tensor]:
-        """Do as `Snapshot._parts`, but with zeros for a tensor whose storage has been freed."""
+        """Return the same as `Snapshot._parts`, but zeros for a tensor whose storage is freed."""
         parts = []
         for region, low, high in self.chunks.pieces(index):
             size = min(high - low, most)
@@ -131,7 +134,7 @@ class Repair(NamedTuple):
 
 
 class Pieces(Arrival):
-    """An arrival of some chunks. Each is verified, and then written over this member's tensors.
+    """Receives selected chunks of a state. Each is verified, and then overwrites our own tensors.
 
     A fetch may be aborted at any time. The chunks that have arrived by then stay in place.
     """
@@ -148,9 +151,11 @@ class Pieces(Arrival):
     ) -> None:
         """`choose` returns the chunks to fetch, in their order, once the manifest has come.
 
-        `spare` is the `new_regions` of an earlier arrival. With `compares`, the bytes that are
-        overwritten are looked at first, to fill `changed` and `repairs`. Without `must_fit`, tensors
-        of other shapes count as new: a group's own cache may have grown since it entered.
+        - `spare`: memory to reuse, from the `new_regions()` of an earlier `Pieces`.
+        - `must_fit`: if False, a tensor whose shape differs from ours is no error, and gets new
+          memory. A group's own cache may have grown since the group entered the quorum.
+        - `compares`: if True, our bytes are compared with the donor's before they are overwritten,
+          to fill `changed` and `repairs`.
         """
         super().__init__(own, in_place=True)
         self._own.update(spare or {})
@@ -160,7 +165,7 @@ class Pieces(Arrival):
         self._compares = compares
         self._tensors: list[TensorsOfRegion] = []
         self._receive_buffers: dict[int, torch.Tensor] = {}
-        # The donor's state has these parts, which this member's script has not registered.
+        # The names in the donor's state that this member's script has not registered.
         self.unknown_parts: list[str] = []
         # The chunks that already matched the donor's digest, and the chunks that were fetched.
         self.equal: set[int] = set()
@@ -235,7 +240,7 @@ class Pieces(Arrival):
         return build(self._manifest, self._tensor, Meshes(self.expected).build)
 
     def discard(self) -> None:
-        """Keep the regions, since the caller still asks about them."""
+        """Free only the receive buffers. The query methods below still need the regions."""
         self._receive_buffers = {}
 
     def _tensor(self, node: TensorNode) -> torch.Tensor:
@@ -256,9 +261,9 @@ class Pieces(Arrival):
         return tuple((self._tensors[region][0].path, low, high) for region, low, high in pieces)
 
     def is_bulk(self, index: int) -> bool:
-        """Return whether the chunk has only large tensors, all written into this member's own.
+        """Return whether all of the chunk's tensors are large, and are received in place.
 
-        Only such a *bulk* chunk may be fetched in a later step.
+        Only such a *bulk* chunk may be left for a later step. All others are fetched on entry.
         """
         return all(
             self._regions[region] is self._mine[region] and len(self._regions[region]) > SMALL_BYTES
@@ -268,7 +273,8 @@ class Pieces(Arrival):
     def bulk_in_order(self) -> list[int]:
         """Return the `is_bulk` chunks, each piece of a weight right after its optimizer state.
 
-        With weight decay each is computed from the other, so they must come in the same step.
+        With weight decay, a weight and its optimizer state depend on each other, so they must be
+        fetched in the same step.
         """
         return sorted(filter(self.is_bulk, range(self.chunk_count)), key=self._bundle_of)
 
@@ -276,7 +282,8 @@ class Pieces(Arrival):
         """Return the fetched chunks whose whole bundle has arrived.
 
         A *bundle* is the chunks that hold the same elements of a weight and of its optimizer state.
-        If no bundle is complete, return all fetched chunks. That is correct without weight decay.
+        If no bundle is complete, return all fetched chunks: without weight decay, a part of a
+        bundle stays valid too.
         """
         done = self.fetched | self.equal
         cut_off = {self._bundle_of(index) for index in self.wanted() if index not in done}
@@ -322,7 +329,7 @@ def _roundings(own: torch.Tensor, theirs: torch.Tensor, dtype: torch.dtype) -> f
     """Return the `roundings` of a Repair, from the bytes of both pieces."""
     if not dtype.is_floating_point or len(own) % dtype.itemsize:
         return math.inf
-    # The copies begin at whole elements, which a piece of a chunk need not do.
+    # Clone the pieces, since `view(dtype)` needs an aligned offset, and a piece may not have one.
     here, there = (piece.clone().view(dtype).double() for piece in (own, theirs))
     largest = max(float(there.abs().max()), torch.finfo(dtype).tiny)
     found = float((here - there).abs().max()) / largest / torch.finfo(dtype).eps

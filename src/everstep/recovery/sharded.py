@@ -18,14 +18,14 @@ from everstep.recovery.manifest import ShardedNode
 def is_sharded(value: object) -> bool:
     """Return whether the value is a DTensor.
 
-    This never imports torch.distributed.tensor. If nobody else has, there are no such tensors.
+    This never imports torch.distributed.tensor. Unless that is imported already, no DTensor exists.
     """
     module = sys.modules.get("torch.distributed.tensor")
     return module is not None and isinstance(value, module.DTensor)
 
 
 def local_of(tensor: torch.Tensor) -> torch.Tensor:
-    """Return this rank's part without a copy. It waits for a collective that still computes it."""
+    """Return this rank's part without a copy, once any collective that computes it has ended."""
     if not is_sharded(tensor):
         return tensor.detach()
     with torch.no_grad():
@@ -39,7 +39,7 @@ def sharded_node(tensor: torch.Tensor, part: int = 0) -> ShardedNode:
 
 
 class Meshes:
-    """Builds a peer's DTensors on the meshes on which this member's own tensors are spread."""
+    """Rebuilds a peer's DTensors on the device meshes of this member's own tensors."""
 
     def __init__(self, own: object) -> None:
         # Maps each sharding (see `_spread`) to one of our own tensors that is sharded that way.
@@ -49,7 +49,7 @@ class Meshes:
     def build(self, node: ShardedNode, local: object) -> object:
         """Return the DTensor with this local part.
 
-        Raise StateMismatch if none of this member's tensors is spread like that.
+        Raise StateMismatch if none of this member's tensors is sharded as `node` describes.
         """
         like = self._found.get(node.spread)
         if like is None or not isinstance(local, torch.Tensor):
@@ -86,8 +86,8 @@ def _spread(tensor: torch.Tensor) -> str:
     part of both.
     """
     mesh = tensor.device_mesh  # type: ignore[attr-defined]
-    # Ranks are counted from the mesh's lowest. If all groups form one world of torch.distributed,
-    # the same rank of another group has another number.
+    # Count the ranks from the mesh's lowest rank. If all groups form one torch.distributed world,
+    # the corresponding ranks of two groups have different global numbers.
     relative_ranks = (mesh.mesh - mesh.mesh.min()).tolist()
     ranks = xxhash.xxh3_64_hexdigest(str(relative_ranks).encode())[:8]
     names = "" if mesh.mesh_dim_names is None else f" {'/'.join(mesh.mesh_dim_names)}"

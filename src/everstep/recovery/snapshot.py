@@ -1,6 +1,7 @@
-"""A donor's state, ready to travel: a manifest, the payload, and a digest for each chunk.
+"""A state that is ready to be sent to a *joiner*, a replica group that enters the running job.
 
-The payload is the tensors' bytes, cut into chunks (manifest.py). A digest is a chunk's checksum.
+A snapshot has a *manifest*, which describes the state's structure, and the tensors' bytes, which
+are cut into *chunks* (manifest.py). A *digest* is a chunk's checksum.
 
 A snapshot copies nothing: it *lends* the live tensors. These rules keep a reader from accepting a
 chunk that changed while it was read (the idea of a seqlock):
@@ -60,8 +61,8 @@ class Snapshot:
         `state` is a tree of dict, list, tuple, None, bool, int, float, str, bytes, tensors and
         numpy numbers. For any other value this raises ConfigError with its path.
 
-        Only tensors with gaps and numpy values are copied, and cost memory. Of the tensors on a
-        GPU, only the chunks that are being served are in host memory.
+        Only numpy values and tensors with gaps, such as a matrix column, are copied and cost
+        memory. A GPU tensor is copied to the host chunk by chunk, as it is served.
         """
         if not CHUNK_BYTES_MIN <= chunk_bytes <= CHUNK_BYTES_MAX:
             raise ConfigError(
@@ -70,7 +71,7 @@ class Snapshot:
         manifest, sources = lay_out(state, chunk_bytes)
         regions = [as_bytes(source) for source in sources]
         gpu = next((region.device for region in regions if region.is_cuda), None)
-        # Whatever lies on a second GPU is copied to the host now. A process rarely has one.
+        # Tensors on a second GPU are copied to the host now. Few processes use more than one GPU.
         return cls(manifest, [r if r.device in (gpu, _CPU) else r.cpu() for r in regions])
 
     def revoke(self) -> None:
@@ -105,7 +106,7 @@ class Snapshot:
         return [memory_of(part) for part in self._copies.in_host_memory(self._parts(index))]
 
     def _parts(self, index: int, most: int = CHUNK_BYTES_MAX) -> list[torch.Tensor]:
-        """Return the first `most` bytes of a chunk as flat uint8 tensors, wherever they lie."""
+        """Return the first `most` bytes of a chunk as flat uint8 views, on the CPU or the GPU."""
         parts = []
         for region, low, high in self.chunks.pieces(index):
             if most > 0:

@@ -1,4 +1,4 @@
-"""How a joiner's chunks reach its GPU: through pinned host memory, a few chunks at a time.
+"""Uploads a state that arrives in chunks to the GPU, through a few buffers of pinned host memory.
 
 A network writes to host memory only, and a GPU reads ordinary host memory several times slower than
 pinned memory. So each chunk gets a pinned buffer, which is uploaded while the next ones arrive.
@@ -38,7 +38,7 @@ class Staging:
     def buffers_for(self, parts: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Return a host buffer for each part. A part that is already on the host is returned as is.
 
-        torch reuses pinned memory once it has been dropped and its copy has ended.
+        torch reuses a pinned buffer once nothing refers to it and its transfer has finished.
         """
         sizes = [part.numel() if part.is_cuda else 0 for part in parts]
         pinned = torch.empty(sum(sizes), dtype=torch.uint8, device="cpu", pin_memory=True)

@@ -10,8 +10,9 @@ the state. A snapshot is the donor's view of its state, and an arrival is the jo
     withdraw(key)
     close()                                        close()
 
-When a quorum forms, each member tells the others its transport's `name`, which must be the same on
-all, and its address. examples/shared_directory_transport.py shows how to write a transport.
+The *quorum* is the groups that train together. When it forms, the members exchange their
+transports' addresses and names. The names must all be the same.
+examples/shared_directory_transport.py shows how to write a transport.
 """
 
 from collections.abc import Sequence
@@ -29,7 +30,7 @@ class Place:
     """What a transport needs to know about its process.
 
     `host` is the address at which the other groups reach this process. `token` is the job token, or
-    b"" if there is none. `timeout_s` limits the making of connections (`collective_timeout_s`).
+    b"" if there is none. `timeout_s` is the timeout for connecting (`collective_timeout_s`).
     """
 
     host: str
@@ -59,7 +60,7 @@ class Peer:
 class Meeting:
     """The place where members find each other if their transport has no addresses.
 
-    `store` is the `host:port` of the quorum's store, and `prefix` sets their keys apart in it.
+    `store` is the `host:port` of the quorum's store. `prefix` is the namespace for their keys.
     """
 
     quorum_id: QuorumId

@@ -18,9 +18,9 @@ from everstep.settings.spelling import SHOWN_CHARS_MAX, Kind, Misspelled, bare, 
 
 THIS_MACHINE = "127.0.0.1"
 PORT_MAX = 65535
-# Programs and templates write these where they have no value.
+# Programs and templates write these words in place of a missing value.
 WORDS_FOR_NOTHING = ("none", "null", "nil", "undefined", "false", "off")
-# The resolver reads such a text as numbers, some of them octal or hexadecimal.
+# The resolver reads text of this form as an IPv4 address, whose parts may be octal or hexadecimal.
 NUMBERS_WITH_DOTS = re.compile(r"(\d+|0x[\da-f]*)(\.(\d+|0x[\da-f]*))*\.?", re.IGNORECASE)
 
 
@@ -32,14 +32,14 @@ class Address(NamedTuple):
 
 
 class Page(NamedTuple):
-    """What the address of a job's web page consists of."""
+    """The two parts of the URL of a job's web page: the lighthouse's URL, and the job's id."""
 
     lighthouse: str
     job_id: str
 
 
 def host(text: str) -> str:
-    """Read a host's name or IP address. Raises ValueError."""
+    """Parse a host's name or IP address. Raises ValueError if the text is neither."""
     name = _plain(text)
     if name.startswith("[") and name.endswith("]"):
         name = name[1:-1].strip()
@@ -59,7 +59,7 @@ def host(text: str) -> str:
 
 
 def address(text: str) -> Address:
-    """Read HOST:PORT, a host alone, or a port of this machine. Raises ValueError."""
+    """Parse HOST:PORT, a host alone, or a port of this machine. Other text raises ValueError."""
     said = _plain(text)
     if said.isdecimal():
         return Address(THIS_MACHINE, _port(said))
@@ -75,9 +75,9 @@ def address(text: str) -> Address:
 
 
 def lighthouse_urls(text: str, default_port: int) -> list[str]:
-    """Read addresses or URLs with commas between them. Raises ValueError.
+    """Parse comma-separated addresses or URLs. Raises ValueError if one is invalid.
 
-    Each URL comes back once, and without a final slash.
+    Return them as URLs, without duplicates and without trailing slashes.
     """
     entries = [bare(entry) for entry in bare(text).removesuffix(",").split(",")]
     ports = [entry for entry in entries if entry.isdecimal()]
@@ -97,17 +97,17 @@ def as_page(url: str) -> Page | None:
 
 
 def shortest(url: str) -> str:
-    """Return HOST:PORT where that means the same as the URL, and else the URL."""
+    """Shorten `http://HOST:PORT` to `HOST:PORT`. Return any other URL unchanged."""
     return url.removeprefix("http://") if re.fullmatch(r"http://[^/]+:\d+", url) else url
 
 
 def without_secrets(text: str) -> str:
-    """Return an address that may be shown: short, and without a page's key or a password."""
+    """Return the address for a message: truncated, and without a password or a `#key=` value."""
     return re.sub(r"(?<=#key=)[^,]*|(?<=://)[^/@]*(?=@)", "...", text)[:SHOWN_CHARS_MAX]
 
 
 def _lighthouse_url(text: str, default_port: int) -> str:
-    # What follows the # in the address of a web page is the key for the browser.
+    # The URL of a job's web page may end in `#key=...`, which only the browser needs.
     said = text.partition("#key=")[0]
     has_scheme = "://" in said
     parts = urlsplit(said if has_scheme else f"http://{said}")

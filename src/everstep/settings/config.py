@@ -39,14 +39,14 @@ CRASH_LOOP_LIMIT = 8
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class GroupSettings:
-    """Says which rank of its replica group this process is, and how it finds rank 0, the leader."""
+    """This process's rank in its replica group, and how it finds rank 0, the group's *leader*."""
 
     rank: int = 0
     size: int = 1
     # The TCPStore in which the leader publishes its address, usually torchrun's. With None the
     # leader uses the store of the script's own process group.
     store: tuple[str, int] | None = None
-    # The leader opens `store` itself.
+    # Whether the leader starts the server of `store` itself.
     hosts_store: bool = False
     # The namespace of the store key under which the leader's address is published.
     namespace: str = ""
@@ -58,13 +58,13 @@ class GroupSettings:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class ManagerSettings:
-    """The checked settings of a Manager. `manager_settings` makes them. Raises ConfigError."""
+    """A Manager's settings, made by `manager_settings`. An invalid value raises ConfigError."""
 
     # A URL, as `lighthouse_url` returns it. With None the group trains alone, without a network.
     lighthouse: str | None = None
     job_id: str = "default"
     token: bytes | None = dataclasses.field(default=None, repr=False)
-    # The file that the token was read from. Commands that are printed for people name it.
+    # The file that the token was read from. It appears in the commands that messages suggest.
     token_file: Path | None = dataclasses.field(default=None, compare=False)
     tls_ca: Path | None = None
     replica_group_id: str = "0"
@@ -145,9 +145,9 @@ class LighthouseSettings:
     - `tls_cert`, `tls_key`: with these files it serves TLS.
     - `jobs`: only these jobs are served. If there are none, any job is, up to `jobs_max` at once.
     - `events_kept_max`: how many events of each job are kept for readers that come late.
-    - `own_user_reads`: processes of this user on this machine read over HTTP without the token.
+    - `own_user_reads`: this user's processes on this machine may read over HTTP without the token.
     - `crash_loop_limit` has no effect. Programs of release 0.1.0 may give it.
-    - `notify`, `notify_goodput`: the `--notify` of `everstep lighthouse`, and its limit.
+    - `notify`, `notify_goodput`: as `--notify` and `--notify-goodput` of `everstep lighthouse`.
     """
 
     bind: str = "127.0.0.1"
@@ -241,10 +241,12 @@ def _missing_nccl_defaults(environ: Mapping[str, str]) -> dict[str, str]:
 def with_nccl_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the environment for a worker of a replica group, whose script may make NCCL groups.
 
-    The variables must be set from the start, for two reasons. torch reads some of them only once,
-    for its first process group. And an error in one of Everstep's process groups triggers the NCCL
-    monitor of that first process group. TORCH_NCCL_ASYNC_ERROR_HANDLING is left alone, so an error
-    in the script's own process group may still end the process, as under torchrun.
+    The NCCL variables must be set before the script makes its first process group, for two reasons.
+    torch reads some of them only once, for that first group. And an error in one of Everstep's
+    process groups triggers the first group's NCCL monitor.
+
+    TORCH_NCCL_ASYNC_ERROR_HANDLING is left alone, so an error in the script's own process group may
+    still end the process, as under torchrun.
     """
     needed = dict(NCCL_VARIABLES)
     del needed["TORCH_NCCL_ASYNC_ERROR_HANDLING"]
@@ -268,10 +270,11 @@ def manager_settings(
 ) -> ManagerSettings:
     """Return a Manager's settings. An argument that is None is taken from the environment.
 
-    `others` are the fields of ManagerSettings that have no variable. Raises ConfigError.
+    `others` are the fields of ManagerSettings that have no environment variable. Raises ConfigError
+    for an invalid argument or variable.
     """
     env = os.environ if environ is None else environ
-    # Process groups that the script has made already have seen these values, and not ours.
+    # Record the values before we change them. The script's existing process groups still use them.
     nccl_environment = {name: value for name, value in env.items() if name.startswith("TORCH_")}
     if others.get("backend") == "nccl" and environ is None:
         os.environ.update(NCCL_VARIABLES | _missing_nccl_defaults(os.environ))
@@ -372,9 +375,10 @@ def job_token(
     token_file: str | Path | None = None,
     environ: Mapping[str, str] | None = None,
 ) -> bytes | None:
-    """Return the job token, or None if there is none. Raises ConfigError.
+    """Return the job token, the secret that a job's processes share, or None if there is none.
 
-    The order of precedence is: `token`, `token_file`, EVERSTEP_TOKEN_FILE, EVERSTEP_TOKEN.
+    The order of precedence is: `token`, `token_file`, EVERSTEP_TOKEN_FILE, EVERSTEP_TOKEN. Raises
+    ConfigError if the token file is unusable, or the token that was read has the wrong length.
     """
     env = os.environ if environ is None else environ
     if token is not None:
@@ -442,7 +446,8 @@ def path_of(path: str | os.PathLike[str]) -> Path:
 def lighthouse_url(address: str, name: str = "lighthouse") -> str:
     """Turn `host:port`, a port alone or an http(s) URL into a URL without a final slash.
 
-    Several addresses are separated by commas. Raises ConfigError, which begins with `name`.
+    Several addresses are separated by commas. An invalid address raises a ConfigError whose message
+    begins with `name`.
     """
     try:
         return ",".join(addresses.lighthouse_urls(str(address), LIGHTHOUSE_PORT))
@@ -511,17 +516,17 @@ def check_name(name: str, value: str, chars_max: int) -> None:
 
 
 def count_in(env: Mapping[str, str], variable: str) -> int:
-    """Return the variable's whole number, or 0 where it is not set. Raises ConfigError."""
+    """Return the variable as a count, or 0 if it is not set. Raises ConfigError for other text."""
     return spelling.COUNT.of(spelling.variable(env, variable) or "0", variable)
 
 
 def named_job(job_id: str | None) -> str | None:
-    """Return the job that the argument or else EVERSTEP_JOB_ID names, or None if neither does."""
+    """Return `job_id` if it is given, else the value of EVERSTEP_JOB_ID, else None."""
     return job_id or name_in(os.environ, "EVERSTEP_JOB_ID") or None
 
 
 def name_in(env: Mapping[str, str], variable: str) -> str:
-    """Return the name that the variable has, or "" where it is not set."""
+    """Return the variable's value, parsed as a name, or "" if the variable is not set."""
     return spelling.NAME.of(spelling.variable(env, variable), variable)
 
 

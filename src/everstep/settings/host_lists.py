@@ -16,7 +16,7 @@ SLURM_VARIABLES = ("SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST")
 
 
 def scheduled_hosts(environ: Mapping[str, str], endpoint_host: str, nodes: int) -> list[str]:
-    """Return the first few hosts of the scheduler's job. `nodes` is the job's number of nodes."""
+    """Return the first few hosts of the Slurm or Kubernetes job, which has `nodes` nodes."""
     names: Iterator[str] = iter(())
     if listed := next(filter(None, (spelling.variable(environ, v) for v in SLURM_VARIABLES)), ""):
         names = _slurm_hosts(listed)

@@ -20,19 +20,19 @@ _MAIL_ADDRESS = re.compile(r"(mailto:)?[\w.+-]+@[\w.-]+")
 
 @dataclasses.dataclass(frozen=True)
 class Receiver:
-    """Where notifications go. Exactly one of `url` and `command` is set."""
+    """The destination of notifications. Exactly one of `url` and `command` is set."""
 
     url: str = dataclasses.field(default="", repr=False)
     command: str = dataclasses.field(default="", repr=False)
 
     @property
     def digest(self) -> str:
-        """A name that is the same on every node, and does not give the secret away."""
+        """A hash that identifies the receiver on every node, without revealing the secret."""
         return hashlib.sha256((self.url or self.command).encode(errors="replace")).hexdigest()[:16]
 
 
 def receiver(text: str, where: str = "--notify") -> Receiver | None:
-    """Return the receiver, or None if the text names none. Raises ConfigError."""
+    """Parse the text. Return None if it is empty or "off", and raise ConfigError if invalid."""
     bare = spelling.bare(text)
     if bare.lower() in ("", spelling.OFF, "none", "null"):
         return None

@@ -1,4 +1,4 @@
-"""Reads what `--rdzv-conf` and the cluster's scheduler say about a node.
+"""Parses `--rdzv-conf`, and reads a node's number from the variables of the cluster's scheduler.
 
 Both `everstep run` and Everstep's rendezvous handler for torchrun use this.
 """
@@ -67,7 +67,10 @@ class RendezvousConf:
     def spec(
         self, *, node_id: str, nonce: str, nodes: tuple[int, int], number: "NodeNumber"
     ) -> NodeSpec:
-        """Return what this node tells the lighthouse about itself. Raises ConfigError."""
+        """Return the description that this node sends to the lighthouse.
+
+        Raises ConfigError if `ranks` is unknown, or cannot work with the way the node was started.
+        """
         min_nodes, max_nodes = nodes
         ranks = _policy(self.ranks, number, max_nodes)
         return NodeSpec(
@@ -99,7 +102,7 @@ def rendezvous_conf(said: Mapping[str, Any]) -> RendezvousConf:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class NodeNumber:
-    """What the scheduler, or the command line, says about this node."""
+    """This node's number within the job, as given by the scheduler or on the command line."""
 
     number: int | None = None
     # The number of nodes that the scheduler has started, spares included, or 0 if unknown.

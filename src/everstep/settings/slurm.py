@@ -14,15 +14,15 @@ from everstep.settings.config import count_in
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class SlurmTask:
-    """What Slurm says about this process. Outside of Slurm all fields have their defaults."""
+    """This process's place in a Slurm job. Outside of Slurm all fields have their defaults."""
 
-    # A job keeps its id when it is requeued, and each task of a job array has its own.
+    # The job's id. It survives a requeue, and differs between the tasks of a job array.
     job: str = ""
     # Slurm's name for this machine.
     node: str = ""
     # The number of tasks that were started together, including this one. 0 means unknown.
     tasks: int = 0
-    # The batch script has started this process itself, without `srun`.
+    # Whether the batch script has started this process directly, without `srun`.
     is_in_batch_script: bool = False
 
 

@@ -22,7 +22,7 @@ from everstep.errors import ConfigError
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
-# A value before it is read. Only a file can have a list or a table.
+# A value before it is parsed. Only a config file can give a list or a table.
 Written = str | tuple[str, ...] | Mapping[str, str]
 
 # The byte-order mark, and the zero-width space that comes along when a web page is copied.
@@ -31,11 +31,11 @@ NO_BREAK_SPACE = "\xa0"
 # Word processors and chat programs turn straight quotes into typographic ones.
 QUOTES = ('""', "''", "\u201c\u201d", "\u2018\u2019")
 FLAG_WORDS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-# In place of the command of a health check, this word means no checks at all.
+# This word turns a feature off, when it is given in place of a health check or a `--notify` target.
 OFF = "off"
 SHOWN_CHARS_MAX = 200
 
-# Seconds in each unit of time, and its names.
+# Maps the length of each unit of time, in seconds, to the unit's names.
 UNITS = {
     86400.0: ("d", "day", "days"),
     3600.0: ("h", "hr", "hrs", "hour", "hours"),
@@ -68,7 +68,7 @@ class Kind(Generic[T_co]):
     read_table: Callable[[Mapping[str, str]], T_co] | None = None
 
     def of(self, written: Written, where: str) -> T_co:
-        """Parse the value. Raises ConfigError, which begins with `where`: the value's source."""
+        """Parse the value, or raise ConfigError. `where` names its source in the message."""
         try:
             if isinstance(written, str):
                 return self.read(written)
@@ -93,7 +93,7 @@ def trimmed(text: str) -> str:
 def bare(text: str) -> str:
     """Return the text without the blanks, invisible marks and quotes around it.
 
-    A second call changes nothing, so an agent and its workers read a variable alike.
+    This is idempotent, so an agent and its workers get the same value from a variable.
     """
     text = trimmed(text)
     while len(text) >= 2 and text[0] + text[-1] in QUOTES:
@@ -122,7 +122,7 @@ def key(text: str) -> str:
 
 
 def variable(environ: Mapping[str, str], called: str) -> str:
-    """Return a variable's text as it stands, or "" if it is missing, blank or a pair of quotes."""
+    """Return a variable's text unchanged, or "" if it is missing, blank or only quotes."""
     text = environ.get(called, "")
     return text if bare(text) else ""
 
@@ -133,12 +133,12 @@ def path(text: str) -> str:
 
 
 def decoded(content: bytes) -> str:
-    """Return the text of a file in UTF-8, UTF-16 or UTF-32. Raises UnicodeDecodeError."""
+    """Decode UTF-8, UTF-16 or UTF-32. Raises UnicodeDecodeError for anything else."""
     if content.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
         return content.decode("utf-32")
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return content.decode("utf-16")
-    # Without a byte-order mark, UTF-16 shows by the zero byte in each of its first characters.
+    # UTF-16 without a byte-order mark is recognized by a zero byte in each of its first characters.
     if re.match(rb"([^\0]\0){4}", content):
         return content.decode("utf-16-le")
     if re.match(rb"(\0[^\0]){4}", content):

@@ -1,4 +1,4 @@
-"""Checks that Everstep works with the installed torch, when a package that uses it is imported."""
+"""Checks that the installed torch is supported. Subpackages that need torch call this on import."""
 
 import logging
 import re

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 # These variables tell a process its place among the ranks.
 _RANK_VARIABLES = ("RANK", "WORLD_SIZE")
 
-# `without_job` removes these: what an agent sets for its workers, and where the job's nodes meet.
+# `without_job` removes these variables, which describe the job that a worker belongs to.
 _OF_THE_JOB = (
     "RANK",
     "LOCAL_RANK",
@@ -44,7 +44,7 @@ def monitor_paths() -> tuple[str, str] | None:
 
 
 def error_path() -> str:
-    """Return the file for the exception that ends this process, or "" if nobody asks for it."""
+    """Return the path for the exception that ends this process, or "" if no launcher set one."""
     return os.environ.get("TORCHELASTIC_ERROR_FILE", "")
 
 
@@ -54,19 +54,22 @@ def agent_folder() -> str:
 
 
 def show_once_steps_file() -> str:
-    """Return this worker's steps file if the agent wants repeated tracebacks hidden, or else ""."""
+    """Return the path of this worker's progress file (monitor/steps_file.py).
+
+    Return "" unless the agent wants repeated tracebacks hidden.
+    """
     is_wanted = os.environ.get("EVERSTEP_SHOW_ONCE") == "1"
     return os.environ.get("EVERSTEP_STEPS_FILE", "") if is_wanted else ""
 
 
 class Grouping(enum.Enum):
-    """How the agent has divided the job's workers, as it says in EVERSTEP_GROUPING."""
+    """How the agent has divided the job's workers. These are the values of EVERSTEP_GROUPING."""
 
     # All workers form one world, as under torchrun. The agent may restart them as replica groups.
     WORLD = "world"
     # The agent has made replica groups of the nodes or of the processes.
     AUTOMATIC = "automatic"
-    # The groups are as the options said, or there is no agent.
+    # The user's options have defined the groups, or there is no agent.
     GIVEN = ""
 
 
@@ -77,21 +80,21 @@ def grouping() -> Grouping:
 
 
 def local_rank() -> int:
-    """Return this worker's place on its node, which is the number of its GPU."""
+    """Return LOCAL_RANK, which is also the index of this worker's GPU, or 0 if it is not set."""
     said = os.environ.get("LOCAL_RANK", "")
     return int(said) if said.isdecimal() else 0
 
 
 def has_lighthouse() -> bool:
     """Return whether the environment names a lighthouse."""
-    # This is imported late, since most workers never ask.
+    # This is imported late, since most workers never call this function.
     from everstep.settings.spelling import variable
 
     return bool(variable(os.environ, "EVERSTEP_LIGHTHOUSE"))
 
 
 def without_job(environ: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the environment without the variables of the job that this process is a worker of.
+    """Return the environment without the variables that tie this worker to its job.
 
     If a worker starts another launcher, that launcher runs a separate job, and must not inherit
     those variables. Outside of a worker, the environment is returned unchanged.

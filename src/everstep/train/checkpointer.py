@@ -1,8 +1,9 @@
-"""The Checkpointer: when a checkpoint is due, who writes it, and what the log says about it.
+"""The Checkpointer, which decides when a checkpoint is due, starts the save, and resumes the job.
 
 The code that writes, reads and deletes the files is in train/checkpoints/. The engine calls the
-methods here through `Checkpoints` (engine/live_state.py), which documents them. A *history* is one
-unbroken run of the job's steps, which begins at step 0 or at a checkpoint.
+methods here through their base class `Checkpoints` (engine/live_state.py), which documents them.
+
+A *history* is one unbroken run of the job's steps, which begins at step 0 or at a checkpoint.
 """
 
 import atexit
@@ -37,8 +38,8 @@ from everstep.train.manager import Manager, engine_of
 
 MINUTES_MAX = 1e6
 TIMEOUT_MAX_S = 1e6
-# By default a save may make no progress for a minute, plus the time that its bytes take at this
-# rate. Some file systems upload a whole file only when it is closed.
+# By default a save times out after TIMEOUT_BASE_S + size / TIMEOUT_BYTES_PER_S without progress.
+# The size counts because some file systems upload a whole file only when it is closed.
 TIMEOUT_BASE_S = 60.0
 TIMEOUT_BYTES_PER_S = 10e6
 # A warning is logged when a checkpoint that is due has waited this long for the previous one.
@@ -47,7 +48,7 @@ SECTION = "everstep:checkpoint"
 # The reason for a failed save travels in every heartbeat, and is cut to this length.
 FAILURE_CHARS_MAX = 400
 
-# The history of every script that trains without a lighthouse.
+# The name of the history in any script that trains without a lighthouse.
 _ALONE = "alone"
 # The user and password in a URL. They must not reach the status, or a notification.
 _LOGIN = re.compile(r"(?<=://)[^/\s]*@")
@@ -71,8 +72,8 @@ class Checkpointer(Checkpoints):
     it was between two steps. One replica group copies it, and writes the copy while it trains on.
     The last one is written when the job ends, or is told to leave (SIGTERM).
 
-    `folder` is a path, or a URL that fsspec knows (`s3://...`); the same for all groups.
-    `every_steps` and `every_minutes` may both be given; without them it is every 10 minutes. The
+    `folder` is a path, or a URL that fsspec knows (`s3://...`). All groups need the same one.
+    `every_steps` and `every_minutes` may both be given; the default is every 10 minutes. The
     newest `keep` checkpoints are kept. A save that makes no progress for `timeout_s` is given up;
     by default that is a minute, plus a second for each 10 MB. A call to the storage that fails is
     tried up to eight times within `retry_s`.
@@ -114,10 +115,11 @@ class Checkpointer(Checkpoints):
         # A random id that is new each time the group starts, and the same on all its ranks.
         self._session = ""
         self._writer: Writer | None = None
+        # The other groups' folders that differ from ours, and were already warned of.
         self._said_folders: set[str] = set()
         # When the last checkpoint was due, whoever wrote it.
         self._due_at = time.monotonic()
-        # Since when a due checkpoint has been waiting, such as for the previous save. Else None.
+        # If a checkpoint is due but delayed, such as by the previous save: when it became due.
         self._behind_since: float | None = None
         # The step of this process's state, or None if another group writes the checkpoints.
         self._step: int | None = None
@@ -243,7 +245,7 @@ class Checkpointer(Checkpoints):
 
     def meet_groups(self, history: str, saved_job: str, folders: Mapping[str, str]) -> None:
         writer = self._enter(history)
-        # A group without a Checkpointer names no job.
+        # `saved_job` is empty if it comes from a group that has no Checkpointer.
         self.saved_job = saved_job or writer.ownership.history
         own = self._storage.url
         others = {url: group for group, url in folders.items() if url not in ("", own)}
@@ -262,7 +264,7 @@ class Checkpointer(Checkpoints):
     def _enter(self, history: str) -> Writer:
         """Return the Writer for this history, and make it first if the history is new.
 
-        Without a lighthouse every history has the same name, so the session's name is used instead.
+        Without a lighthouse every history has the same name, so `_session` is used in its place.
         """
         source = self._session if history == _ALONE else history
         name = files.digest_of(source.encode())
@@ -341,7 +343,7 @@ class Checkpointer(Checkpoints):
             self._tell_outcome()
 
     def _tell_outcome(self) -> None:
-        """Tell `everstep run` whether the last step is saved. If it is not, that command fails.
+        """Tell `everstep run` whether the last step is saved. If not, `everstep run` will fail.
 
         Nothing is raised here, since the script may still save its model after the `with` block.
         Without `everstep run`, the failure is repeated when the process exits.

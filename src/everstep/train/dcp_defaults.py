@@ -1,4 +1,4 @@
-"""Lets `torch.distributed.checkpoint.load` open a state that an earlier release has saved.
+"""Lets `torch.distributed.checkpoint.load` read a state saved by an earlier release of Everstep.
 
 A script passes the current `state_dict()` to `dcp.load` to be filled, and torch refuses a
 checkpoint that lacks any of its keys. So each new key, even the version number, would make all
@@ -15,9 +15,9 @@ PLANNERS = "torch.distributed.checkpoint.default_planner"
 
 
 def let_dcp_omit_keys(beside: str) -> None:
-    """Make `dcp.load` drop the keys that the checkpoint lacks, from Everstep's own dicts only.
+    """Make `dcp.load` skip the keys of Everstep's own state dicts that the checkpoint lacks.
 
-    `beside` is the marker key by which those dicts are recognized.
+    A dict counts as Everstep's if it has the key `beside`.
 
     Nothing happens in a script that has not imported torch.distributed.checkpoint.
     """

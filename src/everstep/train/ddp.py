@@ -112,7 +112,7 @@ class DistributedDataParallel(torch.nn.Module):
 
     @property
     def broadcast_buffers(self) -> bool:
-        """Whether forward passes share the buffers. Scripts may set it, in all groups alike."""
+        """Whether buffers are broadcast before each forward pass. Set it alike in all groups."""
         return self._reducer.buffers.are_shared
 
     @broadcast_buffers.setter
@@ -123,7 +123,7 @@ class DistributedDataParallel(torch.nn.Module):
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Within this block, backward passes only accumulate. The next one reduces the sum."""
+        """Accumulate gradients locally. The first backward pass after the block reduces the sum."""
         before = self._reducer.is_syncing
         self._reducer.is_syncing = False
         try:
@@ -135,7 +135,7 @@ class DistributedDataParallel(torch.nn.Module):
         """Do nothing. Scripts call this on torch's class, but this class does not need it."""
 
     def join(self, **_: object) -> None:
-        """Raises ConfigError, as does `register_comm_hook`."""
+        """Always raise ConfigError: neither `join` nor `register_comm_hook` is supported."""
         raise ConfigError(
             "leave join() out, and draw the batches by an es.DistributedSampler: then an epoch "
             "ends in all groups after the same step"
@@ -164,7 +164,8 @@ class DistributedDataParallel(torch.nn.Module):
     def _own_caches(self, own: dict[str, Any], theirs: dict[str, Any]) -> dict[str, Any]:
         """Return this group's buffers whose shape differs from the job's, such as a cached mask.
 
-        They are kept only while this group is still joining with `join="run_along"`.
+        The group keeps such buffers only while it is still joining with `join="run_along"`. At any
+        other time the result is empty.
         """
         if not self._engine.runs_along_now:
             return {}
@@ -174,8 +175,8 @@ class DistributedDataParallel(torch.nn.Module):
     def _own_initial_values(self) -> dict[str, Any]:
         """Return the entries that keep this group's own values when the job's state is loaded.
 
-        These are the ones that the options exclude from the initial sync. There are none after the
-        job's first step, or if the state is from a checkpoint.
+        These are the entries that options such as `init_sync=False` exclude from the initial sync.
+        There are none after the job's first step, or if the state is from a checkpoint.
         """
         engine = self._engine
         if engine.batches_committed > 0 or engine.live_state.is_from_checkpoint:
@@ -214,7 +215,7 @@ class Unmanaged(torch.nn.Module):
 
 
 def _warn_of_ignored_parameters(engine: Engine, module: torch.nn.Module) -> None:
-    """Warn that parameters which torch's DDP is told to ignore are averaged all the same.
+    """Warn that the parameters in `_ddp_params_and_buffers_to_ignore` are averaged anyway.
 
     A group of several ranks gets no warning, since such parameters are then each rank's own shards.
     """

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from everstep.errors import ConfigError
 from everstep.train.members_group import MembersGroup
 
-# These change how fast torch's class is, or what it can cope with, and never a result.
+# These options are ignored. In torch they affect only speed or which models work, never a result.
 ONLY_TUNING = (
     "find_unused_parameters",
     "static_graph",
@@ -51,7 +51,7 @@ class DdpOptions:
 
 
 def read_options(given: Mapping[str, Any], module: torch.nn.Module) -> DdpOptions:
-    """Return what these keyword arguments ask for. Raises ConfigError."""
+    """Parse these keyword arguments. Raises ConfigError for an unknown or unsupported one."""
     unknown = sorted(given.keys() - {*ONLY_TUNING, *_TAKE_EFFECT, *_REMEDIES})
     if unknown:
         raise ConfigError(

@@ -46,7 +46,7 @@ class DiLoCo:
             diloco.step()
 
     - `outer_optimizer` makes the optimizer that moves the agreed weights. Its gradient is the
-      groups' average distance from them.
+      agreed weights minus each group's own, averaged over the groups.
     - `fragments`: the number of parts that the model is split into, or a list of modules that are
       the parts. They are averaged in turn, one every `sync_every / fragments` steps.
     - `delay`: the number of steps that are made while a part is being averaged. The group then goes
@@ -99,7 +99,7 @@ class DiLoCo:
         self._alpha = alpha
         # The number of inner steps since the last average.
         self.made = 0
-        # Until the first step the script may still load other weights into the module.
+        # True until the first step. Until then the script may load other weights into the module.
         self._is_new = True
         self._own = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._agreed = torch.nn.ParameterList(parameter.detach().clone() for parameter in self._own)
@@ -156,7 +156,7 @@ class DiLoCo:
             self._within_group = CopiedGradients(copies.siblings, reduce=lambda _: None)
 
     def note_step(self) -> StepResult | None:
-        """Do what `step` does after the optimizer's step, for a script that steps it by itself."""
+        """Do what `step` does after the optimizer's step, if the script makes that step itself."""
         self.made += 1
         fragment = self._fragments[self._engine.current_step() % len(self._fragments)]
         if self.made == self.interval - self._delay:
@@ -172,7 +172,7 @@ class DiLoCo:
         return decision
 
     def _agree_at_first(self) -> None:
-        """Before the first step, take the weights that the module has now as the agreed ones."""
+        """Copy the module's weights into the agreed weights, as long as `_is_new` is True."""
         if self._is_new:
             with torch.no_grad():
                 # Each is copied by itself, since torch's copy of a whole list refuses DTensors.
@@ -214,7 +214,7 @@ class LocalSGD(DiLoCo):
 
 
 def whole_way(parameters: Parameters) -> torch.optim.Optimizer:
-    """Return an outer optimizer whose step ends exactly at the groups' average."""
+    """Return an outer optimizer whose step sets the agreed weights to the groups' average."""
     return torch.optim.SGD(parameters, lr=1.0)
 
 
@@ -235,7 +235,7 @@ class _Fragment:
             engine.reduce(GradientReduction(bucket))
 
     def take_over(self, alpha: float) -> None:
-        """Go on from the agreed weights, mixed with a share `alpha` of the group's own."""
+        """Set the group's own weights to `alpha * own + (1 - alpha) * agreed`."""
         with torch.no_grad():
             for own, agreed in zip(self._own, self._agreed, strict=True):
                 own.copy_(agreed if alpha == 0.0 else own * alpha + agreed * (1.0 - alpha))
@@ -266,7 +266,7 @@ def _split(
 
 
 def _places_by_size(parameters: Parameters, count: int) -> list[int]:
-    """Return each parameter's fragment, so that neighbours form parts of about the same size."""
+    """Return each parameter's fragment number. The fragments are contiguous and of similar size."""
     total = sum(parameter.numel() for parameter in parameters)
     before = 0
     places = []

@@ -1,8 +1,8 @@
 """Warns when an edit of the script's optimizer settings, such as the learning rate, has no effect.
 
 The state from a checkpoint or from another group includes the job's learning rate and schedule,
-which replace the script's. These values change while the job trains, so a difference from the
-script's values proves no edit. Therefore the job also stores its initial settings for comparison.
+which replace the script's. These values change while the job trains, so they may differ from the
+script's even if nobody has edited it. To detect an edit, the job also stores its initial settings.
 """
 
 import logging
@@ -52,7 +52,7 @@ class EditedSettings:
         self._of_job = dict(state)
 
     def say_unused(self, current: Mapping[str, str], *, is_from_checkpoint: bool) -> None:
-        """Warn of edited settings that the loaded state overrides. `current` has its values."""
+        """Warn of edited settings that the loaded state overrides with the values in `current`."""
         # A running job of an earlier release has not stored its initial settings.
         if not self._of_job and not is_from_checkpoint:
             return
@@ -74,7 +74,7 @@ class EditedSettings:
 
 
 def settings_of(optimizer: torch.optim.Optimizer, schedulers: Mapping[str, Any]) -> dict[str, str]:
-    """Return the plain settings as text, under the names that the log calls them by."""
+    """Return the optimizer's and the schedulers' settings as text, by their names in the log."""
     settings: dict[str, str] = {}
     for number, group in enumerate(optimizer.param_groups):
         scheduled = {"params", "param_names"}

@@ -12,7 +12,7 @@ from torch.utils.hooks import RemovableHandle
 
 
 class FedParameters:
-    """Finds such parameters among those of one optimizer."""
+    """Finds the fed parameters of one optimizer, by watching which ones autograd reaches."""
 
     def __init__(self) -> None:
         self._hooks: list[RemovableHandle] = []
@@ -24,7 +24,7 @@ class FedParameters:
         """Note from now on whether a backward pass gives these parameters a gradient."""
         reached = self._reached
         for parameter in parameters:
-            # A gradient that is there already may have come from anywhere.
+            # A parameter that already has a gradient is not watched, since its origin is unknown.
             if parameter.grad is not None or id(parameter) in self._watched:
                 continue
             self._watched.add(id(parameter))

@@ -21,7 +21,7 @@ KEY = "everstep_format"
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Format:
-    """The keys of one kind of state. `of` names that kind in errors."""
+    """The version and keys of one kind of state. `of` is its name in errors, as "a Manager"."""
 
     of: str
     version: int
@@ -73,7 +73,7 @@ SAMPLER = Format(
 SHARDED_LOADER = Format(
     of="a ShardedLoader",
     version=3,
-    # Without any of these, samples would be skipped or repeated.
+    # All keys are required: if one were missing, samples would be skipped or repeated.
     required=("next", "begun", "readers", "history", "states"),
 )
 RNG = Format(

@@ -80,7 +80,7 @@ class Manager(FormerMethods):
       pause until it has the state.
     - `compare_within`: the number of steps within which every byte of the weights is compared
       between the groups. 0 compares nothing.
-    - `on_difference`: what happens when weights differ and no majority agrees. "stop" raises
+    - `on_difference`: what happens when the groups' weights differ, with no majority. "stop" raises
       ReplicasDiffer in all groups. "level" logs it, and all take over the first group's weights.
     - `drain_on_sigterm`: SIGTERM asks to leave at a step boundary, as `drain()` does, and a second
       one ends the process. This needs the main thread, and a script without a handler of its own.
@@ -162,7 +162,7 @@ class Manager(FormerMethods):
     def start(self) -> "Manager":
         """Connect to the lighthouse, as `with` does, and wait until it accepts this process.
 
-        The group joins the job at its first step. So it may still be refused there.
+        The group joins the job only at its first step, so the lighthouse may still refuse it then.
         """
         self._engine.start()
         return self
@@ -227,7 +227,7 @@ class Manager(FormerMethods):
 
     @property
     def process_group(self) -> MembersGroup:
-        """This rank and the same rank of the other groups, as a process group of torch's."""
+        """A torch ProcessGroup that spans this rank and the same rank of every other group."""
         if self._process_group is None:
             self._process_group = MembersGroup(self._engine)
         return self._process_group
@@ -312,8 +312,8 @@ class Manager(FormerMethods):
     def state_dict(self) -> dict[str, Any]:
         """Return the job's step and counts, for a checkpoint that the script writes by itself.
 
-        Each call counts as a checkpoint: the job's web page measures the newest checkpoint's age
-        from it.
+        Each call counts as a checkpoint: the job's web page shows the time since the last call as
+        the newest checkpoint's age.
         """
         engine = self._engine
         engine.live_state.checkpoints.saved_at = time.monotonic()
@@ -382,7 +382,7 @@ class Manager(FormerMethods):
     def participating_rank(self) -> int | None:
         """Return this group's rank among the training groups that made the last step.
 
-        It is None if this group has not joined the job yet, or did not make the last step.
+        The rank is None if this group has not joined the job yet, or did not make the last step.
 
         Before the job's first step it is the rank among all groups that have joined. Groups that
         have returned after a failure come last. To log or to save on one rank, use `is_main`.

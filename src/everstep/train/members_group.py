@@ -2,9 +2,10 @@
 
 The members are the replica groups that train together. Each operation runs as an all-reduce of the
 current step (engine/journal.py). When a member fails, the operation is repeated with the remaining
-members, and its result is the same on all of them. Members are told apart by their names and never
-by their ranks, since one member's script may have asked for its rank before a failure, and
-another's after it.
+members, and its result is the same on all of them.
+
+Members are identified by their names and never by their ranks. A failure changes the ranks, and one
+member's script may have read its rank before the failure, and another's after it.
 """
 
 import datetime
@@ -26,15 +27,15 @@ _numbers = itertools.count()
 
 
 class MembersGroup(torch.distributed.ProcessGroup):
-    """All collectives of torch's between the replica groups, but no `send` and `recv`.
+    """Runs torch's collectives between the replica groups. `send` and `recv` are not supported.
 
     `size()` is the number of members that the step was begun with, and `rank()` is this one's place
     among them. Every member must issue the same operations in the same order, on its training
     thread.
 
-    A member may fail within the step. A gather then repeats the first member's value in its place,
-    so that the script can read it even if it is a pickled object. A broadcast, a scatter or an
-    all-to-all that lacks that member's values aborts the step.
+    If a member fails within the step, a gather returns the first surviving member's value in place
+    of the missing one. So the result stays readable even if it is a pickled object. A broadcast, a
+    scatter or an all-to-all that lacks the failed member's values aborts the step.
     """
 
     def __init__(self, engine: "Engine") -> None:
@@ -52,10 +53,11 @@ class MembersGroup(torch.distributed.ProcessGroup):
         return members.index(me) if me in members else 0
 
     def make_default(self) -> None:
-        """Be torch's default group until the Manager ends, for code that takes no `group`.
+        """Make this torch's default group until the Manager ends, for code that takes no `group`.
 
-        `dist.get_rank()` and `dist.get_world_size()` then follow the quorum from step to step.
-        Raises ConfigError in a replica group of several ranks, of which this spans only one.
+        `dist.get_rank()` and `dist.get_world_size()` then follow the membership from step to step.
+        Raises ConfigError if the replica group has several ranks, since this process group spans
+        only one rank of each replica group.
         """
         _, ranks = self._engine.group_place()
         if ranks > 1:
@@ -86,7 +88,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
     allreduce_coalesced = allreduce
 
     def reduce(self, tensors: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
-        """Only the root's tensors change."""
+        """Run an all-reduce whose result only the root keeps."""
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         _, me = self._members()
         is_root = me == (0 if opts is None else opts.rootRank)
@@ -234,7 +236,7 @@ def _check_count(count: int, members: Sequence[str]) -> None:
 
 
 class Ended(torch.distributed.Work):
-    """torch's handle of an operation. After `wait` its result is there, or the step is aborted."""
+    """An operation's Work handle. After `wait`, the outputs are filled or the step will abort."""
 
     def __init__(
         self,
@@ -265,13 +267,14 @@ class Ended(torch.distributed.Work):
         return future
 
 
-# Each row begins with a header, whose first byte is 1 if the row was filled. The header's length
-# keeps the data behind it aligned for every dtype.
+# Gathers and broadcasts are done by summing tables of bytes, with one *row* for each sender. Each
+# row begins with a header, whose first byte is 1 if the row was filled. The header's length keeps
+# the data behind it aligned for every dtype.
 _HEAD_BYTES = 16
 
 
 def _rows_for(count: int, tensor: Tensor, own: int | None, room: int = 0) -> Tensor:
-    """Return `count` rows of zeros, with the tensor's bytes in row `own`, if there is one.
+    """Return `count` rows of zeros, with the tensor's bytes in row `own` unless `own` is None.
 
     Each member fills only its own row. So a sum over the members gathers tensors of any dtype.
     `room` is the minimum number of data bytes in a row.

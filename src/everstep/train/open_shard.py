@@ -2,9 +2,9 @@
 
 There are three ways to seek to that batch. The first that the shard's loader supports is used:
 
-1. Load a state that the shard's last reader has shared, and read on from there.
-2. Ask a DataLoader over a map-style dataset for the remaining indices alone.
-3. Read from the beginning, and drop what is committed.
+1. Load the loader's `state_dict()` that the shard's last reader has shared, and read on from there.
+2. For a DataLoader over a map-style dataset, load only the remaining indices.
+3. Read from the beginning, and drop the batches that were already trained on (*committed*).
 
 The ranks of a group take the loader's batches in turn. A *round* is one batch for each rank, and
 every count of batches in this file is a count of rounds.
@@ -29,7 +29,7 @@ class LoaderState(NamedTuple):
     """The state of a shard's loader after it has yielded `batches` batches."""
 
     batches: int
-    # The loader's `state_dict()` and a digest of what it gives next, as `pack` has packed them.
+    # The loader's `state_dict()` and a hash of its next batches, serialized by `pack`.
     content: bytes
 
 
@@ -48,7 +48,7 @@ class OpenShard:
         place: tuple[int, int],
         state_every: int,
     ) -> None:
-        """`place` is this rank's number, and how many ranks take turns."""
+        """`place` is (this rank's number, the number of ranks that take the batches in turn)."""
         self.committed = begins_at
         # The newest state of the loader. It is taken after every `state_every` batches.
         self.state: LoaderState | None = None
@@ -79,7 +79,7 @@ class OpenShard:
         self._read_on()
 
     def _begin_at_state(self, state: LoaderState) -> bool:
-        """Load the state, and return whether the loader goes on with the batches that it should.
+        """Load the state, and return whether the loader then yields the expected batches.
 
         Some loaders do not, such as those of the `datasets` library with a shuffle.
         """
@@ -125,7 +125,7 @@ class OpenShard:
         del self._buffer[:batches]
 
     def give_back(self) -> None:
-        """Have `take` return once more what was taken and not committed."""
+        """Rewind to the first uncommitted batch, so that `take` returns it again."""
         self._taken = 0
 
     def _read_on(self) -> bool:
@@ -136,7 +136,7 @@ class OpenShard:
         if takes_state:
             self.state = LoaderState(self._read, pack([of_loader, _digest(batches)]))
         if not batches:
-            # Not every loader's iterator may be asked again after its end.
+            # Drop the iterator, since some loaders misbehave if `next` is called after their end.
             self._batches = iter(())
             return False
         self._buffer.append(self._own_of(batches))
@@ -148,7 +148,7 @@ class OpenShard:
             return False
         if self.state is not None and self.state.batches == self._read:
             return False
-        # A state is also taken after the first batch, so one that cannot be packed fails early.
+        # Also take a state after the first batch, so that an unserializable state fails early.
         return self._read == 1 or self._read % self._state_every == 0
 
     def _own_of(self, batches: list[Any]) -> Any:

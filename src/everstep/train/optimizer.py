@@ -43,8 +43,8 @@ class Optimizer(torch.optim.Optimizer):
     Clip and unscale between `backward()` and `step()`, as ever. The optimizer may also step copies
     of the weights whose gradients the script sets, such as float32 copies of bfloat16 weights.
 
-    - `schedulers` advance when a step commits, and only then. Those that the script steps by itself
-      need not be named. Joiners take over both kinds with the optimizer.
+    - `schedulers` advance when a step commits, and only then. A scheduler that the script steps by
+      itself need not be passed. Joiners take over the state of both kinds with the optimizer.
     - `skip_nonfinite`: abort the step on every member if an averaged gradient is infinite or NaN.
     - `before_step` is called in `step()`, before the vote. It serves scripts of release 0.1.0.
 
@@ -88,7 +88,7 @@ class Optimizer(torch.optim.Optimizer):
         self._stepped_to: list[int] = []
         # The number of steps in a row after which the script has also stepped these schedulers.
         self._stepped_twice = 0
-        # The `_kind` of the job's optimizer if its state did not fit this one, and otherwise "".
+        # If the state loaded from the job was of another `_kind` of optimizer: that kind. Else "".
         self._their_kind = ""
         self._edited = EditedSettings()
         self._fed = FedParameters()
@@ -104,7 +104,7 @@ class Optimizer(torch.optim.Optimizer):
         """Vote on the step, and update the parameters if every member votes for it.
 
         `closure` computes the loss once, before the vote. A peer's failure raises nothing here.
-        Only the script's own exceptions, ConfigError and LighthouseRefused are raised.
+        This raises the script's own exceptions, ConfigError, LighthouseRefused and ReplicasDiffer.
         """
         loss = None
         if closure is not None:
@@ -136,7 +136,7 @@ class Optimizer(torch.optim.Optimizer):
         return decision if loss is None else dataclasses.replace(decision, loss=loss)
 
     def _check_kind(self) -> None:
-        """Tell the engine if the other groups step another kind of optimizer here."""
+        """Report to the engine if the job's optimizer of this name is of a different `_kind`."""
         self._engine.live_state.check_place(self._name, self._load_as_joiner)
         if self._their_kind:
             self._engine.script_differs(
@@ -146,11 +146,12 @@ class Optimizer(torch.optim.Optimizer):
             )
 
     def _check_averaged(self) -> None:
-        """Raise ConfigError for a gradient that nobody averages."""
-        # Once is enough, until the script wraps another module.
+        """Raise ConfigError if a parameter's gradient is not averaged over the replica groups."""
+        # Once a module is wrapped, one check is enough until the script wraps another module.
         wrapped = self._engine.modules.wrapped_so_far
         if wrapped == 0 or wrapped != self._checked_at:
-            # Without a wrapped module there are no averaged gradients to derive any from.
+            # *Fed* parameters are exempt, since the script derives their gradients from averaged
+            # ones (fed_parameters.py). That is impossible while no module is wrapped.
             fed = self._fed.find()
             if not wrapped:
                 fed.clear()
@@ -201,9 +202,12 @@ class Optimizer(torch.optim.Optimizer):
         self._optimizer.zero_grad(set_to_none=set_to_none)
 
     def _prepare(self) -> None:
-        """Find the schedulers and note the settings before joining, while no other group waits."""
+        """Find the schedulers, and record the script's settings.
+
+        This runs before the group joins the job, so that no other group has to wait for it.
+        """
         schedulers = self._script_schedulers.find()
-        # If the script has loaded a checkpoint by itself, its initial settings are overwritten.
+        # If the script has loaded a checkpoint by itself, its initial settings are already lost.
         if self._engine.batches_committed == 0:
             self._edited.note_script(settings_of(self._optimizer, schedulers))
 
@@ -236,8 +240,8 @@ class Optimizer(torch.optim.Optimizer):
         self._script_schedulers.load_state_dict(theirs["schedulers"])
         differing = _differences(self.param_groups, state.get("param_groups", []))
 
-        # Loading replaces the groups' dictionaries. The script may hold the old ones, to set the
-        # learning rate, so they get the loaded values and stay in use.
+        # Loading replaces the dicts in `param_groups`, but the script may still hold the old dicts
+        # to set the learning rate. So copy the loaded values into the old dicts, and keep those.
         groups = self._optimizer.param_groups
         load_state_of(self._optimizer, state)
         for own, loaded in zip(groups, self._optimizer.param_groups, strict=True):
@@ -259,7 +263,7 @@ class Optimizer(torch.optim.Optimizer):
         """Return whether this step has a learning rate of zero, and gradients of zero.
 
         torch.distributed.checkpoint makes such a step to create an optimizer's state, often on one
-        member alone. It is no step of the job.
+        member alone. Such a step does not count as a step of the job.
         """
         if self._engine.has_open_step:
             return False

@@ -1,6 +1,6 @@
 """Gets an optimizer's state, and loads it back bit for bit.
 
-A ZeroRedundancyOptimizer's `state_dict()` wants the state of all ranks gathered first. Here each
+A ZeroRedundancyOptimizer's `state_dict()` needs the state of all ranks gathered first. Here each
 rank keeps its own part instead, as with a sharded model.
 """
 
@@ -18,7 +18,7 @@ def is_zero(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def name_of(optimizer: Any) -> str:
-    """Return the optimizer's type for people, and over how many ranks its state is divided."""
+    """Return the optimizer's class name, plus the number of ranks for a ZeroRedundancyOptimizer."""
     name = type(optimizer).__name__
     return f"{name} over {optimizer.world_size} ranks" if is_zero(optimizer) else name
 
@@ -49,8 +49,8 @@ def load_exactly(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> Non
     """Call `load_state_dict`, and undo the changes that it makes to each parameter's state.
 
     torch casts every tensor of that state to the parameter's dtype, so the fp32 momentum of bf16
-    weights loses two thirds of its digits, and an integer counter becomes a float. It also garbles
-    strings.
+    weights loses two thirds of its digits, and an integer counter becomes a float. torch also
+    garbles strings in that state.
     """
     optimizer.load_state_dict(state)
     saved = state.get("state")

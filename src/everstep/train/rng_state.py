@@ -16,12 +16,13 @@ from everstep.train.manager import Manager, engine_of
 class RngState:
     """`es.RngState(manager)` makes the random number generators a part of the job's state.
 
-    They are torch's (the current GPU's, too), Python's and NumPy's. A job that resumes from a
-    checkpoint draws the numbers that it would have drawn. Each replica group draws its own: one
-    that takes over another's state begins with a seed made of that state and of its own name.
+    It covers the generators of torch (including the current GPU's), Python and NumPy. A job that
+    resumes from a checkpoint draws the numbers that it would have drawn without the interruption.
+    Each replica group draws different numbers: a group that takes over another's state derives a
+    new seed from that state and its own name.
 
-    Without a manager it is as in release 0.1.0: the script registers it, and a group that joins
-    draws the same numbers as the group whose state it takes over.
+    Without a manager it behaves as in release 0.1.0: the script registers it, and a group that
+    joins draws the same numbers as the group whose state it takes over.
     """
 
     def __init__(self, manager: Manager | None = None) -> None:
@@ -65,7 +66,7 @@ class _Generator(NamedTuple):
 def _generators(has_cuda: bool = False) -> Iterator[_Generator]:
     """Yield the generators that this process uses.
 
-    With `has_cuda` the GPU's is among them, even if this process has not used its GPU yet.
+    With `has_cuda`, include the GPU's generator even if this process has not used its GPU yet.
     """
     # torch.manual_seed also seeds the GPUs that are used later.
     yield _Generator("torch", torch.get_rng_state, torch.set_rng_state, torch.manual_seed)

@@ -57,7 +57,7 @@ class SampleStream:
         self.cursor = reached
 
     def skip_to(self, position: int) -> None:
-        """Give up what is uncommitted before `position`."""
+        """Skip all uncommitted positions before `position`, so that they are never drawn."""
         self.holes = [hole for hole in self.holes if hole >= position]
         self.cursor = max(self.cursor, position)
 
@@ -65,8 +65,9 @@ class SampleStream:
 def slots_of(last_contributors: Sequence[str], members: Sequence[str]) -> list[str]:
     """Return the member of each slot: the last step's contributors in order, then new members.
 
-    Members may learn of a death or of a joiner at different times. The contributors' samples still
-    do not overlap, because a contributor's slot never moves.
+    A *contributor* is a member that took part in the last committed step. Members may learn of a
+    death or of a joiner at different times. The contributors' samples still do not overlap, because
+    a contributor's slot never moves.
     """
     known = set(last_contributors)
     return [*last_contributors, *(member for member in members if member not in known)]

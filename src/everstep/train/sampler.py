@@ -7,13 +7,13 @@ blocks that this member has drawn pass through these places:
 
     drawn for the loader  ->  `_ahead`  ->  given to the script  ->  `_used`  ->  committed
 
-When the quorum changes, the blocks in `_ahead` may belong to another member. They are forgotten,
+When the quorum changes, the blocks in `_ahead` may now be another member's. They are forgotten,
 but the loader will still deliver their batches. `_stale` counts those batches, which are dropped.
 
-With `global_batch_size` the number of steps must not depend on failures. When a step commits
-without a failed member's samples, these are *owed*. The last steps of the epoch make up for them by
-taking one more block each, and the epoch's final step takes what remains. Samples that the final
-step lacks are owed in the next epoch. The job's last step commits only if no blocks are missing.
+With `global_batch_size` the number of steps must not depend on failures. If a step commits without
+a failed member's samples, that many samples are *owed*. The epoch's last steps make up for them by
+taking extra blocks, spread evenly. Samples that are missing from an epoch's final step are owed in
+the next epoch. The job's last step commits only if no blocks are missing.
 """
 
 import collections
@@ -88,7 +88,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             optimizer.step()
 
     A script may have several samplers and loaders, for one step or for its phases. Each keeps its
-    position under its `name`. By default that follows from the order in which they are made.
+    position under its `name`. The default names follow from the order in which they are made.
 
     Every group needs the same `batch_size`, `seed` and length of the dataset. Use the sampler on
     the training thread only.
@@ -129,7 +129,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
         # The next three fields are the job's state, and are equal on every member.
         self._stream = SampleStream()
-        # With `global_batch_size`, the number of samples that steps have lacked and are still owed.
+        # With `global_batch_size`: how many samples earlier steps missed, which are still owed.
         self._owed = 0
         # The members that made the last committed step. They keep their slots.
         self._contributors: list[str] = []
@@ -174,7 +174,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._find_slot()
         epoch = self._job_epoch
         self._epochs = count
-        # In a script of several phases, a restarted group passes the finished ones: do not warn.
+        # Do not warn if a later phase may follow: a restarted group skips the finished phases.
         if epoch >= count > 0 and not self._has_successor:
             log.warning("nothing is left to train: the job has done its %d epochs", count)
         try:
@@ -426,7 +426,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._stream.commit(numbers, self._batch_size)
             self._contributors = [str(member) for member in decision.contributions]
         elif self._may_be_last_step:
-            # The remaining members assign the slots anew. All of them know that this step aborted.
+            # Reassign the slots among the remaining members. That is safe, since all saw the abort.
             self._contributors = []
         if decision.is_left_out:
             self._used.clear()
@@ -439,9 +439,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._forget_ahead()
 
     def _blocks_of(self, contributions: Contributions) -> Iterable[int]:
-        """Return the numbers of all blocks that have counted in this step.
+        """Return the numbers of all blocks that any rank has trained on in this step.
 
-        `contributions` has one rank of each group. The group's other ranks have drawn the same
+        `contributions` has one rank of each group. A group's other ranks have drawn the same
         number of batches, which the group has checked before it voted.
         """
         shard, shards = self._shard
@@ -469,7 +469,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         elif len(contributions) < self._engine.announced_groups and not self._has_warned_of_steps:
             self._has_warned_of_steps = True
             is_first = self._engine.rank_name == f"{next(iter(contributions)).replica_id}/0"
-            # A trainer asks for endless epochs, and counts the steps itself.
+            # A loop with endless epochs, such as a trainer's, counts the steps and gets no warning.
             if is_first and self._epochs < EPOCHS_MAX:
                 log.warning(_MORE_STEPS, len(contributions), self._engine.announced_groups)
 
@@ -607,7 +607,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         members, me = self._engine.members()
         groups = slots_of(self._contributors, members)
         if me not in groups:
-            # This group was left out a moment ago. What it draws now will not count.
+            # This group has just been left out of the quorum. What it draws now will not count.
             return
         shard, shards = self._shard
         slot = groups.index(me) * shards + shard
@@ -628,7 +628,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     @property
     def _shard(self) -> tuple[int, int]:
-        """Which share of its group's samples this rank draws, and how many shares there are."""
+        """The pair (i, n): this rank draws the i-th of n shares of its group's samples."""
         if self._given_shard is not None:
             return self._given_shard
         return (0, 1) if self._engine.modules.share_batches else self._engine.group_place()
@@ -683,7 +683,7 @@ def in_steps(
 
     `wants_more(number)` returns whether a step that has `number` batches takes another.
     """
-    # The batches are closed as soon as the script leaves its loop, even if it still holds a step.
+    # Close `batches` as soon as the script leaves its loop, even if it keeps a step's iterator.
     with contextlib.closing(batches):
         for first in batches:
             yield _one_step(engine, itertools.chain([first], batches), wants_more)

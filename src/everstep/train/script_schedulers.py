@@ -25,7 +25,7 @@ class _Snapshot:
 
 
 class ScriptSchedulers:
-    """The schedulers of one optimizer. Those that are made after its first step are not found."""
+    """The schedulers of one optimizer. A scheduler made after the first step is not found."""
 
     def __init__(self, *optimizers: torch.optim.Optimizer) -> None:
         """Take the optimizer and its wrapper, since a scheduler may have been given either."""
@@ -90,9 +90,9 @@ class ScriptSchedulers:
 
 
 def _schedulers_of(optimizers: tuple[torch.optim.Optimizer, ...]) -> list[Any]:
-    # An object refers to its attributes directly or by way of its __dict__. gc.get_objects() would
-    # be simpler, but its result would hold tuples that another thread is still building, and
-    # CPython allows no second reference to those.
+    # A scheduler refers to its optimizer directly or through its __dict__, so search both ways.
+    # gc.get_objects() would be simpler, but its result would include tuples that another thread is
+    # still building, and CPython allows no second reference to such a tuple.
     dictionaries = [it for it in gc.get_referrers(*optimizers) if type(it) is dict]
     schedulers = []
     for candidate in gc.get_referrers(*optimizers, *dictionaries):

@@ -1,4 +1,4 @@
-"""Which member reads which shard of a ShardedLoader, and how far each shard is committed.
+"""Assigns a ShardedLoader's shards to replica groups, and tracks how far each is trained on.
 
 Shards are read in order, and a member (a replica group that trains) keeps its shard to the end. If
 a member dies, its shard is the next one to be handed out. The queue depends on the committed steps
@@ -68,9 +68,9 @@ class ShardQueue:
             self.readers[reader] = rest[0] if rest else NO_SHARD
 
     def _begin(self, shard: int) -> None:
-        """Count this shard and all before it as begun, so that none of them is skipped.
+        """Mark this shard as begun, and any unread shards before it, so that none is skipped.
 
-        An earlier one may belong to a member that has died before it read any of it.
+        An earlier shard may have been assigned to a member that died before reading from it.
         """
         for number in range(self.next, shard + 1):
             self.begun[number] = 0

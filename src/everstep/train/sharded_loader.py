@@ -36,19 +36,19 @@ class ShardedLoader(Generic[Shard]):
         for batch in loader:
             ...
 
-    `open_shard(shard)` returns something that iterates over the shard's batches, such as a
+    `open_shard(shard)` returns a loader: an iterable over the shard's batches, such as a
     DataLoader. It must always give the same batches in the same order. Each group takes one shard
-    at a time, in the order of the list. The shard of a group that has died is the next that anybody
-    takes, and goes on after its last committed batch. If the loader has `state_dict` and
-    `load_state_dict`, only a few batches are read again to reach that batch. Otherwise the shard is
-    read again from its beginning.
+    at a time, in the order of the list. If a group dies, its shard is the next to be handed out,
+    and goes on after its last committed batch. If the shard's loader has `state_dict` and
+    `load_state_dict`, only a few batches are read again to reach that batch. A plain DataLoader
+    over a map-style dataset skips straight to it. Any other loader is read from its beginning.
 
     The loop ends on all groups after the same step. Until then, a group that has no shard left gets
     batches that do not count.
 
     `batches_per_step` fixes the number of batches in a step, however many groups there are. Iterate
-    over `steps()` then. Joiners and checkpoints take the position over, under its `name`, which is
-    as for a DistributedSampler. Use the loader on the training thread only.
+    over `steps()` then. The position is part of the state that joiners and checkpoints get. `name`
+    is its key there, as for a DistributedSampler. Use the loader on the training thread only.
 
     The ranks of one group read the same shard, and take its batches in turn. Tensor parallel ranks
     all take the same ones. Where a shard's last batches are too few, several ranks get the same.
@@ -83,13 +83,13 @@ class ShardedLoader(Generic[Shard]):
 
         # The next three fields are the job's state, and are equal on every member.
         self._queue = ShardQueue(len(shards))
-        # The id of the run of the job that `_queue.readers` belong to. A resume from a checkpoint
-        # begins a new run (a *history*).
+        # A *history* is one unbroken run of the job, from step 0 or from a checkpoint. This is the
+        # id of the history in which `_queue.readers` were recorded.
         self._history = ""
         # For each shard in progress, the newest loader state that its reader has shared.
         self._states: dict[int, LoaderState] = {}
 
-        # In the step at hand this group has this slot, and takes `_share` batches.
+        # In the current step this group has slot `_slot` of `_slots`, and takes `_share` batches.
         self._slot = 0
         self._slots = 1
         self._share = 1
@@ -105,7 +105,7 @@ class ShardedLoader(Generic[Shard]):
         self._held = 0
         # This holds the last batch, which is given again when no other is left.
         self._latest: list[Any] = []
-        # In a step that shares the loaders' states, this has a row for each slot.
+        # The table in which `before_vote` gathers the loaders' states, with a row for each slot.
         self._exchange: torch.Tensor | None = None
 
         self._name = add_source(manager, self, name, "loader")
@@ -181,7 +181,7 @@ class ShardedLoader(Generic[Shard]):
         self._forget_the_dead()
         members, me = self._engine.members()
         slots = slots_of([*self._queue.readers], members)
-        # A group that was left out a moment ago has no slot. What it draws now will not count.
+        # A group that has just been left out of the job has no slot. Its batches will not count.
         if me in slots:
             self._slot = slots.index(me)
             self._slots = len(slots)
@@ -237,7 +237,7 @@ class ShardedLoader(Generic[Shard]):
         return self._open[shard]
 
     def _any_batch(self) -> Any:
-        """Return a batch for a group that never had one. Its gradients will not count."""
+        """Return a filler batch for a group that never had a shard. Its gradients do not count."""
         for shard in self._shards:
             for batch in self._open_shard(shard):
                 return batch
@@ -300,7 +300,7 @@ class ShardedLoader(Generic[Shard]):
             self._reduce(self._exchange, ReduceOp.SUM)
 
     def _own_state(self) -> bytes:
-        """Return the newest state that is not ahead of what this step commits, or no bytes."""
+        """Return the newest loader state that is not ahead of what this step commits, or b""."""
         for shard, drawn in reversed([*zip(self._path or [], self._reduced, strict=False)]):
             opened = self._open.get(shard)
             if opened is None or opened.state is None:
@@ -315,7 +315,7 @@ class ShardedLoader(Generic[Shard]):
 
     def step_decided(self, decision: StepResult) -> None:
         drawing = {str(member): c for member, c in decision.contributions.items() if c.slots}
-        # The queue follows every member that has drawn, whether or not this group has.
+        # Update the queue for all members that have drawn, even if this group is not among them.
         if drawing:
             self._forget_the_dead()
             self._queue.commit(drawing)

@@ -1,1 +1,1 @@
-"""How the agents of a job agree which of them runs the lighthouse, and keep its journal."""
+"""How a job's agents elect one of them to run the lighthouse, and replicate its journal."""

@@ -10,9 +10,9 @@ import msgspec
 
 from everstep.core.failover.letters import Peer
 
-# An agent that was heard within this time counts as answering. Each polls twice a second.
+# An agent that was heard within this time counts as answering. Agents poll twice a second.
 ANSWERING_S = 1.2
-# A silent agent counts as gone after this time. Until then a voter keeps its place.
+# A silent agent counts as gone after this time. Until then a silent voter normally stays a voter.
 GONE_S = 5.0
 # The maximum number of agents that the leader keeps track of.
 AGENTS_MAX = 20_000
@@ -31,7 +31,7 @@ class Attendance:
         self._heard = {voter: _Heard(now - ANSWERING_S, volunteers=True) for voter in voters}
 
     def heard(self, peer: Peer, now: float, volunteers: bool | None = None) -> None:
-        """Note a letter of this peer. `volunteers` is None if the letter does not say."""
+        """Note a letter from `peer`, and whether it is willing to vote (None if not stated)."""
         known = self._heard.get(peer)
         if known is not None:
             known.at = now
@@ -53,7 +53,7 @@ class Attendance:
         return {peer for peer, heard in self._heard.items() if now < heard.at + ANSWERING_S}
 
     def volunteers(self, voters: Iterable[Peer], now: float, *, is_hurried: bool) -> list[Peer]:
-        """Return who could vote: first the present voters, and then the others that answer.
+        """Return the agents willing to vote: first the current voters, then others that answer.
 
         A silent voter is left out at once if `is_hurried`, or if another voter wants to leave.
         """

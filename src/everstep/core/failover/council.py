@@ -7,13 +7,10 @@ file adds what Raft leaves to its user:
     finding       A new agent asks every address that it knows, and joins the council that answers.
     founding      If none answers, the agent at the endpoint creates a council (search.py).
     inviting      A leader keeps polling the endpoint, and the addresses of lost nodes.
-    giving way    Of two councils that meet, one whose job holds no state yet is given up.
+    giving way    If two councils meet, one whose job holds no state yet merges into the other.
     other jobs    Jobs with the same token and id are told apart by their endpoints.
     the voters    A leader replaces voters that are gone or leaving (voters.py).
     forcing       One agent takes the lead of a council that has lost its majority for good.
-
-An *agent* is a node's `everstep run`, and an *endpoint* is an address in `--rdzv-endpoint`. The
-leader runs the lighthouse. The agents' messages are called *letters* (letters.py).
 """
 
 import dataclasses
@@ -42,9 +39,10 @@ from everstep.core.types import Newest, host_and_port
 # The interval at which an agent polls its leader. While the leader is silent, the agent polls every
 # address that it knows, at half this interval.
 ASK_S = 0.5
+# The interval at which a leader polls the endpoints and the addresses of lost nodes.
 INVITE_S = 1.0
-# An agent forces the lead by itself only after this long without a leader. If the council lives on
-# with other voters, its leader has invited this agent by then.
+# Without an operator's order, an agent forces the lead only after this long without a leader. If
+# the council lives on with other voters, its leader has invited this agent by then.
 FORCE_S = 3.0
 ABSENT_MAX = 16
 HINTS_MAX = 16
@@ -56,10 +54,10 @@ ERA = 1 << 32
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class CouncilConfig:
-    """Who this agent is, and where it looks for the others. Addresses are host:port."""
+    """This agent's identity, and the addresses (host:port) where it looks for the others."""
 
     me: Peer
-    # The addresses that every node's command names.
+    # The addresses in `--rdzv-endpoint`, which are the same on every node.
     endpoints: tuple[str, ...]
     # The addresses of the job's nodes, as the scheduler lists them.
     listed: tuple[str, ...] = ()
@@ -67,6 +65,7 @@ class CouncilConfig:
     remembered: tuple[str, ...] = ()
     # How long an agent at an endpoint waits before it may found a council. None means never.
     founds_after_s: float | None = None
+    # Whether this agent is willing to be a voter.
     volunteers: bool = True
     # The id of a council with which this node has already finished the job. Its last agents may
     # still be ending, and this agent does not join it again.
@@ -87,7 +86,7 @@ class NoAnswer(msgspec.Struct, frozen=True):
 
 
 class Leave(msgspec.Struct, frozen=True):
-    """This agent is about to end. It should wait until `is_released`."""
+    """This agent is about to exit. It should first wait until `Council.is_released` is true."""
 
 
 class ForceLead(msgspec.Struct, frozen=True):
@@ -107,9 +106,9 @@ class Council:
         self._started_at = now
         self._ask_at = now
         self._invite_at = now
-        # Other agents have written from these addresses, or have named them as a leader's.
+        # More addresses to poll: those of unexpected senders, and of leaders that others named.
         self._hints: dict[str, None] = Newest(HINTS_MAX)
-        # Voters have been at these addresses. One of them may force the lead when all others die.
+        # The addresses of past and present voters. One may force the lead if all others die.
         self._former: tuple[str, ...] = ()
         # The job's endpoints are this agent's own, and those of the other agents of its council.
         self._endpoints = dict.fromkeys(config.endpoints)
@@ -129,7 +128,7 @@ class Council:
         self.voters: tuple[Peer, ...] = ()
         self.phase = JobPhase.NEW
         self._position: Position = (0, 0)
-        # The term in which this agent has last begun to lead, and whom it has heard since.
+        # The latest term in which this agent has led, and the agents that it heard in that term.
         self._led_in = 0
         self._attendance = Attendance((), now)
         # When a leader was last known.
@@ -172,7 +171,7 @@ class Council:
         return out
 
     def write(self, record: JournalRecord, now: float) -> list[Post]:
-        """Add the record, as `Raft.write` does. Only a leader may."""
+        """Replicate the journal record, as `Raft.write` does. Only the leader may call this."""
         out = self._posts(self.raft.write(record, now))
         self._note_entry(now)
         return out
@@ -241,7 +240,7 @@ class Council:
     def _read_view(self, letter: Letter, view: View, now: float) -> list[Post]:
         sender = letter.sender
         if sender.id == self.me.id:
-            # This agent has asked at another of its own addresses.
+            # This agent has polled itself, under another of its addresses.
             self.search.note_silent(view.asked_at)
             return []
         if view.is_answer:
@@ -304,7 +303,7 @@ class Council:
         return view.is_at_endpoint or not self._config.remembered
 
     def _gives_way_to(self, council: str, view: View) -> bool:
-        """Return whether to leave this agent's council, if it has one, for that of the view."""
+        """Return whether this agent is to join `council`, and leave its own if it has one."""
         trains = view.phase is JobPhase.TRAINS
         has_leader = view.leader is not None
         if council in ("", self._config.finished_with) or not (trains or has_leader):
@@ -352,7 +351,8 @@ class Council:
             self._hints.clear()
             return [self._question(leader.address, leader.id)]
         self._ask_at = now + ASK_S / 2
-        # A voter is asked by its id, so that another agent at its address can prove it dead.
+        # A letter to a voter names its id. If a new agent has that address now, it answers NotHere,
+        # which proves the voter dead.
         whom = dict.fromkeys((*self._contacts, *self._former, *self._hints), "")
         whom.pop(self.me.address, None)
         whom |= {voter.address: voter.id for voter in self.voters if voter != self.me}
@@ -369,7 +369,7 @@ class Council:
     def _is_majority_dead(self, now: float) -> bool:
         """Return whether this agent is to force the lead, since no election can ever succeed.
 
-        That needs an answer from every voter's address, and proof that too few of them live.
+        That needs an answer from every voter's address, and proof that half or more are dead.
         """
         after_s = self._config.founds_after_s
         if after_s is None or not self._volunteers or not self.voters:
@@ -416,7 +416,7 @@ class Council:
         return out
 
     def _note_absent(self, now: float) -> list[Post]:
-        """Write down where nodes were lost, so that later leaders invite them too."""
+        """Record the addresses of lost nodes in Raft, so that later leaders invite them too."""
         before = self.raft.entry.absent
         lost = tuple(peer.address for peer in self._attendance.remove_gone(now))
         present = {peer.address for peer in (self.me, *self._attendance.answering(now))}
@@ -438,8 +438,8 @@ class Council:
     def _change_voters(self, now: float, just_heard: Peer | None) -> list[Post]:
         """Make the next change of the voters, if one is due.
 
-        A new voter that has just died could cost the majority. So it is asked first, and added
-        when its answer comes.
+        Adding an agent that has just died could cost the majority. So the agent is polled first,
+        and becomes a voter when its answer comes.
         """
         if not self.raft.may_change_voters:
             return []

@@ -15,7 +15,7 @@ Position = tuple[int, int]
 
 
 class Peer(msgspec.Struct, frozen=True, array_like=True):
-    """One process of an agent. No other process ever has its id, even at the same address."""
+    """An agent's process. No other process ever has the same id, even at the same address."""
 
     id: str
     address: str  # host:port
@@ -30,7 +30,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     record: JournalRecord | None = None
     # True if the job may have had a record that was lost with the voters that held it.
     is_record_lost: bool = False
-    # Nodes have been lost at these addresses. The oldest comes first.
+    # The addresses of lost nodes, oldest first. The leader keeps polling them.
     absent: tuple[str, ...] = ()
 
     @property
@@ -54,6 +54,7 @@ class AskVote(msgspec.Struct, frozen=True, kw_only=True, tag="ask_vote"):
     """The sender wants to lead in this term."""
 
     term: int
+    # The position of the sender's newest entry.
     newest: Position
     # A pre-vote: the sender only asks whether it would get the vote. No receiver changes its state.
     is_trial: bool = False
@@ -70,14 +71,14 @@ class Vote(msgspec.Struct, frozen=True, kw_only=True, tag="vote"):
 
 
 class Append(msgspec.Struct, frozen=True, tag="append"):
-    """The sender leads. It adds its newest entry unless the receiver is known to have that."""
+    """The leader's heartbeat, with its newest entry unless the receiver is known to have it."""
 
     term: int
     entry: Entry | None = None
 
 
 class Appended(msgspec.Struct, frozen=True, tag="appended"):
-    """The answer to Append. `index` is that of the sender's entry of `term`, or 0 without one."""
+    """The answer to Append, with the index of the sender's entry, or 0 if that predates `term`."""
 
     term: int
     index: int
@@ -96,7 +97,7 @@ RaftMessage = AskVote | Vote | Append | Appended | TakeLead
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
-    """What the sender knows of its council. The receiver of a question answers with its own."""
+    """What the sender knows of its council. A View is a question, or the answer to one."""
 
     # The question was sent to this address. An answer repeats it.
     asked_at: str
@@ -116,7 +117,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
 
 
 class NotHere(msgspec.Struct, frozen=True, tag="not_here"):
-    """The peer with this id is dead: the sender now has its address, and got a letter for it."""
+    """The peer with this id is dead: a letter to it has reached a new agent at its address."""
 
     id: str
 
@@ -133,7 +134,7 @@ class Letter(msgspec.Struct, frozen=True):
 
 
 class Post(msgspec.Struct, frozen=True):
-    """Send the letter to this address, if that can be done without waiting."""
+    """An order to send the letter to this address, if that can be done without blocking."""
 
     address: str
     letter: Letter

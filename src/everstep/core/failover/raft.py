@@ -6,10 +6,10 @@ It follows Ongaro and Ousterhout's paper. From Ongaro's dissertation it takes th
 ("pre-vote"), the change of one voter at a time, the handover, and the leader that resigns without a
 majority. Two things are simpler here:
 
-- Each entry holds the whole state, so the log is its newest entry. It is as if a snapshot were made
-  and installed for every entry.
-- Nothing is written to a disk. A process that starts again has a new id, so nobody counts on a vote
-  or an entry that it has forgotten.
+- Each entry holds the whole state, so only the newest entry of the log is kept. It is as if a
+  snapshot were made and installed for every entry.
+- Nothing is written to a disk. A restarted process has a new id, so nobody expects it to remember
+  its earlier votes and entries.
 
 Clocks only decide when to try something. No guarantee depends on them.
 """
@@ -36,13 +36,14 @@ BEAT_S = 0.2
 LOYAL_S = 0.9
 # A leader that has been silent for this long counts as lost.
 SILENCE_S = 1.2
-# Each voter waits this much longer than the one before it in the list, so that votes do not split.
+# Each voter starts an election this much later than the previous one in the list of voters, so that
+# votes do not split.
 STAGGER_S = 0.15
 # A candidate that has not won within this time begins again.
 CAMPAIGN_S = 0.7
 # A leader resigns when it has not heard a majority for this long.
 ALONE_S = 4.0
-# If a tick is this late, the process itself stood still, and the silence of others means nothing.
+# If a tick is this late, this process was paused, and the silence of others means nothing.
 LATE_S = 0.3
 
 Out = list[tuple[Peer, RaftMessage]]
@@ -62,7 +63,7 @@ class Progress(msgspec.Struct):
     """What a leader knows of one voter."""
 
     heard_at: float
-    # The voter holds the entry of this index, which is of the leader's term.
+    # The index of the newest entry that the voter has acknowledged in the leader's term, or 0.
     index: int = 0
 
 
@@ -255,7 +256,7 @@ class Raft:
     # ---- leading
 
     def lead_alone(self, term: int, entry: Entry, now: float) -> None:
-        """Become the only voter, and lead on from `entry`. This is no part of Raft's guarantees.
+        """Become the only voter, and lead starting from `entry`. This bypasses Raft's guarantees.
 
         It founds a council, or replaces one that has lost its majority for good.
         """
@@ -265,7 +266,7 @@ class Raft:
         self._lead(now)
 
     def _lead(self, now: float) -> Out:
-        """Begin to lead. Earlier entries count once one of this term is committed."""
+        """Become the leader, and add an entry. Earlier terms' entries commit together with it."""
         self.role = Role.LEADER
         self.leader = self.me
         self._question = None
@@ -337,7 +338,7 @@ class Raft:
         self.committed = max(self.committed, held_by_majority)
 
     def _beat(self, now: float, lateness: float) -> Out:
-        """Tell the voters that this agent leads, or resign if too few of them answer."""
+        """Send the leader's heartbeat to the voters, or resign if too few of them answer."""
         if lateness > LATE_S:
             for progress in self._progress.values():
                 progress.heard_at = min(now, progress.heard_at + lateness)

@@ -27,7 +27,7 @@ class Search:
 
     @property
     def silent_voters(self) -> list[str]:
-        """The remembered addresses at which the job may still run."""
+        """The addresses of remembered voters that may still have a council."""
         return [address for address in self._remembered if address not in self._empty]
 
     @property
@@ -39,7 +39,7 @@ class Search:
     def allows_founding(self) -> bool:
         """Whether all addresses have been tried, and this node is not the one that is cut off.
 
-        Silence is no proof, but machines do stay off for good. So it is enough that the silent
-        voters are fewer than the nodes that are known to be without a council, this one included.
+        A silent voter may still be in a council, but it may also be off for good. So founding is
+        allowed if the nodes known to have no council, including this one, outnumber silent voters.
         """
         return self.is_complete and len(self.silent_voters) < 1 + len(self._empty)

@@ -1,8 +1,8 @@
 """Decides which agents are to be voters (rule V5 of docs/protocol.md).
 
 The *voters* are the agents that run Raft. Their number is odd, since four voters survive no more
-failures than three do. In a job of two nodes only the leader votes. It then keeps its majority when
-the other node dies, which it would not with two voters.
+failures than three do. In a job of two nodes only the leader votes, so that it keeps its majority
+when the other node dies. With two voters it would lose the majority.
 """
 
 from collections.abc import Collection, Sequence
@@ -20,7 +20,7 @@ def wanted_voters(leader: Peer, volunteers: Sequence[Peer]) -> list[Peer]:
     for peer in peers:
         host, _ = host_and_port(peer.address)
         first_of_host.setdefault(host, peer)
-    # Agents on one machine fail together. If the job has only that machine, each counts as a node.
+    # Agents on one machine fail together, so only one of them votes, unless all share one machine.
     fit = list(first_of_host.values()) if len(first_of_host) > 1 else peers
     count = min(len(fit), VOTERS_MAX)
     return fit[: count if count % 2 else count - 1]

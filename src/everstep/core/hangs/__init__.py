@@ -1,1 +1,1 @@
-"""Which rank hangs, and how long a rank may take."""
+"""Detects ranks that hang, and chooses the timeouts for that."""

@@ -4,8 +4,8 @@ Each rank records its heartbeats and its open *sections* (named parts of the scr
 shared memory (monitor/page.py). A *look* is one poll of that page and of /proc, and its result is a
 `View`. A *limit* is a timeout, which is either configured or learned (limits.py).
 
-The judge asks for a look at a rank only when a deadline may have passed. `due` returns the ranks to
-look at. `receive` takes their views, judges them, and plans the next look:
+`HangJudge` asks for a look at a rank only when a deadline may have passed. `due` returns the ranks
+to look at. `receive` takes their views, judges them, and plans the next look:
 
 - An activity with a limit, such as an open section, has two deadlines. The *hard* one is the limit
   itself. The *soft* one is a fraction of the limit, and makes the rank suspect.
@@ -17,16 +17,16 @@ These are the rules:
 R1  The initial limit runs from the start of the process to its first heartbeat or section. It
     covers imports, joining and loading.
 R2  Heartbeats, sections and the time outside of sections are judged independently, each from the
-    rank's first use of it. A learned heartbeat limit is suspended during a section, which may be a
-    first long validation, and restarts when the section ends.
+    rank's first use of it. A learned heartbeat limit is suspended during a section, and restarts
+    when the section ends. (The section may hold a long validation that was never seen before.)
 R3  Every open section of every thread counts, nested or not. "Outside" means that the training
     thread is in no section.
 R4  A stopped process (state T) has a limit of its own. So has an uninterruptible one (state D)
     that uses no CPU time.
 R5  A waiting rank does not count as hung if another rank of the node blocks it. A rank blocks
-    others if it is not waiting itself, and has not finished a wait since they began theirs. The
-    blocking rank is judged by its own limits or, if it has none, by those of the waiting ranks.
-    When it is found to hang, the timeouts of the waiting ranks restart.
+    the waiting ranks if it is not waiting itself, and has not finished a wait since they began to
+    wait. The blocking rank is judged by its own limits or, if it has none, by the waiting ranks'
+    limits. When it is found to hang, the timeouts of the waiting ranks restart.
 R6  If the monitor itself was stopped or late, all deadlines are extended by that delay.
 R7  A rank is found to hang only once. After `forget` and `watch` it is judged anew.
 """
@@ -43,14 +43,14 @@ from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Limits, 
 
 # The minimum interval between two looks at a rank, unless a hard deadline comes sooner.
 LOOK_MIN_S = 0.05
-# The maximum interval between two looks at a rank, so that its limits are learned.
+# The maximum interval between two looks at a rank. Looks also collect the data for learned limits.
 LOOK_MAX_S = 10.0
-# A suspect is looked at again after this share of the shortest limit. Every rank is looked at
-# after this share of the limit for stopped processes.
+# A suspect rank is polled at least once in this fraction of the shortest limit. Every rank is
+# polled at least once in this fraction of the limit for stopped processes.
 LOOK_SUSPECT = 0.1
 # If `due` has returned a rank and no view of it arrives, the rank is due again after this time.
 LOOK_AGAIN_S = 1.0
-# The shortest delay of the monitor that counts (R6), and the maximum of delays that are kept.
+# The shortest delay of the monitor that counts (R6), and how many such delays are remembered.
 LATENESS_MIN_S = 0.05
 PAUSES_MAX = 16
 
@@ -88,7 +88,7 @@ class Section(msgspec.Struct, frozen=True):
     is_mixed: bool = False
     # This is one of the first sections of its name in the process. `mixed_floor_s` applies, too.
     is_cold: bool = False
-    # Somebody else judges this section, so a learned limit does not apply to it here.
+    # Another component enforces this section's timeout, so no learned limit applies to it.
     is_judged: bool = False
 
 
@@ -97,12 +97,12 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
 
     heartbeat_at: float | None = None
     sections: tuple[Section, ...] = ()
-    # This is None while the training thread is in a section, and before it has used one.
+    # When the training thread left its last section. None while it is in one, or has used none.
     outside_since: float | None = None
-    # At this instant the rank last came out of a section in which it waited for others.
+    # When the rank last left a section in which it waited for other ranks.
     passed_at: float | None = None
     observed: Mapping[str, Observed] = {}
-    # This is the letter that /proc has for the process, such as R, S, D or T.
+    # The state of the process in /proc, such as R, S, D or T.
     state: str = ""
     cpu_s: float = 0.0
     # The script has turned the monitoring of this rank off.
@@ -130,7 +130,7 @@ class HangPolicy:
     limits: LimitPolicy = dataclasses.field(default_factory=LimitPolicy)
     stopped_s: float | None = 30.0
     uninterruptible_s: float | None = 600.0
-    # A rank is suspect after this share of a limit.
+    # A rank becomes suspect after this fraction of a limit.
     soft_share: float = 0.5
 
 
@@ -179,7 +179,7 @@ class Hung(Finding, frozen=True):
     clock: Clock
     # The ranks that wait for the hung one, each with the section in which it waits.
     waiting: tuple[tuple[int, str], ...] = ()
-    # If the rank has no limit of its own, `clock` belongs to this other rank, which waits for it.
+    # If the hung rank has no limit of its own, this is the waiting rank that `clock` belongs to.
     blamed_by: int | None = None
 
 
@@ -189,8 +189,9 @@ class _Rank(msgspec.Struct):
     number: int
     spawned_at: float
     view: View = View()
-    # The process was first seen in its present state at this instant.
+    # When the process was first seen in its present /proc state. In state D, CPU use resets this.
     state_since: float = 0.0
+    # When the next look is due.
     look_at: float = 0.0
     # When the rank's timeouts were last restarted, because it had waited for a rank that hung.
     excused_at: float = -math.inf
@@ -206,14 +207,14 @@ class _Pause(NamedTuple):
 
 
 class HangJudge:
-    """Finds the rank that hangs among those of one node. Any numbers may name the ranks."""
+    """Finds which of a node's ranks hangs. The caller may number the ranks as it likes."""
 
     def __init__(self, policy: HangPolicy) -> None:
         self._policy = policy
         self.limits = Limits(policy.limits)
         self._ranks: dict[int, _Rank] = {}
         self._pauses: list[_Pause] = []
-        # The judge has asked to be woken at this instant.
+        # What `next_deadline` last returned. A later call of `due` shows that the monitor was late.
         self._wake_at: float | None = None
 
     def watch(self, rank: int, spawned_at: float, now: float) -> None:
@@ -253,7 +254,7 @@ class HangJudge:
         return [rank.number for rank in due]
 
     def receive(self, views: Mapping[int, View], now: float) -> list[Finding]:
-        """Judge what a look at these ranks has shown. Take `now` before the first view is read."""
+        """Judge the views of these ranks. `now` must be measured before any view was read."""
         watched = [self._ranks[number] for number in views if number in self._ranks]
         seen = [rank for rank in watched if not rank.is_hung]
         shortest_before = self.limits.shortest()
@@ -315,7 +316,7 @@ class HangJudge:
         return clocks
 
     def _heartbeat_since(self, view: View) -> float | None:
-        """Return since when the limit of heartbeats runs, or None if it does not run (R2)."""
+        """Return the start of the heartbeat timeout, or None if it is not running (R2)."""
         if view.heartbeat_at is None or not self.limits.is_learned(HEARTBEAT):
             return view.heartbeat_at
         if view.sections:
@@ -346,7 +347,7 @@ class HangJudge:
     # ---- when to look
 
     def _plan_look(self, rank: _Rank, now: float) -> None:
-        """Plan the next look for the rank's next deadline, or for when something new may be due."""
+        """Schedule the next look: at the rank's next deadline, or after its polling interval."""
         look_at = now + self._look_interval(rank)
         clocks = self._clocks(rank)
         for clock in clocks:
@@ -360,7 +361,7 @@ class HangJudge:
         rank.look_at = look_at
 
     def _look_interval(self, rank: _Rank) -> float:
-        """Return the polling interval that is short enough for an activity that begins now."""
+        """Return a polling interval short enough to catch a timeout that starts running now."""
         policy = self._policy
         share = LOOK_SUSPECT if rank.is_suspect else policy.soft_share
         intervals = [LOOK_MAX_S]
@@ -407,7 +408,7 @@ class HangJudge:
         return [self._declare_hung(holder, clock, now, rank.number) for holder in unlimited]
 
     def _blocking_ranks(self, waiter: _Rank, clock: Clock) -> list[_Rank]:
-        """Return the ranks that `waiter` waits for, or none if its own process state timed out."""
+        """Return the ranks that block `waiter`, or [] if `clock` is for its own state T or D."""
         if clock.mechanism in (Mechanism.STOPPED, Mechanism.UNINTERRUPTIBLE):
             return []
         others = [rank for rank in self._not_hung() if rank is not waiter]

@@ -21,7 +21,7 @@ _Reporter = TypeVar("_Reporter", bound=Hashable)
 
 
 class LearnedLimit(Generic[_Reporter]):
-    """The limit of one kind of interval, which follows the latest report of each process."""
+    """The time limit for one kind of interval, computed from each process's latest report."""
 
     def __init__(self) -> None:
         self._reports: dict[_Reporter, float] = {}

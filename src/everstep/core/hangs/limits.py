@@ -26,7 +26,7 @@ OUTSIDE = "<outside>"
 WARM_UP = 3
 # A limit is learned once one rank has seen this many intervals after its warm-up.
 ENOUGH = 16
-# A remembered interval halves after this many times its own length.
+# The half-life of a remembered interval, as a multiple of the interval's length.
 HALF_LIFE = 100.0
 
 
@@ -47,7 +47,7 @@ class Observed:
 class LimitPolicy:
     """The limits that the user has given, and how the others are learned."""
 
-    # These are seconds, by key. None means that there is no limit.
+    # The user's limits in seconds, by kind of interval. None means that there is no limit.
     given: Mapping[str, float | None] = dataclasses.field(default_factory=dict)
     learns: bool = True
     safety_factor: float = 5.0
@@ -67,8 +67,8 @@ class Limits:
         # Each key has the longest limit that any rank has calculated for it.
         self._calculated: dict[str, float | None] = {}
         self._observed_by_rank: dict[Hashable, dict[str, Observed]] = {}
-        # `_learning` has every observed key. `_learned` has those of which one rank has seen ENOUGH
-        # intervals.
+        # `_learning` has every observed key. A key also enters `_learned` once some rank has seen
+        # ENOUGH intervals of that kind.
         self._learning: dict[str, LearnedLimit[Hashable]] = {}
         self._learned: dict[str, LearnedLimit[Hashable]] = {}
 
@@ -110,7 +110,7 @@ class Limits:
     def set_by(self, rank: Hashable, timeouts: Mapping[str, float | None]) -> None:
         """Take the limits that this rank's script has calculated. They hold for all ranks.
 
-        They may rest on a single interval, so the floor of learned limits applies to them, too.
+        They may be based on a single interval, so `floor_s` applies to them, too.
         """
         floor_s = self._policy.floor_s
         self._calculated_by_rank[rank] = {
@@ -144,7 +144,7 @@ class Limits:
             self._combine_calculated()
 
     def _combine_calculated(self) -> None:
-        """Keep the longest calculated limit of each key. No limit at all is the longest."""
+        """Keep the longest calculated limit of each key. None (no limit) counts as the longest."""
         self._calculated = {}
         for timeouts in self._calculated_by_rank.values():
             for key, timeout in timeouts.items():

@@ -14,7 +14,8 @@ _LIBRARY = re.compile(
 )
 _FRAME = re.compile(r'^  File "(?P<file>[^"]*)", line (?P<line>\d+) in (?P<function>.*)$')
 _THREAD = re.compile(r"^(Current thread|Thread) ", re.MULTILINE)
-# The stacks of a rank's children, such as DataLoader workers, follow its own under such headings.
+# After a rank's own stacks come those of its child processes, such as DataLoader workers. Each
+# child's heading begins with this word.
 _CHILD = "Process "
 _CUT_MARK = "\n..."
 
@@ -33,7 +34,7 @@ _WRAPS = ("forward", "_run_ddp_forward")
 
 
 def child_heading(pid: int) -> str:
-    """Return the line that stands before the stacks of a rank's child."""
+    """Return the heading for the stacks of a rank's child process."""
     return f"{_CHILD}{pid}, a child of it:\n"
 
 

@@ -1,15 +1,15 @@
 """Finds that a script without a Manager has stopped stepping, and says where its ranks are.
 
 All that is known of such a script is when its optimizers step. A long first validation or a final
-upload makes no steps either, so a stall is only reported. The stacks tell more: ranks that are
-*busy* are at different lines from one *look* (a poll) to the next, or do I/O. Ranks that hang do
-neither.
+upload makes no steps either, so a *stall* (a long time without a step) is at first only reported.
+The stacks tell more: a rank is *busy* if its stack changes from one *look* (a poll) to the next, or
+if it does I/O. A rank that hangs does neither.
 
     no step for the limit                        a stall, which is reported
     and no rank has been busy for 6 * floor_s    it is overdue: `--restart-on-hang` acts
     no step for OVERDUE_BUSY_S                   it is overdue, however busy the ranks are
 
-The limit is learned as those of limits.py are: a safety factor times the longest recent pause.
+The limit is learned as in limits.py: a safety factor times the longest recent pause between steps.
 """
 
 import collections
@@ -22,7 +22,8 @@ from everstep.core.hangs.limits import ENOUGH, WARM_UP, faded
 from everstep.core.hangs.stacks import OURS, main_thread, own_line, waits_for_others
 from everstep.core.status.node_news import Stall
 
-# `floor_s` is multiplied by this until the limit is learned, and to decide that a stall is overdue.
+# CAUTION * `floor_s` is the minimum limit until the limit is learned. It is also how long no rank
+# must have been busy for a stall to be overdue.
 CAUTION = 6.0
 OVERDUE_BUSY_S = 1800.0
 # A longer gap between two looks means that the machine was suspended. The excess is not counted.
@@ -41,7 +42,7 @@ class StallPolicy:
 
     floor_s: float = 10.0
     safety_factor: float = 5.0
-    # A stall is overdue after exactly this time. With None that is left to the rules above.
+    # If set, a stall is overdue after exactly this time, in place of this file's own rules.
     timeout_s: float | None = None
 
 
@@ -60,7 +61,7 @@ class Sight(NamedTuple):
 
 
 class StallJudge:
-    """Judges the ranks of one group on one node, which are known by their names.
+    """Detects a stall among one group's ranks on one node. Ranks are identified by name.
 
     At each look call `note`. If it returns True, pass each rank's Sight to `judge`.
     """
@@ -74,6 +75,7 @@ class StallJudge:
         # The longest pause between steps, and when it ended. Its weight decays from then on.
         self._peak_s = 0.0
         self._peak_at = 0.0
+        # The longest pause during the first WARM_UP steps.
         self._warm_up_s = 0.0
         self._limit_s = CAUTION * policy.floor_s
         self._sights: Mapping[str, Sight] = {}
@@ -92,7 +94,7 @@ class StallJudge:
         return self._limit_s if timeout_s is None else min(self._limit_s, timeout_s)
 
     def note(self, ranks: Mapping[str, Stepped], now: float) -> bool:
-        """Take the steps of the ranks that have made any. Return whether to call `judge`."""
+        """Record the step counts of the ranks that have stepped. Return whether to call `judge`."""
         passed_s = 0.0 if self._looked_at is None else min(now - self._looked_at, LOOK_MAX_S)
         self._looked_at = now
         quiet_s = dict.fromkeys(ranks, 0.0)
@@ -118,7 +120,7 @@ class StallJudge:
         return True
 
     def _learn(self, before: Stepped, after: Stepped) -> None:
-        """Learn from the time between the last steps seen at two looks.
+        """Learn from the time between a rank's last step at one look, and its last at the next.
 
         Several steps may lie in that time, so it is an upper bound for each pause between them.
         """
@@ -200,7 +202,7 @@ class _Place(NamedTuple):
 
 
 def _places(sights: Mapping[str, Sight]) -> list[_Place]:
-    """Sort the ranks by where they are. Those that most likely hold the others up come first.
+    """Group the ranks by their line. Those that most likely hold the others up come first.
 
     On a GPU a rank waits at whichever line needs a result, so the stacks cannot show that it waits.
     In that case the line with the fewest ranks is the suspect.

@@ -3,6 +3,9 @@
 Hello is a process's first message on a *link*, its connection to the lighthouse. A process without
 state becomes a *joiner*, which waits to enter the quorum. A member that reconnects keeps its place,
 unless it was evicted meanwhile. This is rule G6 of docs/protocol.md.
+
+A group's name is its `replica_id`, and its *incarnation* numbers one of its starts. A *round* is
+the handling of one failure (reconfiguration.py).
 """
 
 from everstep.core.lighthouse import releases
@@ -31,7 +34,7 @@ from everstep.core.types import (
     RefusalCode,
 )
 
-# This is the id of a job that was given none.
+# The id of a job that the user has not named.
 NAMELESS = "default"
 # A vote carries a quorum id as one signed number, with the epoch in its upper half.
 EPOCH_MAX = (1 << 31) - 2
@@ -52,8 +55,9 @@ class Admission:
         self._detector = state.detector
         self._changes = changes
         self._workers = workers
-        # A contender is a process that claims the replica_id of a connected one. This maps its
-        # nonce to a time. If the connected process is heard after that time, it is certainly alive.
+        # A contender is a process that claims the replica_id of a connected process. This maps each
+        # contender's nonce to a time. If the connected process is heard after that time, it is
+        # certainly alive, and the contender is refused.
         self._judged_at: dict[str, float] = Newest(CONTENDERS_MAX)
         # For each replica_id, this is the incarnation that was last a joiner.
         self._waits_as: dict[str, MemberId] = {}
@@ -108,7 +112,7 @@ class Admission:
                 "replica groups: lower --min-replicas or raise NUM_REPLICA_GROUPS"
             )
             return Refused(RefusalCode.BAD_CONFIG, detail)
-        # If other groups have begun anew, this one trains with them.
+        # Joiners after the job's end mean that it is started anew, so this process is not too late.
         has_new_job = bool(self._joiners)
         is_after_the_end = state.ended and not report.has_state and not has_new_job
         if is_after_the_end and self._workers.is_too_late(name, hello.nonce, hello.workers, now):
@@ -145,9 +149,9 @@ class Admission:
         return Refused(RefusalCode.BAD_CONFIG, detail)
 
     def _warn_if_one_more(self, link: int, hello: Hello) -> list[Effect]:
-        """Warn a group that makes a job without a name larger than it was announced.
+        """Warn a group that joins a nameless job which already has all its announced groups.
 
-        A job may grow, but the newcomer may just as well belong to another job without a name.
+        A job may grow, but the newcomer may just as well belong to another nameless job.
         """
         groups = self._roster.groups
         name = hello.report.member.replica_id
@@ -227,7 +231,7 @@ class Admission:
             if older.incarnation < member.incarnation:
                 self._detector.forget(older)
                 out += self._changes.suspect(older, Cause.SUPERSEDED, f"{member} started", now)
-        # A member's Hello may be the first to show which release the job runs.
+        # A member's Hello may be the first to show the job's release, so all joiners are rechecked.
         concerned = [member] if member in self._joiners else self._joiners
         return out + releases.tell(self._state, concerned) + self._changes.propose(now)
 
@@ -249,14 +253,14 @@ class Admission:
         member = peer.member
         assert report.quorum_id is not None
         out: list[Effect] = []
-        # This member may long have been training in a quorum that the journal has only as proposed.
+        # This member may already train in a quorum that the journal lists only as a proposal.
         learned = self._changes.learn(report.quorum_id, out)
         assert state.current is not None
         if not state.is_current(member):
             return self._evict_on_hello(peer)
         out += self._changes.clear(member, "it connected again")
         if state.round is not None and peer.hello.round > state.round.id:
-            # It has answered a later round, of a lighthouse whose clock was ahead of this one's.
+            # The member knows a higher round id, from a lighthouse whose clock was ahead of ours.
             why = f"{member} knows round {peer.hello.round}"
             out += self._changes.open_round(state.dead(), Cause.OUT_OF_STEP, why, now)
         elif state.round is not None:
@@ -288,8 +292,8 @@ class Admission:
             if state.round is not None:
                 return list(self._changes.notice_again(member))
             if state.is_founding:
-                # It is not certain that the founder got its Switch. The answers to a round show
-                # whether anybody holds the initial state.
+                # The member that was to provide the initial state may have missed its Switch. The
+                # answers to a round show whether anybody holds that state.
                 return self._changes.open_round(
                     (), Cause.OUT_OF_STEP, f"{member} holds no state yet", now
                 )

@@ -1,7 +1,8 @@
 """Handles what agents report about members' processes, and what the lighthouse asks of agents.
 
 An agent starts the workers of its node. Its report that a worker has ended is certain, and opens a
-failure round (*round*, in this file) at once.
+failure round (*round*, in this file) at once. A round ends with a Grant, the message that gives the
+survivors their new quorum. A *link* is a connection to the lighthouse, known by its number.
 
 When a member is silent on an open link, the lighthouse asks its agent whether the process lives.
 The agent's answer is called *vouching*. A running process is not dead, however long it is silent: a
@@ -10,8 +11,8 @@ once. If the agent does not answer either, the member is judged as if it had no 
 others go on without a silent or stuck member, its agent kills it, which is called *fencing*.
 
 A worker's name identifies one start of one process. A member's Hello names the workers of all its
-ranks. Reports about a worker that no Hello has named are ignored, except that its end is
-remembered, because the Hello may still be on its way.
+ranks. Reports about a worker that no Hello has named are ignored. Only the end of such a worker is
+remembered, because its Hello may still be on the way.
 
 After each failure every agent gets one line for its log. It says what happened to the failed group,
 and how the others went on.
@@ -51,10 +52,11 @@ from everstep.core.types import MemberId, Newest
 # The maximum number of workers of one agent.
 WORKERS_MAX = 1024
 NAME_CHARS_MAX = 200
-# The lighthouse remembers this many workers that have ended, and as many that are to be killed.
+# The maximum size of each table of past workers, agents and groups in the WorkerBook.
 KEPT_MAX = 10_000
 DETAIL_CHARS_MAX = 200
-# If a dead group has no agent, whatever starts it again is expected to do so within this time.
+# For this long after the job's end, a group that was missing then may be refused as a late restart
+# when it connects (see `is_too_late`).
 LATE_S = 600.0
 # These are the states of a process, as /proc writes them.
 ALIVE = ("R", "S", "D")
@@ -89,6 +91,7 @@ class WorkerBook:
         self.agent_of: dict[str, int] = {}
         # For each agent's link, these are the workers that it runs.
         self.workers_of: dict[int, tuple[str, ...]] = {}
+        # The workers that have ended, each with the cause.
         self._ended: dict[str, str] = Newest(KEPT_MAX)
         # These workers must be killed. The value names the *history* that went on without the
         # worker: one line of committed steps, from step 0 or from a checkpoint.
@@ -105,13 +108,13 @@ class WorkerBook:
         # was refused with JOB_FINISHED, or "" if no process has connected yet.
         self._missing: dict[str, str] = {}
         self._missing_until = 0.0
-        # The agents of these members have not connected since a failover (successor.py).
+        # Since a failover, no agent has confirmed all workers of these members (successor.py).
         self.without_agent: set[MemberId] = set()
 
     def runs(self, link: int, workers: tuple[str, ...]) -> None:
         """Note that the agent on this link runs exactly these workers."""
         if self._finishers and not self._is_finished_run_over:
-            # A node that comes while the others are still ending belongs to their run.
+            # An agent that connects before the finished run's agents have gone belongs to that run.
             self._came_at_the_end[link] = None
         self.agent_gone(link)
         self.workers_of[link] = workers
@@ -184,9 +187,9 @@ class WorkerBook:
         return living
 
     def came(self, workers: Iterable[str]) -> None:
-        """Spare these workers, because they have said Hello.
+        """Cancel the order to kill these workers, because they have said Hello.
 
-        A member that was left out knows that by now, and starts over by itself.
+        An evicted member learns of its eviction from the answer, and starts over by itself.
         """
         for worker in workers:
             self._condemned.pop(worker, None)
@@ -218,12 +221,13 @@ class Agents:
         self._judge = judge
         # These failures were reported, and have not been passed on to all agents yet.
         self._untold: collections.deque[WorkersFailed] = collections.deque(maxlen=UNTOLD_MAX)
+        # The number of Incidents that have been sent to the agents.
         self._told = 0
         # For each failed group: the text on how the others went on, and the link of its agent.
         self._went_on: dict[str, tuple[str, int | None]] = {}
 
     def link_closed(self, closed: int) -> None:
-        """Forget the agent on this link, if it was an agent's and not a member's."""
+        """Forget the agent on the closed link. For a member's link this does nothing."""
         self._book.agent_gone(closed)
         for group in [group for group, (_, link) in self._went_on.items() if link == closed]:
             self._say_gone(group)
@@ -269,10 +273,10 @@ class Agents:
             return out
         if not report.is_clean or peer.link is None:
             return out + self.end(peer, self._book.why_ended(peer.hello.workers), now)
-        # In a group of several ranks, rank 0 still says Goodbye after one rank's clean end.
+        # In a group of several ranks, one rank's clean exit needs no action: rank 0 sends Goodbye.
         if len(peer.hello.workers) == 1:
-            # Its Goodbye may still be on the way. The link closes once all has arrived, but a
-            # forked child may keep it open, so the wait has a limit.
+            # The worker's Goodbye may still be on the way. The link normally closes after the last
+            # message, but a forked child may keep it open, so the wait has a timeout.
             self._detector.ends(
                 peer.member, "it ended without a Goodbye", now + self._state.config.leave_grace_s
             )
@@ -319,7 +323,7 @@ class Agents:
     # ---- a member is silent
 
     def ask_about(self, member: MemberId) -> list[Effect]:
-        """Ask the agents of all the member's processes whether these live.
+        """Ask the agent of each of the member's processes whether that process is alive.
 
         If one of those agents is not connected, none is asked.
         """
@@ -393,7 +397,7 @@ class Agents:
         return out
 
     def _fence_late(self, workers: Iterable[str]) -> list[Effect]:
-        """Have an agent that is back kill the workers that the job has gone on without.
+        """Tell a reconnected agent to kill the workers that the job has gone on without.
 
         The workers are spared if the members that went on have died since, because the job then
         needs the workers' state.
@@ -426,7 +430,8 @@ class Agents:
         link = next((agent_of[worker] for worker in workers if worker in agent_of), None)
         if workers:
             self._went_on[group] = self._state.went_on, link
-        # A member that never said Hello to this lighthouse may have ended and restarted unheard.
+        # A member that never said Hello to this lighthouse may have been restarted under new worker
+        # names, so a missing agent does not prove that its node has died.
         is_known = self._roster.of(member) is not None or member in self._book.without_agent
         if workers and is_known and link is None and not self._book.why_ended(workers):
             self._say_gone(group)
@@ -449,7 +454,7 @@ class Agents:
     def _is_awaited(self, failed: WorkersFailed) -> bool:
         """Return whether this lighthouse still waits for the failed group to reconnect.
 
-        The group then failed while no lighthouse ran. The round opens only when the wait is over.
+        If so, the group failed while no lighthouse ran, and its round opens only after that wait.
         """
         current = self._state.current
         away = self._state.may_return_until

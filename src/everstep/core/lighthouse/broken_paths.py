@@ -69,9 +69,9 @@ class BrokenPaths:
     ) -> dict[MemberId, str]:
         """Return whom to leave out, and why. Call it once per failure round, when deciding it.
 
-        `answered` are the members that live. Of two members, the one with the higher `comes_first`
-        is left out. Members without state must rank above those with state, because the last one
-        with the state must stay.
+        `answered` are the members that have answered the round. `comes_first` scores a member, and
+        of two members the one with the higher score is left out. Members without state must score
+        higher than members with state, so that the last one with the state stays.
         """
         complaints = [
             (reporter, peer)
@@ -79,11 +79,11 @@ class BrokenPaths:
             if reporter in answered and peer in answered
         ]
         self._complaints.clear()
-        # A path is still broken if at most one step was committed since. That one may be the step
-        # that the earlier round had interrupted.
+        # A path is still broken if at most one step was committed since its last complaint. That
+        # step proves nothing, since it may be the one that the earlier round had interrupted.
         still_broken = {pair: since for pair, since in self._broken.items() if step <= since + 1}
         self._broken = still_broken | {_pair(*both): step for both in complaints}
-        # A complaint counts if it is the second about its path, or if one end is on probation.
+        # A complaint counts if it is the second about its path, or if one end had a pause recently.
         pairs = [
             both
             for both in complaints
@@ -91,8 +91,8 @@ class BrokenPaths:
         ]
         out: dict[MemberId, str] = {}
         while pairs:
-            # The member with the most broken paths goes first. Otherwise one member that is cut off
-            # from all others could have all of them left out.
+            # At equal scores, the member with the most broken paths is left out first. Otherwise
+            # one member that is cut off from all others could have all of them left out.
             breaks = collections.Counter(name for pair in self._broken for name in pair)
             member = max(
                 (member for both in pairs for member in both),

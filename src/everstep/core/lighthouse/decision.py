@@ -1,10 +1,10 @@
 """Decides whether a failure round is complete, and what happens to the interrupted step (rule G3).
 
-In a *failure round* the lighthouse collects a report from every member that it does not suspect.
-`count_round` returns Pending, Lost or Won, like etcd raft's `quorum`. `resolve` then decides the
-step from the survivors' reports. It relies on two facts: a member votes only when its script has
-every result of the step, and it never changes its vote. So a member can commit or abort at once
-if, and only if, it has voted.
+In a *failure round* the lighthouse collects a report from every member but the *suspects*, which
+seem to have failed. `count_round` returns Pending, Lost or Won, like etcd raft's `quorum`.
+`resolve` then decides the step from the survivors' reports. It relies on two facts: a member votes
+only when its script has every result of the step, and it never changes its vote. So a member can
+commit or abort at once if, and only if, it has voted. The rules are in docs/protocol.md.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -44,6 +44,7 @@ class RoundView(msgspec.Struct, frozen=True, kw_only=True):
     proposals: Sequence[Quorum]
     reports: Mapping[MemberId, Report]
     suspects: Collection[MemberId]
+    # `current` is the first quorum since the job began, at step 0 or from a checkpoint.
     is_founding: bool
     # These members said Goodbye. They still answer, and then they end.
     departed: Collection[MemberId] = ()
@@ -54,7 +55,7 @@ class RoundView(msgspec.Struct, frozen=True, kw_only=True):
 def count_round(view: RoundView) -> Pending | Lost | Won:
     """Decide from the answers so far.
 
-    This looks at every member, so call it only when no answer is missing.
+    This costs O(members), so call it only when no answer is missing.
     """
     needed = [m for m in view.current.member_ids if m not in view.suspects]
     missing = [m for m in needed if m not in view.reports]
@@ -86,9 +87,9 @@ def count_round(view: RoundView) -> Pending | Lost | Won:
 def _is_held_back(proposal: Quorum, survivors: Sequence[MemberId], view: RoundView) -> bool:
     """Return whether it is certain that `proposal` has not become a running quorum unnoticed.
 
-    This matters when the only survivors are members that `proposal` leaves out. Its members may
-    have switched to it and committed steps while their messages are still on the way (rule G3 of
-    docs/protocol.md). That cannot have happened in any of these cases:
+    This matters when the only survivors are members that `proposal` leaves out. The proposal's own
+    members may have adopted it and committed steps, while their messages are still on the way (rule
+    G3 of docs/protocol.md). That cannot have happened in any of these cases:
 
     - A survivor is a member of the proposal, or did not vote for it.
     - One of the proposal's members never had the state.
@@ -170,9 +171,10 @@ def _action_of(reports: Sequence[Report]) -> Action:
 
 
 def _check_that_it_can_follow(report: Report, other: Report) -> None:
-    """Raise unless the member of `report`, which is behind `other`, can commit or abort late.
+    """Raise LocalProtocolError unless the sender of `report` can catch up with `other`.
 
-    The others know the result of the vote, and this member does not know it yet.
+    A member may be behind only because it has voted, and has not learned the vote's result yet. It
+    then catches up by a late commit or abort.
     """
     if report.phase is not Phase.VOTING or report.tag is None or report.lineage is None:
         raise LocalProtocolError(

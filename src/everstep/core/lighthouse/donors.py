@@ -12,7 +12,7 @@ from everstep.core.messages import AskDonor, Donor
 
 
 def donor_for(state: JobState, asked: AskDonor) -> Donor:
-    """Return a member that trains and fits the asking group, or the answer that there is none."""
+    """Pick a member with the asking group's release and rank count. `Donor()` means none."""
     holders = [
         peer
         for peer in state.holders()
@@ -21,7 +21,8 @@ def donor_for(state: JobState, asked: AskDonor) -> Donor:
     wanted = [state.config.min_replicas, asked.min_replicas]
     wanted += [peer.hello.min_replicas for peer in holders]
     if len(holders) < max(wanted):
-        # Too few members to commit a step, so waiting for an ordinary transfer costs them nothing.
+        # The members are too few to commit a step, so they lose nothing by pausing for a transfer
+        # after the group has joined.
         return Donor()
     fitting = [
         peer

@@ -4,9 +4,9 @@ A group has *returned* if it has rejoined after a failure. Most scripts count th
 `for step in range(1000)`. That count restarts with the process, so a returned group would go on
 training alone after the others have finished.
 
-The older members know where the end is. Once all of them have finished their training, the returned
-group is *relieved*: it votes on no further step. Leaving in any other way does not count as
-finishing, and a group that was added on purpose is never relieved.
+The members that started before it know where the end is. Once all of them have finished their
+training, the returned group is *relieved*: it votes on no further step. A member that leaves for
+any other reason has not finished. A group that was added on purpose is never relieved.
 
 Returned groups come last in a quorum. So the first group, which logs and saves, is one that reaches
 the end of its script. This is rule G14 of docs/protocol.md.
@@ -29,15 +29,15 @@ class Ending:
 
     def __init__(self, failed: Iterable[str] = ()) -> None:
         """`failed` comes from the journal."""
-        # When one of these groups joins, it has returned after a failure.
+        # The groups that have failed. When one of them joins, it counts as returned.
         self.failed: dict[str, None] = Newest(KEPT_MAX)
         self.failed.update(dict.fromkeys(failed))
-        # These groups have finished their training in this history, as these members.
+        # Maps each group that has finished its training to the incarnation that did so.
         self.finished: dict[str, MemberId] = Newest(KEPT_MAX)
         self._relieved: dict[MemberId, None] = Newest(KEPT_MAX)
 
     def history_begins(self, founders: Iterable[MemberId]) -> None:
-        """Forget all finishes, and the founders' failures.
+        """Forget all finishes, and the failures of `founders`, the members of a new first quorum.
 
         The founders all count from the same step, however often they were started.
         """

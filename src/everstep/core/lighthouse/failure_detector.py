@@ -1,4 +1,4 @@
-"""Detects members or nodes that are silent or disconnected, from when they were last heard.
+"""Detects members or nodes that have been silent or disconnected for too long.
 
 Two ideas are from HashiCorp's memberlist. A member is suspected before it is declared dead. And if
 the detector itself runs late, because its process was stopped or its loop was blocked, it first
@@ -15,7 +15,7 @@ from everstep.core.messages import Cause
 
 MemberT = TypeVar("MemberT", bound=Hashable)
 
-# If a tick comes this much later than it was asked for, the observer itself was late.
+# If `expire` is called this long after `next_deadline`, the detector itself counts as late.
 LATENESS_MIN_S = 0.05
 
 
@@ -39,8 +39,8 @@ class FailureDetector(Generic[MemberT]):
     `heard` is O(1). A heap that is updated lazily finds the deadlines that have passed.
 
     A closed link may open again within `link_grace_s`. A silent member yields a Doubt
-    `ask_before_s` before it is suspected, so that the caller can ask whether it lives. With 0 there
-    are no doubts.
+    `ask_before_s` before it is suspected, so that the caller can check whether the member is alive.
+    If `ask_before_s` is 0, there are no Doubts.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class FailureDetector(Generic[MemberT]):
     def heard(self, member: MemberT, now: float) -> None:
         """Note that something arrived on the member's open link.
 
-        A member that was given up for its silence is watched again.
+        A member that is no longer watched, because it had timed out, is watched again.
         """
         if member not in self._deadline:
             self.watch(member, now)

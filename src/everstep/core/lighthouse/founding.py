@@ -1,8 +1,9 @@
 """Decides when groups without state form a job's first quorum, which begins a new history.
 
-A *history* is one line of committed steps, which begins at step 0 or at a checkpoint. To *found*
-one is to form its first quorum. That never happens while some group may still hold the job's state
-in memory. This is rule G8 of docs/protocol.md.
+A *history* is one line of committed steps, which begins at step 0 or at a checkpoint. To *found* a
+history is to form its first quorum from the *joiners*, the groups that wait to be let in. That
+never happens while some group may still hold the job's state in memory. This is rule G8 of
+docs/protocol.md.
 """
 
 from collections.abc import Sequence
@@ -28,7 +29,7 @@ GONE_FOR_CERTAIN = (Cause.PROCESS_EXITED, Cause.LINK_CLOSED, Cause.SUPERSEDED, C
 
 
 class Founding:
-    """Starts a history when all expected groups are here, or `min_replicas` at the deadline."""
+    """Starts a history with all expected groups, or with `min_replicas` after a timeout."""
 
     known_dead: tuple[Cause, ...] = KNOWN_DEAD
 
@@ -97,7 +98,7 @@ class Founding:
         return newest is not None and 0 < newest.hello.expected_replicas <= len(self._joiners)
 
     def _may_be_held(self) -> bool:
-        """Return whether a group may hold state of this job that is not known to be outdated."""
+        """Return whether some group may hold training state that is not known to be outdated."""
         return bool(self._state.missed) or self._state.is_clueless
 
     def why_nothing_begins(self, now: float) -> str:
@@ -159,7 +160,7 @@ class Founding:
     def start_new_history(self) -> list[Effect]:
         """Give up the state in memory, as the operator has asked.
 
-        The members with state end, and those without state start a new history.
+        The members with state are told to exit, and those without state start a new history.
         """
         state = self._state
         reports = state.round.reports if state.round is not None else {}
@@ -211,8 +212,7 @@ class Founding:
     def _found(self, peers: list[Peer]) -> list[Effect]:
         state = self._state
         members = {peer.member: peer.address for peer in peers}
-        # If members continue from checkpoints, the one with the most steps gives the others its
-        # state.
+        # If members resume from checkpoints, the others copy the state of the one with most steps.
         steps = {peer.member: peer.hello.start_step for peer in peers}
         start_step = max(steps.values())
         first = state.new_quorum(members)

@@ -1,4 +1,4 @@
-"""Limits how long *leavers*, the groups that are being drained, wait for a newly started group.
+"""Limits how long *leavers*, the groups that were asked to leave, wait for a newly started group.
 
 The new group may compile for minutes, or hang for ever. It can delay leavers in two ways. As a
 joiner, it is the successor that the last members would hand their state to. As a member, it keeps
@@ -43,7 +43,7 @@ def holds_leavers_up(state: JobState, newcomer: Peer, *, is_stopped: bool) -> St
     limit_s = patience_s(state)
     for leaver in _some_leavers(state):
         theirs = leaver.heartbeat
-        # Groups that began together have made equally many steps, and none of them is late.
+        # A leaver counts only if it started before the newcomer, and so has made more steps.
         is_older = theirs.steps > beat.steps + 1
         if is_older and theirs.activity is Activity.WAITING and theirs.activity_s >= limit_s:
             detail = f"groups that are to leave have waited {limit_s:.0f} s for its first steps"

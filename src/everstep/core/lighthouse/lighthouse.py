@@ -9,7 +9,8 @@ This file receives every event, and hands most of the work on: a Hello to admiss
 proposals to reconfiguration.py, the first quorum to founding.py, and agents' reports to agents.py.
 
 A *link* is a connection, known by its number. A *suspect* is a member that seems to have failed,
-and that no Grant has left out yet. To *drain* a group is to have it leave at a step boundary.
+and that no Grant has left out yet. To *drain* a group is to have it leave at a step boundary. A
+*history* is one line of committed steps, which begins at step 0 or at a checkpoint.
 """
 
 import msgspec
@@ -78,7 +79,7 @@ class DrainGroup(msgspec.Struct, frozen=True):
 
 
 class KeepState(msgspec.Struct, frozen=True):
-    """The operator keeps this group's state, of several rival ones. Ignored if it holds none."""
+    """The operator picks this group's state among rival states. Ignored if the group has none."""
 
     replica_id: str
 
@@ -88,9 +89,9 @@ Event = LinkClosed | LinkMessage | StartNewHistory | DrainGroup | KeepState
 # When the last group is drained, it waits this many times its `drain_grace_s` for another group to
 # take over the state, because that group has to start first.
 SUCCESSOR_GRACES = 3
-# A group that fetches a member's state before it joins repeats its AskDonor within this time. If
-# the last member is leaving, the answer makes the group join at once, and the member waits this
-# long for the group.
+# A *reader* is a group that fetches a member's state before it joins. It repeats its AskDonor
+# within this time. If the last member is leaving, the answer makes the reader join at once, so that
+# member waits this long for the reader's Hello.
 READER_S = 3.0
 ENDED_MEANWHILE = Refused(RefusalCode.JOB_ENDED, "the job ended while this group was joining it")
 
@@ -125,7 +126,7 @@ class LighthouseMachine:
         self._ends_at: float | None = None
         # At this time the members that were told way_out.JUST_BEGUN get the advice in its place.
         self._advises_at: float | None = None
-        # A failed collective has named these members.
+        # The members that another member has blamed for a failed collective.
         self._witnessed: dict[MemberId, None] = {}
         # Until this time, a group that has not sent Hello yet is assumed to be reading the state of
         # a member (donors.py).
@@ -136,7 +137,7 @@ class LighthouseMachine:
         self._agents = Agents(self._state, self._changes, self._workers, self._judge_progress)
 
     def start(self, now: float) -> list[Effect]:
-        """Take the next epoch.
+        """Start serving the job, and persist the new epoch, which is part of every new quorum id.
 
         The members that the journal names have `return_timeout_s` to connect.
         """
@@ -246,7 +247,8 @@ class LighthouseMachine:
         out: list[Effect] = []
         match message:
             case Heartbeat():
-                # A joiner is not proposed while it is away, or its script still computes.
+                # A joiner is not proposed while its script still computes, or while it is away
+                # (it has left the quorum after a failed try to join).
                 was_busy = peer.is_away or is_of_the_script(peer.heartbeat)
                 has_come_to_join = was_busy and not (message.is_away or is_of_the_script(message))
                 peer.heartbeat = message
@@ -322,7 +324,7 @@ class LighthouseMachine:
     def _take_back(self, member: MemberId, beat: Heartbeat) -> list[Effect]:
         """Clear the suspicion against a stuck member that makes progress again before the Grant.
 
-        It may be the only one with the state.
+        That member may be the only one with the state.
         """
         state = self._state
         is_undecided = (
@@ -334,7 +336,7 @@ class LighthouseMachine:
         return [*self._changes.clear(member, "it moves on"), *self._changes.notice_again(member)]
 
     def _adopted(self, quorum_id: QuorumId, now: float) -> list[Effect]:
-        """Make the proposal that a member has adopted the current quorum (rule G4)."""
+        """Handle a member's report that it has adopted a proposal, which becomes current (G4)."""
         state = self._state
         out: list[Effect] = []
         if not self._changes.learn(quorum_id, out):
@@ -407,7 +409,7 @@ class LighthouseMachine:
         return out
 
     def _wait_for_reader_s(self, member: MemberId, now: float) -> float:
-        """Return how long the member, if it is the last to leave, waits for a group to say Hello."""
+        """Return how long the last leaver waits for a group that is fetching the state."""
         is_read = now < self._is_read_until
         return READER_S if is_read and member not in self._state.leaving else 0.0
 
@@ -418,7 +420,7 @@ class LighthouseMachine:
         """
         state = self._state
         if not state.is_current(member):
-            # A joiner leaves by itself, and one that is being switched in asks again.
+            # A waiting joiner leaves by itself. One that is just entering the quorum asks again.
             return []
         if member in state.leaving:
             is_waiting = self._changes.stays_until is not None
@@ -487,8 +489,7 @@ class LighthouseMachine:
             return True
         reports = state.round.reports if state.round is not None else ()
         if len(state.departed) + len(state.suspects) + len(reports) < len(state.current.members):
-            # This is the usual case, and every message gets here, so it must not look at every
-            # member.
+            # Fast path: nearly every message gets here, so it must not iterate over the members.
             return False
         if not any(state.departed.values()):
             return False
@@ -523,8 +524,8 @@ class LighthouseMachine:
         # Groups that finished before the others are not in `members`: a Grant has removed them.
         earlier = state.ending.finished
         self._workers.job_ended([*finishers, *earlier] if finishers else (), now)
-        # A joiner from a group that has finished trains a second time. It is not sent away, and
-        # waits for the others to begin again too.
+        # If a group that has finished is a joiner again, its script trains a second time. It is not
+        # refused, and waits for the other groups to begin again too.
         again = {*finishers, *earlier}
         waiting = [member for member in self._joiners if member.replica_id not in again]
         waiting += [
@@ -562,7 +563,7 @@ class LighthouseMachine:
             if not is_in_grace:
                 self._detector.watch(member, now)
                 self._detector.link_closed(member, detail or "link closed without Goodbye", now)
-                # If a peer or an agent has seen the member fail too, it gets no grace.
+                # If a peer or an agent has seen the member fail too, it gets no time to reconnect.
                 if member in self._witnessed or self._agents.has_ended(member) is not None:
                     self._detector.confirm(member, now)
         else:

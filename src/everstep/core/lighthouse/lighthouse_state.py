@@ -1,12 +1,13 @@
 """The state of one job at the lighthouse: its settings, its processes and its quorums.
 
-All parts of the lighthouse's machine share one JobState. `JobState.persist` picks from it what the
-journal stores, which is called the job's *record*.
+All parts of the lighthouse's state machine share one JobState. `JobState.persist` builds the job's
+*record*, which is the part of this state that the journal stores.
 
 A *holder* is a member that has the training state. A group is *missed* if it may hold state outside
 of the current quorum: training does not begin anew until that group connects or is given up. A
 *branch* is the sequence of quorums that led to a state (core/branches.py). A *suspect* is a member
-that seems to have failed, and has not been evicted yet.
+that seems to have failed, and has not been evicted yet. A *link* is a connection, known by its
+number. A *history* is one line of committed steps, which begins at step 0 or at a checkpoint.
 """
 
 import dataclasses
@@ -51,7 +52,7 @@ CLOSED_KEPT_MAX = 16
 GONE_KEPT_MAX = 100_000
 # A Stranger counts as present for this long after its Hello, which it repeats within two seconds.
 HEARD_S = 6.0
-# These causes prove that no process of a member trains: its agent or the member itself said so.
+# These causes prove that a member has stopped training, since it or its agent has reported that.
 KNOWN_DEAD = (Cause.PROCESS_EXITED, Cause.LEFT)
 
 
@@ -67,7 +68,7 @@ class Peer(msgspec.Struct):
     heard_at: float = 0.0
     # The process has said Goodbye.
     leaving: bool = False
-    # Its last Hello or Ready showed state, or a heartbeat has counted a step since.
+    # The process has the training state, as its last Hello or Ready or a later heartbeat shows.
     holds_state: bool = False
     # Its last Hello, Ready or heartbeat said that the group has left the quorum after a failed try
     # to join. Such a group must not be proposed.
@@ -76,7 +77,7 @@ class Peer(msgspec.Struct):
     unvouched: dict[str, None] = {}
     # The explanation last sent to a joiner that is kept out for its Everstep release (releases.py).
     kept_out_for: str = ""
-    # It was kept out while the job trained, so newer checkpoints than its own may exist.
+    # The job trained on while this joiner was kept out, so the joiner's checkpoint may be outdated.
     may_be_outdated: bool = False
 
     @property
@@ -150,7 +151,7 @@ class Roster:
         return tuple(peer.link for peer in peers if peer is not None and peer.link is not None)
 
     def send(self, message: ToMember, members: Iterable[MemberId]) -> list[Send]:
-        """Send one message, which is encoded once, to those of `members` that are connected."""
+        """Return one Send for all connected `members`, so that the message is encoded only once."""
         links = self.links_of(members)
         return [Send(message, links)] if links else []
 
@@ -193,7 +194,8 @@ class JobConfig:
     """The settings of one job at its lighthouse. Durations are in seconds."""
 
     job_id: str
-    # These random names identify a new record of the job, and the histories that it founds.
+    # Random names: `lighthouse` identifies the job's record if a new one is made, and `history` is
+    # the prefix for the names of new histories.
     lighthouse: str
     history: str
     # This lighthouse's address, as it appears in the commands suggested to the operator.
@@ -206,7 +208,7 @@ class JobConfig:
     heartbeat_timeout_s: float = 2.0
     link_grace_s: float = 0.02
     leave_grace_s: float = 0.2
-    # With None, the limit is learned from the job's steps.
+    # How long a member may keep the others waiting (progress.py). With None the limit is learned.
     stuck_timeout_s: float | None = None
     stuck_floor_s: float = 10.0
     stuck_initial_s: float = 300.0
@@ -240,7 +242,7 @@ class OpenRound(msgspec.Struct):
 
 
 class Stranger(msgspec.Struct, frozen=True):
-    """A process outside of the quorum that holds state. The state is not known to be outdated."""
+    """A process that is not in the quorum, but holds state that is not known to be outdated."""
 
     hello: Hello
     branch: Branch
@@ -261,7 +263,7 @@ class Missed(msgspec.Struct, frozen=True):
 class JobState:
     """The mutable state of one job, which the parts of the lighthouse's machine share.
 
-    It only keeps records, and decides nothing.
+    It only does the bookkeeping, and decides nothing.
     """
 
     # The job has had quorums, but this lighthouse has begun without a record of the last one.
@@ -292,16 +294,18 @@ class JobState:
         self.began_at = 0.0
         # No new history begins while a group is missed, or while `is_clueless` is set.
         self.missed: dict[str, Missed] = {}
-        # Nobody knows which groups may hold state. The record says so with an empty `forgotten`.
+        # True if it is unknown which groups may hold state. A record stores that as `forgotten=()`.
         self.is_clueless = is_doubtful or record.forgotten == ()
         self.strangers: dict[str, Stranger] = {}
         # These groups certainly hold no state: they started anew, died, or were given up.
         self.gone: dict[str, None] = Newest(GONE_KEPT_MAX)
         # The highest quorum id in the record as it was loaded, or in any Hello since.
         self.counter = record.newest
+        # The branches whose state is obsolete.
         self.closed = record.closed
         self.start_step = record.start_step
         self.lighthouse = record.lighthouse
+        # A quorum id is (epoch, seq). Each start of the lighthouse begins a new epoch.
         self.epoch = record.epoch + 1
         self.seq = 0
         # This is the highest id ever issued.
@@ -311,10 +315,12 @@ class JobState:
         self.current: Quorum | None = record.current
         # These proposals were sent, and the members may still adopt any of them.
         self.proposals: dict[QuorumId, Quorum] = {q.id: q for q in record.proposals}
-        # The newest proposal. It is None unless every member of the current quorum was sent it.
+        # The newest proposal, or None if it was not sent to every member of the current quorum.
         self.wanted = next(reversed(self.proposals.values())) if self.proposals else None
+        # The current quorum is the first of its history.
         self.is_founding = record.is_founding
         self.ended = record.ended
+        # The operator has given up the members' state, and no new history has begun yet.
         self.gives_up = record.gives_up
         # The members that have not connected since this lighthouse began, each with its deadline.
         self.may_return_until: dict[MemberId, float] = {}
@@ -337,7 +343,8 @@ class JobState:
         self.suspects: dict[MemberId, Cause] = {}
         # For each replica_id, this is the highest incarnation that was evicted.
         self.evicted: dict[str, int] = {}
-        # Members that are left out although their links still answer. They may not know it yet.
+        # Members that are left out for lack of progress, although they still send heartbeats. They
+        # may not know it yet.
         self.stuck: dict[MemberId, Cause] = Newest(STUCK_KEPT_MAX)
         # These members are to leave at a step boundary.
         self.leaving: dict[MemberId, None] = {m: None for m in record.leaving if self.is_current(m)}
@@ -348,13 +355,13 @@ class JobState:
         # A text for logs on how the survivors continued after the last Grant.
         self.went_on = ""
         self.failures = 0
-        # `known_members` keeps its result here, with the ids of the quorums that it was made from.
+        # The cache of `known_members`. Its key, `_known_of`, has the ids of the quorums in it.
         self._known_of: tuple[QuorumId | None, ...] = (None,)
         self._known: dict[MemberId, Member] = {}
         self._known_as: dict[str, list[MemberId]] = {}
 
     def begin(self, now: float) -> None:
-        """Start to wait for everybody whom the record names."""
+        """Start waiting for the members and the missed groups in the record to reconnect."""
         self.began_at = now
         for member in self.known_members:
             self.expect_back(member, now + self.config.return_timeout_s)
@@ -476,7 +483,7 @@ class JobState:
         self.seq = 0
 
     def take_over(self, quorum: Quorum, branch: Branch) -> None:
-        """Replace the record's quorums by `quorum`, which members reported and ends `branch`."""
+        """Replace the record's quorums by the strangers' `quorum`, the last one of `branch`."""
         self.forget_quorums()
         self.lighthouse = branch.lighthouse
         self.history = branch.history
@@ -500,7 +507,7 @@ class JobState:
                 self.stop_missing(name)
 
     def raise_incarnations(self, taken: int) -> None:
-        """Assign no incarnation up to `taken`, and none that a lost record may have assigned."""
+        """Make new incarnations exceed `taken`, and any that a lost record may have assigned."""
         floor = max(taken, self.config.ids_above * INCARNATIONS_RESERVED)
         self._incarnation = max(self._incarnation, floor)
         self.incarnation_limit = max(self.incarnation_limit, floor)

@@ -22,8 +22,8 @@ RECENT_S = 15.0
 # The graph of the pace has at most this many points. When full, every other point is dropped,
 # and the next ones are twice as far apart.
 POINTS_MAX = 240
-# The usual pace needs at least this many points of the graph. If steps are slow, the current pace
-# is the average over this many steps.
+# The usual pace, a median over the graph, needs at least this many points. If steps are slow, the
+# current pace is the average over this many steps.
 POINTS_ENOUGH = 3
 # If steps take longer than this, too few fit into RECENT_S, so the pace comes from their durations.
 SLOW_STEP_S = 2.0
@@ -33,7 +33,7 @@ DURATIONS_MAX = 200
 WINDOW_S = 60.0
 # A window with fewer steps than this is ignored.
 STEPS_ENOUGH = 10
-# A group is slow if the others wait for it for at least this part of a step's time.
+# A group is slow if the others wait for it for at least this fraction of a step's time.
 SHARE = 0.1
 # The sections of a slow group are compared with those of at most this many others.
 PEERS_MAX = 100
@@ -50,7 +50,7 @@ class _Point(NamedTuple):
 
 
 class Pace:
-    """Follows the steps, the loss and the checkpoints of one history of a job.
+    """Tracks a job's steps, loss and checkpoints since it began at step 0 or from a checkpoint.
 
     A heartbeat costs O(1). Times are on the lighthouse's monotonic clock.
     """
@@ -133,8 +133,8 @@ class Pace:
     def status(self, now: float) -> dict[str, object]:
         """Return the pace as plain JSON values.
 
-        `history` has the points of the graph, oldest first. Each says how many seconds ago it was,
-        the steps a second up to then, and the loss.
+        `history` has the points of the graph, oldest first. Each point has its age in seconds, the
+        steps per second since the previous point, and the loss.
         """
         pairs = itertools.pairwise(self._points)
         history = [(after, _rate(before[:2], after[:2])) for before, after in pairs]
@@ -174,7 +174,7 @@ class Pace:
 
 
 def _usual(history: list[tuple[_Point, float]]) -> float | None:
-    """Return the median of the graph, over the times when the job stepped with all its groups.
+    """Return the median steps per second, over the times when the job stepped with all its groups.
 
     Otherwise a job that lacked groups for most of its time would seem to go at its usual pace.
     """
@@ -202,14 +202,14 @@ def _rate(before: tuple[float, int], after: tuple[float, int]) -> float:
 
 
 class _Row(msgspec.Struct):
-    """One member's open window, and the result of its last whole window."""
+    """One member's current measuring window, and the result of its last complete window."""
 
-    # The open window began at this time, and with these totals of the member's heartbeat.
+    # When the current window began, and the totals in the member's heartbeat at that time.
     began_at: float
     steps: int
     computed: dict[str, int]
     slowest_rank: int | None
-    # The milliseconds that the member computed for a step in the last whole window, by section.
+    # The member's milliseconds of computing per step in the last complete window, by section.
     per_step: dict[str, float] = {}
     # The sum over all sections, or None if the window had too few steps.
     per_step_ms: float | None = None
@@ -219,9 +219,9 @@ class _Row(msgspec.Struct):
 class Stragglers:
     """Finds groups that compute for longer than the others, which wait for them in every step.
 
-    Heartbeats say how long a member's training thread has computed in all, in which sections, and
-    how many steps it has committed. The differences over a minute give its computing time for one
-    step. Waiting for others is no part of that. A heartbeat costs O(1), and each member costs one
+    A heartbeat has a member's committed steps, and its total computing time in each *section* (a
+    named part of the script). Time spent waiting for others is not included. The differences over a
+    minute give the computing time per step. A heartbeat costs O(1), and each member costs one
     search in every WINDOW_S.
     """
 

@@ -1,9 +1,9 @@
 """Finds a stuck member: it is connected, but its training thread stands still while others wait.
 
-Heartbeats say what a member's training thread is doing, and for how long. A member that does not
-wait for the others is a *laggard*. Its limit is ten times the longest time that any member has
-lately computed between two collectives (core/hangs/learning.py). The limit counts from the moment
-when the last of the others began to wait.
+Heartbeats say what a member's training thread is doing, and for how long. A member that is not
+waiting for the others is a *laggard*. Its *limit* (timeout) is ten times the longest time that any
+member has lately computed between two collectives (core/hangs/learning.py). The limit counts from
+the moment when the last of the others began to wait.
 
 A laggard gets a long fixed limit instead in three cases:
 
@@ -15,8 +15,8 @@ A laggard gets a long fixed limit instead in three cases:
 A member in a *section* (a named part of the script) is never judged stuck. Nobody is judged stuck
 while the laggards are a majority.
 
-When a newcomer compiles for long, groups that have trained for a while go on without it. It joins
-again when it is done.
+A *newcomer* is a member in its first steps. If it compiles for long, groups that have trained for a
+while go on without it. It joins again when it is done.
 
 The idea of the limit comes from adaptive accrual detectors, and from the learned section timeouts
 of NVIDIA's resiliency extension. Judging by whether others wait is our own: a job whose members all
@@ -37,7 +37,7 @@ FACTOR = 10.0
 STEPS_ENOUGH = 10
 # While there are more laggards than this, none of them is judged.
 LAGGARDS_MAX = 16
-# The others wait for a newcomer's first steps this many times as long as they compute themselves,
+# The timeout for a newcomer is this factor times the others' longest time between two collectives,
 # and at least NEWCOMER_S.
 NEWCOMER_FACTOR = 3.0
 NEWCOMER_S = 1.0
@@ -57,7 +57,7 @@ class _Laggard(msgspec.Struct):
     """A member that does not wait for the others, with its latest heartbeat."""
 
     beat: Heartbeat
-    # Its training thread last moved on at this instant, on the lighthouse's clock.
+    # When its training thread began its current activity, on the lighthouse's clock.
     since: float
     # The member was asked for a fresh heartbeat, since it seemed to have passed its limit.
     is_asked: bool = False
@@ -80,7 +80,7 @@ class ProgressJudge:
         self._quorum: Quorum | None = None
         self._laggards: dict[MemberId, _Laggard] = {}
         self._waiting: dict[MemberId, None] = {}
-        # The subset of `_waiting` that cannot be in a step past the job's end.
+        # `_waiting` without the rejoined members that may be in a step past the job's end.
         self._waiting_in_earnest: dict[MemberId, None] = {}
         # The latest time at which any member began to wait.
         self._waited_since = 0.0
@@ -124,7 +124,7 @@ class ProgressJudge:
         self._learned.forget(member)
 
     def keep_only(self, quorum: Quorum | None) -> None:
-        """Forget members that are not in this quorum. This is cheap while the quorum stays."""
+        """Forget members that are not in this quorum. This is O(1) if the quorum is unchanged."""
         if quorum is self._quorum:
             return
         self._quorum = quorum
@@ -233,5 +233,5 @@ def _is_newcomer(laggard: _Laggard) -> bool:
 
 
 def is_of_the_script(beat: Heartbeat) -> bool:
-    """Return whether the member's script runs outside of sections: it does not wait or recover."""
+    """Return whether the member is computing or evaluating, and is in no section."""
     return beat.activity in OF_THE_SCRIPT and not beat.section

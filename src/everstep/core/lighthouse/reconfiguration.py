@@ -1,8 +1,9 @@
 """Replaces one quorum by another, through a failure round or through a proposal.
 
-A failure round handles a failure in mid-step. The lighthouse sends Notice, which freezes the
-members, collects a Ready from each, and sends Grant with the survivors' quorum. A member that seems
-to have failed is a *suspect* until the Grant leaves it out.
+A failure round handles a failure in mid-step. The lighthouse sends Notice, which *freezes* the
+members: they abort their collectives and wait. It collects a Ready from each member, and then sends
+Grant with the survivors' quorum. A member that seems to have failed is a *suspect* until the Grant
+leaves it out.
 
 A proposal handles a planned change: it adds joiners or removes leavers, and the members adopt it at
 a step boundary.
@@ -69,15 +70,16 @@ class Reconfigurer:
         # The next proposal is not made before this time, because in a very large quorum each one
         # costs a good part of a second.
         self._propose_at = 0.0
+        # A proposal is waiting for `_propose_at`.
         self._is_put_off = False
         # If the last holder of the state is asked to leave, it stays until this time, because
         # another group may come to take the state over.
         self.stays_until: float | None = None
         # Before the last members leave, they wait once for joiners that cannot be proposed yet.
-        # The flag is set when that wait begins. Its deadline is reset to None when it ends.
+        # The flag is set when that wait begins. The deadline is reset to None when the wait ends.
         self._has_awaited_joiners = False
         self._awaits_joiners_until: float | None = None
-        # The operator has asked this history to stop.
+        # The job's history when the operator asked it to stop. A later history is not affected.
         self._stopped_history: str | None = None
 
     # ---- suspicion and rounds (G1, G2)
@@ -181,7 +183,7 @@ class Reconfigurer:
     def ready(self, report: Report, now: float) -> list[Effect]:
         """Note a member's answer to the open round.
 
-        The caller has checked that it is for this round.
+        The caller has checked that the answer has this round's id.
         """
         state = self._state
         assert state.round is not None
@@ -236,16 +238,16 @@ class Reconfigurer:
         return self._notice(waiting_for, Cause.OUT_OF_STEP, "a round is open")
 
     def _silent_with(self, member: MemberId) -> list[MemberId]:
-        """Return the other connected members if all fell silent together, and otherwise none.
+        """Return the other connected members if all members fell silent together, and else [].
 
-        Such a silence means that the network has failed, at their end or at the lighthouse's. Now
-        that `member` answers again, the others may soon do so too.
+        Such a silence means that the members' network or the lighthouse's has failed. Now that
+        `member` answers again, the others may soon do so too.
         """
         state = self._state
         if state.current is None:
             return []
         if len(state.suspects) + len(state.departed) < len(state.current.members):
-            # Every answer gets here, so this usual case must not look at every member.
+            # Fast path: every answer gets here, so it must not iterate over the members.
             return []
         here = [m for m in state.current.member_ids if m not in state.departed]
         if any(state.suspects.get(m) is not Cause.SILENT for m in here):
@@ -309,7 +311,7 @@ class Reconfigurer:
         answered = [m for m in state.current.member_ids if m in reports and m not in state.suspects]
 
         def dispensability(member: MemberId) -> int:
-            """Rank members without state above those with it, and then leavers above the rest."""
+            """Score how easily the member can be spared. No state counts most, then leaving."""
             score = 0 if reports[member].has_state else 2
             if member in state.leaving:
                 score += 1
@@ -415,7 +417,7 @@ class Reconfigurer:
     ) -> list[Effect]:
         """Evict the members that the Grant leaves out (rule G7).
 
-        Those that only answered without state become joiners instead.
+        A member that is left out only because it has no state becomes a joiner instead.
         """
         evicted = []
         for member in left_out:
@@ -515,7 +517,7 @@ class Reconfigurer:
     def switch_joiners(self) -> list[Effect]:
         """Send the current quorum's member list to the members that lack it.
 
-        Those without state enter the quorum now.
+        On this Switch message, a member without state enters the quorum.
         """
         state = self._state
         assert state.current is not None
@@ -562,7 +564,7 @@ class Reconfigurer:
         wanted = state.wanted or current
         if set(members) == set(wanted.member_ids):
             return []
-        # The store stays with a member that holds the state: a joiner may not be up yet.
+        # A current member hosts the new quorum's store, since a joiner's may not be up yet.
         store = next((m.store for m in current.members if m.id in members), current.store)
         pause_s = state.config.proposal_pause_s * len(current.members)
         self._propose_at = now + pause_s if pause_s >= PROPOSAL_PAUSE_MIN_S else 0.0

@@ -1,8 +1,8 @@
 """All workers of a job run one release of Everstep (rule G13 of docs/protocol.md).
 
-Workers of two releases might reduce, vote or copy state in different ways. So a group of another
-release than the quorum's keeps waiting to join, and gets a warning with the reason. No process is
-ended over this. The job's release is whichever its members run; the journal does not store it.
+Workers of two releases might reduce, vote or copy state in different ways. So a group whose release
+differs from the quorum's keeps waiting to join, and gets a warning with the reason. No process is
+ended over this. The job's release is the one that its members run; the journal does not store it.
 """
 
 import collections
@@ -20,14 +20,14 @@ OUTLIVED = Refused(
 
 
 def of_job(state: JobState) -> tuple[str, ...] | None:
-    """Return the releases that the members run, by their Hellos, or None if none was heard."""
+    """Return the releases that a member has named in its Hello, or None if no member was heard."""
     members = state.current.member_ids if state.current is not None else ()
     heard = (peer for peer in map(state.roster.of, members) if peer is not None)
     return next((peer.hello.releases for peer in heard), None)
 
 
 def why_it_waits(peer: Peer, of_members: tuple[str, ...] | None) -> str:
-    """Return why this joiner's release keeps it out, or "" if nothing is known against it."""
+    """Return why this joiner's release keeps it out, or "" if no conflict is known."""
     own = peer.hello.releases
     if len(own) > 1:
         return f"the ranks of this group run Everstep {_named(own)}: install one release on all"
@@ -56,7 +56,7 @@ def tell(state: JobState, joiners: Iterable[MemberId]) -> list[Effect]:
 
 
 def founders(joiners: Sequence[Peer]) -> list[Peer]:
-    """Return the joiners that begin a history, which are those of the most common release."""
+    """Return the joiners that may form the first quorum: those with the most common release."""
     # A group whose ranks run different releases cannot be a founder.
     uniform = [peer.hello.releases for peer in joiners if len(peer.hello.releases) <= 1]
     most = [releases for releases, _ in collections.Counter(uniform).most_common(1)]

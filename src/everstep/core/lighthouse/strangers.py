@@ -4,18 +4,18 @@ The *record* is what the lighthouse's journal has of the job. A *branch* is the 
 that led to a state (core/branches.py). The *served* state is the one of the current quorum.
 
 These are rules G10 to G12 of docs/protocol.md. A living group that knows more overrules the record.
-A process gives up its state only if a living member carries its history on, the job has finished
-with that state, or the operator has given it up. Any other process with state that is not in the
-quorum is a stranger: it keeps its state, trains on if it can, and asks again. No history is founded
-meanwhile.
+A process outside the quorum must drop its state only if a living member has the same or a later
+state, the job has finished with that state, or the operator has given it up. Otherwise the process
+is a *stranger*: it keeps its state, trains on if it can, and repeats its Hello. Meanwhile the job
+does not begin anew.
 
-If the lighthouse serves nobody with state, it takes over the newest quorum of the strangers, once
-every member of that quorum is here or gone for certain. A majority is not enough, because a missing
-member may have gone on alone. A member that is gone may have passed its state on to a later joiner,
-so a lighthouse that has lost its record first gives such groups the time to connect.
+If no connected member holds the served state, the lighthouse takes over the strangers' newest
+quorum, once every member of that quorum is here or gone for certain. A majority is not enough,
+because a missing member may have gone on alone. A member that is gone may have passed its state on
+to a group that joined later. So a lighthouse that has lost its record first waits for such groups.
 
-If the lighthouse does serve somebody with state, the two states are rivals, and the operator
-chooses between them.
+If a member does hold it, the served state and the strangers' are *rivals*, and the operator chooses
+between them.
 """
 
 import msgspec
@@ -61,7 +61,7 @@ class Strangers:
         # The order holds until the job ends.
         self._given_up_unheard: _Unheard | None = None
         self._has_operator_given_up = False
-        # `tidy` last ran in this quorum.
+        # The quorum that was current when `tidy` last ran.
         self._tidied_in: QuorumId | None = None
         # The groups of each rival state, and the text that asks the operator to choose. The text is
         # cached while the groups stay the same, even though the steps in it get out of date.
@@ -137,7 +137,7 @@ class Strangers:
         return self._is_in_checkpoint(hello, branch)
 
     def _is_in_checkpoint(self, hello: Hello, branch: Branch) -> bool:
-        """Return whether the next history starts from a checkpoint that has all of these steps."""
+        """Return whether the job resumes from a checkpoint that has all of this process's steps."""
         state = self._state
         report = hello.report
         if state.current is not None:
@@ -145,7 +145,8 @@ class Strangers:
         else:
             joiners = filter(None, map(self._roster.of, state.joiners))
             start_step = max((peer.hello.start_step for peer in joiners), default=-1)
-        # Unless it is frozen or between quorums, the process may have made a step since its report.
+        # Only a process that waits for the lighthouse (`is_unsettled`) cannot have made another
+        # step since its report.
         return report.step < start_step or (report.step == start_step and report.is_unsettled)
 
     def _give_way(self, hello: Hello) -> Verdict:
@@ -166,8 +167,8 @@ class Strangers:
     def _doubt_the_record(self, hello: Hello, branch: Branch | None, now: float) -> list[Effect]:
         """Forget the record's quorums if this process proves that the job has moved past them.
 
-        If the lighthouse has already decided anything based on that record, the record stays, and
-        its state and the process's state are rivals.
+        If the lighthouse has already formed a new quorum from that record, the record stays. The
+        served state and the process's state are then rivals.
         """
         state = self._state
         newest = hello.report.newest
@@ -281,7 +282,7 @@ class Strangers:
                 state.stop_missing(name)
 
     def _newest_branches(self, strangers: list[Stranger]) -> list[Branch]:
-        """Return the branches that no other continues, the one with the most steps first."""
+        """Return the strangers' branches that have no descendant among them, most steps first."""
         by_step = sorted(strangers, key=lambda stranger: -stranger.hello.report.step)
         branches = list(dict.fromkeys(stranger.branch for stranger in by_step))
         return [
@@ -293,7 +294,7 @@ class Strangers:
         ]
 
     def _quorum_of(self, branch: Branch) -> Quorum | None:
-        """Return the member list of the branch's last quorum, which comes with a second Hello."""
+        """Return the branch's last quorum, or None. A stranger sends it in its second Hello."""
         lists = (s.hello.quorum for s in self._state.strangers.values() if s.branch == branch)
         return next((q for q in lists if q is not None and q.id == branch.newest), None)
 
@@ -325,7 +326,7 @@ class Strangers:
         """Return whether a group that nobody has named may still connect with a newer state.
 
         A member that is gone may have trained on with groups that joined after this quorum. Only
-        the lost record knew them, so they get as long as the members of a record get.
+        the lost record knew those groups, so they get the usual `return_timeout_s` to connect.
         """
         state = self._state
         if not state.has_lost_quorums or now >= state.began_at + state.config.return_timeout_s:
@@ -342,7 +343,7 @@ class Strangers:
     def _is_complete(self, quorum: Quorum, branch: Branch, now: float) -> bool:
         """Return whether every member of the quorum is here as a stranger, or gone for certain.
 
-        The first member that is neither is noted as missed.
+        If a member is neither, its group is added to `state.missed`, and the check stops there.
         """
         state = self._state
         for member in quorum.member_ids:
@@ -395,7 +396,7 @@ class Strangers:
         holders = list(state.holders())
         step = max(max(peer.heartbeat.step, peer.hello.report.step) for peer in holders)
         names = [peer.member.replica_id for peer in holders]
-        # Where two processes have one name, `keep` means the stranger.
+        # If a member and a stranger share a name, `keep` picks the stranger, so omit the member.
         found = [Rival([name for name in names if name not in state.strangers], step)]
         for branch in self._newest_branches(here):
             reports = [s.hello.report for s in here if s.branch == branch]
@@ -404,7 +405,7 @@ class Strangers:
         return found
 
     def choice(self, now: float) -> str:
-        """Return what members are told while there are rivals; "" if there are none."""
+        """Return the text that asks the operator to choose among rivals, or "" without rivals."""
         rivals = self.rivals(now)
         if not rivals:
             return ""
@@ -443,7 +444,7 @@ class Strangers:
         assert kept is not None
         for stranger in state.strangers.values():
             if not kept.continues(stranger.branch) and not stranger.branch.continues(kept):
-                # The rival may enter a quorum that was proposed to it before it asks again.
+                # The rival may adopt a proposal before its next Hello, so that id is closed too.
                 newest = stranger.hello.report.newest or stranger.branch.newest
                 state.close(msgspec.structs.replace(stranger.branch, newest=newest))
         out: list[Effect] = [Log("state chosen", {"group": group, "history": kept.history})]

@@ -1,6 +1,6 @@
-"""The lighthouse's machine under failover, where an agent may take over from a dead lighthouse.
+"""The lighthouse's state machine under failover, where an agent takes over from a dead lighthouse.
 
-It gives up on absent members sooner than the plain machine (rule V8 of docs/protocol.md).
+It gives up on absent members sooner than the plain LighthouseMachine (rule V8 of docs/protocol.md).
 
 A plain lighthouse that restarts waits long for the members in its journal, since it cannot know
 when they will reconnect. With failover, every living agent connects at once. A long wait would also
@@ -14,12 +14,12 @@ from everstep.core.types import MemberId
 
 
 class Successor(LighthouseMachine):
-    """Gives a member only the heartbeat timeout, unless its agents say that its workers run."""
+    """Waits only one heartbeat timeout for a member, unless agents report its workers running."""
 
     def start(self, now: float) -> list[Effect]:
         out = super().start(now)
         state = self._state
-        # Maps each worker that no agent has reported as running yet to its member.
+        # The workers that no agent has reported as running yet, each with its member.
         self._member_of: dict[str, MemberId] = {}
         for member in state.known_members:
             workers = state.workers_of(member)

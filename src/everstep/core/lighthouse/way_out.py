@@ -1,4 +1,4 @@
-"""Tells people whom a job waits for, since when, and which command ends the wait.
+"""Builds the texts that say which groups a job waits for, since when, and how to end the wait.
 
 A group is *missed* if it may hold the job's state but is not connected. The groups' logs,
 `everstep status`, `everstep why` and the web page all show the sentences that are built here.
@@ -44,8 +44,8 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
             continue
         if state.roster.is_replaced(member) or (is_held and member not in state.round.missing):
             continue
-        # The member has not connected since the lighthouse began, or it is a suspect and all others
-        # have answered.
+        # A member is missed if it has not connected since the lighthouse began, or if it seems to
+        # have failed and all others have answered the failure round.
         if member in state.may_return_until or (cause is not None and not state.round.missing):
             peer = state.roster.of(member)
             heard_at = peer.heard_at if peer is not None else state.began_at
@@ -57,7 +57,7 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
 def has_just_begun(state: JobState, now: float) -> bool:
     """Return whether the job waits for groups that still have time to find this lighthouse.
 
-    Their silence proves nothing yet, so nobody is to be advised to give them up.
+    Their silence proves nothing yet, so the operator must not be advised to give them up.
     """
     if state.ended or now >= state.began_at + state.config.return_timeout_s:
         return False

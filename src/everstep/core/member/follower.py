@@ -1,9 +1,12 @@
 """The state machine of a follower, which is any rank of a replica group but rank 0.
 
-A follower asks its training thread for the same moves as replica.py does, except that only the
-leader casts the group's vote. It decides nothing. It reports its results to the leader (leader.py),
-and the leader answers with a View, which is a copy of the leader's state. A *batch* is one attempt
-at a step, and a *beat* is a follower's heartbeat to the leader.
+Rank 0 is the group's *leader* (leader.py). A follower decides nothing. It reports its results to
+the leader, and the leader answers with a View, which is a copy of the leader's state.
+
+A *move* is what the training thread is to do next: build a process group, recover, reduce or vote.
+The moves are the same as in replica.py, except that a follower sends its *ballot* to the leader,
+which casts the group's vote. A *batch* is one attempt at a step, and a *beat* is a follower's
+heartbeat to the leader.
 """
 
 import msgspec
@@ -58,7 +61,7 @@ from everstep.core.types import LocalProtocolError, Quorum, QuorumId
 # A follower sends its leader a beat at least this often.
 BEAT_S = 0.125
 # A follower sets `_doubt_at` to this while a failed collective awaits the lighthouse's decision.
-# Any value but None would do: the time is never read, since only the leader reports failures again.
+# Any value but None would do: only the leader uses the time, to repeat its report of the failure.
 IN_DOUBT = 0.0
 
 
@@ -84,11 +87,11 @@ class Follower(ReplicaState):
         self.beat_interval_s = 0.0
         # The newest quorum whose collectives this rank has aborted.
         self._severed: QuorumId | None = None
-        # Every rank has its part of the state, and this rank has yet to put its own in place.
+        # Every rank has fetched its part of the state, and this rank has yet to apply its part.
         self._has_to_apply = False
         self._is_comparing = False
-        # For each type of event, the quorum or attempt in which this rank last reported one. For
-        # UnitReduced it is the attempt and the unit.
+        # Maps each type of event to the quorum or attempt in which this rank last reported it to
+        # the leader. For UnitReduced the value is the attempt and the unit.
         self._told: dict[type, object] = {}
 
     def receive(self, event: ToFollower | ReplicaEvent, now: float) -> list[Effect]:  # noqa: ARG002
@@ -194,8 +197,8 @@ class Follower(ReplicaState):
             self.stopwatch.steps += 1
         gets_state = self.lineage is None and view.lineage is not None
         has_fetched = StateRecovered in self._told and self._told[StateRecovered] == view.quorum_id
-        # A lineage without a fetch in this quorum means that the group founds the history. Then
-        # there is nothing to apply.
+        # If the group gets a lineage without having fetched anything in this quorum, it starts the
+        # job from its own initial state. Then there is nothing to apply.
         if gets_state and has_fetched:
             self._has_to_apply = True
         if view.evictions != self.evictions and self.lineage is not None:
@@ -253,7 +256,7 @@ class Follower(ReplicaState):
                 if self.is_frozen or event.quorum_id != quorum_id:
                     return []
                 self._told[BarrierEnded] = quorum_id
-                # The claims are left out, since the leader has the same ones.
+                # Do not send the members' claims about their state: the leader has the same ones.
                 event = BarrierEnded(event.quorum_id, ())
             case StateRecovered():
                 if event.quorum_id != quorum_id:

@@ -9,10 +9,11 @@ a Notice is the lighthouse's message that a member has failed.
     vote                                is cast when all ballots are in, and is ok if they all are
     collective failed, drain, setback   counts at once, whichever rank reports it
     Ready (answer to a Notice)          is sent when all ranks have aborted their collectives
-    heartbeat, Hello                    is sent only while every rank is heard (vouching.py)
+    heartbeat, Hello                    is sent only while no rank is silent (vouching.py)
     Goodbye                             is sent when all ranks have left
 
-A rank's report names its quorum, step and attempt, so that a late report changes nothing.
+A *ballot* is one rank's part of the group's vote, and a *batch* is one attempt at a step. A rank's
+report names its quorum, step and attempt, so that a late report changes nothing.
 """
 
 import collections
@@ -104,7 +105,7 @@ class Leader(Replica):
         self._shown: View | None = None
         # How many batches the script has begun.
         self._batches = 0
-        # Every rank has its part of the state, and this rank has yet to put its own in place.
+        # Every rank has fetched its part of the state, and this rank has yet to apply its part.
         self._has_to_apply = False
 
     def receive(self, event: ToMember | ReplicaEvent | FromRank, now: float) -> list[Effect]:
@@ -233,7 +234,7 @@ class Leader(Replica):
         return True
 
     def _all_did(self, event: RankEvent, reports: dict[int, Any], now: float) -> list[Effect]:
-        """Apply a member's rule, now that every rank has reported its event. `event` came last."""
+        """Act for the whole group, now that all ranks have reported. `event` is the last report."""
         match event:
             case ReadyToJoin():
                 followers = (reports[rank].recovery for rank in range(1, self.group_size))
@@ -241,7 +242,7 @@ class Leader(Replica):
                 runs_along = all(report.runs_along for report in reports.values())
                 return super().receive(ReadyToJoin(runs_along=runs_along), now)
             case BarrierEnded():
-                # Only the leader's own report has the claims.
+                # Only the leader's own report has the members' claims about their state.
                 return super().receive(reports[OWN], now)
             case StateRecovered() if self.lineage is None:
                 out = super().receive(event, now)
@@ -260,7 +261,7 @@ class Leader(Replica):
         return []
 
     def _finish(self, effects: list[Effect], now: float) -> list[Effect]:
-        """Turn the effects of a member's rules into those of the group.
+        """Adapt the effects that replica.py's rules have returned to a group of several ranks.
 
         Messages are held back until the leader can speak for every rank, and the followers are sent
         what has changed.
@@ -376,5 +377,5 @@ def _digest(parts: list[bytes]) -> bytes:
 
 
 def _group_weights(weights: list[int | None]) -> int:
-    """Return one digest of the ranks' digests. It has 62 bits, like each of those."""
+    """Combine the ranks' 62-bit digests of their weights into one digest of 62 bits."""
     return int.from_bytes(_digest([repr(weights).encode()])[:8], "little") >> 2

@@ -1,8 +1,8 @@
 """The log records of a member's state machine that must be shown to the user.
 
-Every Log goes to the debug log, with its `event` and `fields`. For the kinds here,
-engine/presence.py also writes a sentence for the user. It knows them by their type and reads only
-their own attributes, so the text of a debug line may change freely.
+Every Log goes to the debug log, with its `event` and `fields`. For the subclasses here,
+engine/presence.py also writes a sentence for the user. It uses only the subclass's type and extra
+attributes, so the text of a debug line may change freely.
 """
 
 from everstep.core.member.partial import Setback
@@ -22,7 +22,7 @@ class OperatorNeeded(Log, frozen=True, kw_only=True):
 
 
 class JoinedWithinIteration(Log, frozen=True, kw_only=True):
-    """A joiner is let in, after it has waited `steps` steps in vain for an iteration to begin."""
+    """A joiner is let in mid-iteration, because no new iteration began within `steps` steps."""
 
     steps: int
 
@@ -35,7 +35,7 @@ class Left(Log, frozen=True, kw_only=True):
 
 
 class SteppedAside(Log, frozen=True, kw_only=True):
-    """This group has given up its place before it had the state. It may try again, or stay out."""
+    """This group has left the quorum before it had the state. Unless `stays_out`, it retries."""
 
     setback: Setback
     detail: str

@@ -20,11 +20,12 @@ import enum
 SETBACKS_MAX = 3
 # The first steps of a process are cold: they import, allocate and compile.
 COLD_STEPS = 2
-# In those steps a partial member may compute longer than the whole ones, by this fraction.
+# In a cold step, a partial member is *late* if it computes longer than the whole members by more
+# than this fraction.
 LATE_SHARE = 0.1
-# It is never late before it has computed this long. A rejoin would cost the others about as much.
+# Computing for less than this is never late. A rejoin would cost the others about as much time.
 LATE_FLOOR_S = 0.25
-# The interval at which it checks whether it is late.
+# The interval at which a partial member checks whether it is late.
 LOOK_S = 0.01
 
 
@@ -46,11 +47,11 @@ class Setback(enum.IntEnum):
 
     # Its first steps take long.
     LATE = 0
-    # Its donor could not lend the state.
+    # Its donor could not provide the state.
     NOT_LENT = 1
-    # Its state does not become the donor's, or does not stay so.
+    # Its state does not become equal to the donor's, or does not stay equal.
     UNSETTLED = 2
-    # Its script does something else than the others' scripts.
+    # Its script does something different from the other members' scripts.
     ELSEWHERE = 3
     # Its script has objected to a step that the others have committed.
     OBJECTED = 4
@@ -65,7 +66,7 @@ class Setbacks:
     stays_out_for: str = ""
 
     def note(self, setback: Setback, detail: str) -> None:
-        """Count a setback. To be late is never a reason to give up."""
+        """Count a setback, and stay out after SETBACKS_MAX of one kind other than LATE."""
         self._counts[setback] += 1
         if setback is not Setback.LATE and self._counts[setback] >= SETBACKS_MAX:
             self.stays_out_for = f"it has failed to join {SETBACKS_MAX} times: {detail}"

@@ -8,12 +8,15 @@ rules on the link thread, and P rules concern partial members (partial.py). Thre
 - *Barrier*: the first collective of a new quorum, in which the members compare their states.
 - *Settled*: the member has passed that barrier and has the state, so it can reduce and vote.
 
-A member whose `lineage` is None has no state: it has yet to join, or it was evicted.
+A `lineage` is a hash chain over the committed steps. A member whose `lineage` is None has no state:
+it has yet to join, or it was evicted. A *partial* member *runs along*: it takes part in steps while
+it still copies the state. The other members are *whole*.
 
 Each replica group has one such machine, in its leader (rank 0). Two threads share it under one
 lock, and every call is one critical section:
 
-- The link thread feeds it the lighthouse's messages, and the changes of the link.
+- The link thread feeds it the lighthouse's messages, and reports when the *link* (the connection to
+  the lighthouse) goes up or down.
 - The training thread asks `next_move()` what to do: build a process group, recover, reduce or vote.
   It does that, and reports the result as an event. A result that arrives after a freeze, or from an
   older quorum, changes nothing (L7).
@@ -25,10 +28,11 @@ A step goes through these phases. After the vote, the next step or the next atte
 A Notice freezes the machine wherever it is. The round's Grant then says how the step goes on, in a
 new quorum. The table of all transitions is in replica_state.py.
 
-Results are final once any script has seen them. `units` counts the results that this member's
-script was given. The freeze, that count and the answer to a Notice all happen under the lock. In
-the barrier of the next quorum, a member that was given fewer receives the missing ones from the
-others (`Claim.units`). So nothing that a script has seen is ever reduced again.
+A *unit* is a set of reductions whose results the script gets at once, as in one `backward()`.
+Results are final once any script has seen them. `units` counts the units that this member's script
+was given in this attempt. Counting a unit, freezing and answering a Notice all happen under the
+lock. In the barrier of the next quorum, a member with fewer units receives the missing results from
+the others (`Claim.units`). So nothing that a script has seen is ever reduced again.
 """
 
 import dataclasses
@@ -125,7 +129,7 @@ class Replica(ReplicaState):
         return self.wants_to_leave or self.has_left
 
     def receive(self, event: ToMember | ReplicaEvent, now: float) -> list[Effect]:
-        """Handle a lighthouse's message, a change of the link, or a training thread's result."""
+        """Handle a message from the lighthouse, or an event of the link or the training thread."""
         if isinstance(event, ToMember):
             return self._from_lighthouse(event, now)
         match event:
@@ -177,7 +181,7 @@ class Replica(ReplicaState):
     def tick(self, now: float) -> list[Effect]:
         """Do what is due: send a heartbeat, report a failure again, step aside, or leave.
 
-        A group that was asked to leave does so here if no step boundary has come within its grace.
+        A group that was asked to leave does so here if its grace period ends within a step.
         """
         out: list[Effect] = []
         if self._beat_at is not None and now >= self._beat_at:
@@ -283,7 +287,7 @@ class Replica(ReplicaState):
         return []
 
     def _notice(self, message: Notice) -> list[Effect]:
-        """Answer Ready (L1). A member with state freezes, and one without leaves its quorum."""
+        """Answer with Ready (L1). A member with state freezes; one without leaves its quorum."""
         if message.round < self.round:
             return []
         self._gone |= dict.fromkeys(message.victims)
@@ -358,7 +362,7 @@ class Replica(ReplicaState):
         return how
 
     def _switch(self, switch: Switch) -> list[Effect]:
-        """Enter the quorum that a member without state is invited to (L4)."""
+        """Enter the quorum to which the lighthouse invites this member, if it has no state (L4)."""
         new = self._resolve(switch.quorum_id, switch.members)
         if new is None or self.lineage is not None or not new.is_member(self.member):
             return []
@@ -441,7 +445,7 @@ class Replica(ReplicaState):
         return [OperatorNeeded("operator needed", {"why": text}, why=text)]
 
     def _drop_state(self) -> None:
-        """Give up the state, which no longer counts. The member will fetch that of the others."""
+        """Give up the state, which no longer counts. The member will fetch the others' state."""
         if self.lineage is not None:
             self._dropped = (self.batch, self.units)
             self._has_older_state = not self.is_partial
@@ -527,7 +531,7 @@ class Replica(ReplicaState):
         return seconds if activity is Activity.COMPUTING else 0.0
 
     def _note_standings(self, ended: VoteEnded) -> None:
-        """Record the standings that the partial members have sent with their votes (P3).
+        """Record the progress (`Standing`) that each partial member has sent with its vote (P3).
 
         A member that has sent WHOLE stops being partial, but only if the step has committed.
         """
@@ -610,7 +614,7 @@ class Replica(ReplicaState):
 
         A *ballot* is one rank's part of that vote. The training thread calls `cast_ballot`, which
         calls this once the ballots of all ranks are in. `ballot` then stands for all of them.
-        Return None if a freeze came first. The caller then asks `next_move` again.
+        Return None if the member cannot vote now, as after a freeze. Then call `next_move` again.
 
         No freeze may come between this call and the start of the vote's collective. So the caller
         starts it while it still holds the lock, or in a group that the freeze's Sever aborts.
@@ -618,7 +622,7 @@ class Replica(ReplicaState):
         if not self._may_vote():
             return None
         assert self.quorum is not None
-        # A vote that is cast again after a failure stays as it was.
+        # A vote that is cast again after a failure keeps its first value.
         if self.vote is None:
             # A partial member's objection counts only against itself (P2).
             self.vote = not ballot.objection or self.is_partial
@@ -648,8 +652,8 @@ class Replica(ReplicaState):
         """Return the quorum to vote for: the newest proposal, or else the current quorum.
 
         A proposal with joiners waits for the end of the script's iteration, since a joiner's script
-        starts at the beginning of one (T4b). A proposal that takes all whole members away waits
-        until a partial one has become whole.
+        starts at the beginning of an iteration (T4b). A proposal that removes all whole members
+        waits until a partial member has become whole.
         """
         newest = max((quorum.id, *self._proposals))
         if newest == quorum.id:
@@ -675,10 +679,10 @@ class Replica(ReplicaState):
 
     @property
     def _ends_with_job(self) -> bool:
-        """Whether the script has come to a step that the older members have not made (T6).
+        """Whether the script has begun a step beyond the job's last one (T6).
 
-        Those members have finished the job. A script whose loop ends by the job's step never gets
-        this far, and ends normally.
+        The older members have finished the job. A script whose loop tests the job's step, and not a
+        counter of its own, never gets this far and ends normally.
         """
         return self.is_relieved and self.vote is None
 

@@ -1,6 +1,9 @@
-"""What a member's state machine exchanges with its own process, and with its group's other ranks.
+"""The inputs and outputs of a member's state machine, and the messages among a group's ranks.
 
-From its process the machine gets settings and events, and it gives moves to the training thread.
+The machine (replica.py) gets settings and *events* from its own process. It returns *moves*, each
+of which tells the training thread what to do next. A *unit* is the set of reductions whose results
+the script gets at once, such as those of one `backward()`. The *barrier* is the first collective of
+a new quorum. The *link* is the connection to the lighthouse.
 
 In a group of several ranks, rank 0 is the leader and the others are its followers. Only the
 leader's machine takes part in the protocol with other groups. A follower's machine keeps what the
@@ -29,15 +32,15 @@ class ReplicaConfig:
     replica_id: str
     # A random name of this process.
     nonce: str
-    # The other members reach this one's store and its recovery transport at these addresses.
+    # The addresses of this member's store, and of the server from which joiners fetch its state.
     store: str = ""
     recovery: str = ""
     expected_replicas: int = 0
     min_replicas: int = 1
     init_sync: bool = True
     start_step: int = 0
-    # Whether a Notice aborts the collectives (EVERSTEP_PROACTIVE_RECOVERY). If it does not, they
-    # have to fail by themselves.
+    # Whether the lighthouse's Notice of a failure aborts the running collectives
+    # (EVERSTEP_PROACTIVE_RECOVERY). If False, the member waits until they fail by themselves.
     aborts_on_notice: bool = True
     workers: tuple[str, ...] = ()
     script: str = ""
@@ -51,13 +54,13 @@ class ReplicaConfig:
 
 
 class Wait(msgspec.Struct, frozen=True):
-    """Wait until the link thread changes something. `why` says for what."""
+    """Wait until the link's thread changes the machine's state. `why` names what is awaited."""
 
     why: str
 
 
 class Build(msgspec.Struct, frozen=True):
-    """Build this quorum's collectives, and exchange `claim` as their first operation.
+    """Build this quorum's process group, and exchange `claim` in its first collective, the barrier.
 
     Then report BarrierEnded.
     """
@@ -69,7 +72,7 @@ class Build(msgspec.Struct, frozen=True):
 class Recover(msgspec.Struct, frozen=True):
     """Fetch the live state of `lineage`, and report StateRecovered.
 
-    `donors` are the ranks of the members that serve it. `source` is the first of them.
+    `donors` are the ranks of the members that serve this state. `source` is the first donor.
     """
 
     quorum: Quorum
@@ -101,11 +104,11 @@ class Vote(msgspec.Struct, frozen=True):
 
 
 class Apply(msgspec.Struct, frozen=True):
-    """Put the fetched state in place now, whatever else has happened, and report Applied.
+    """Load the fetched state now, whatever else has happened, and report Applied.
 
-    All ranks of this group do so. Before that, meet the donors in their barrier, because no donor
-    may change its state before every rank has its part. A group of one rank does both as soon as it
-    has fetched the state, without this move.
+    Every rank of this group gets this move. Before loading, it joins the barrier in which the
+    donors wait, because no donor may change its state before every rank has fetched its part. A
+    group of one rank needs no such move: it joins that barrier and loads right after its fetch.
     """
 
 
@@ -119,14 +122,14 @@ class Compare(msgspec.Struct, frozen=True):
 
 
 class Return(msgspec.Struct, frozen=True):
-    """Report Returned, once the script begins an iteration. Until then this group is away."""
+    """Report Returned when the script begins an iteration. Until then the group does not rejoin."""
 
 
 Move = Wait | Build | Recover | Reduce | Vote | Compare | Apply | Return
 
 
 class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=True):
-    """One rank's vote, and how the step came about on that rank."""
+    """One rank's vote, with a record of how that rank has computed the step."""
 
     # Why the rank votes no. It is "" if the rank votes ok.
     objection: str = ""
@@ -136,13 +139,13 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=
     contributors: int
     # A digest of who contributed what, and of how each unit came about.
     samples: bytes = b""
-    # The part of the contributions that must be the same on every rank of a group.
+    # A digest of how much each member has drawn. It must be the same on every rank of a group.
     shares: bytes = b""
-    # A digest of a part of this rank's weights, of 62 bits at most. None is not compared.
+    # A digest (62 bits at most) of a part of this rank's weights, or None to skip the comparison.
     weights: int | None = None
-    # Whether the script's next step is one that a fresh process begins with, so others may join.
+    # Whether this step is the last of an iteration of the script's loop, so that others may join.
     ends_iteration: bool = True
-    # How far this rank of a partial member has come.
+    # If this group is a partial member, how far this rank has got with copying the state.
     standing: Standing = Standing.WHOLE
     # A group that has not joined yet wants to read this rank's state.
     is_asked: bool = False
@@ -156,7 +159,7 @@ class VoteCast(msgspec.Struct, frozen=True):
     # The quorum that this group wants for the next step. It may be the current one.
     proposal: QuorumId
     weights: int | None = None
-    # While the quorum has partial members, the vote also gathers this from every member.
+    # How far this group has copied the state. It is sent only if the quorum has partial members.
     standing: Standing | None = None
 
 
@@ -168,21 +171,21 @@ class LinkUp(msgspec.Struct, frozen=True):
 
 
 class LinkDown(msgspec.Struct, frozen=True):
-    """The link has closed. The next Hello makes up for whatever cannot be sent meanwhile."""
+    """The link has closed. No message needs to be queued: the next Hello has the whole state."""
 
 
 class ReadyToJoin(msgspec.Struct, frozen=True, array_like=True, tag="ready"):
     """The process has imported, built and registered what it trains, so it can join without delay.
 
     `start_step` is the step of its newest checkpoint on disk, if that differs from the configured
-    one. A founder that has read another checkpoint reports this event again with that step, outside
-    of a failure round.
+    one. If the *founder*, the group whose state a new job starts from, has loaded a different
+    checkpoint, it reports this event again with that checkpoint's step, outside of a failure round.
     """
 
     start_step: int | None = None
-    # The process can run along, and let others do so. Only the first report counts.
+    # The process can run along, and let others do so. Only the first ReadyToJoin sets this.
     runs_along: bool = False
-    # A follower lends its state at this address.
+    # The address at which a follower serves its state to joiners while it trains.
     recovery: str = ""
 
 
@@ -199,11 +202,11 @@ class StepAside(msgspec.Struct, frozen=True, array_like=True, tag="steps-aside")
 
 
 class Returned(msgspec.Struct, frozen=True):
-    """The script of a group that was away begins an iteration."""
+    """The script has begun an iteration, so a group that has stepped aside may join again."""
 
 
 class BarrierEnded(msgspec.Struct, frozen=True, array_like=True, tag="settled"):
-    """The new quorum's first operation has ended. `claims` are the members', in rank order."""
+    """The new quorum's first collective has ended. `claims` has each member's Claim, by rank."""
 
     quorum_id: QuorumId
     claims: tuple[Claim, ...]
@@ -222,9 +225,9 @@ class StateRecovered(msgspec.Struct, frozen=True, array_like=True, tag="recovere
 class UnitReduced(msgspec.Struct, frozen=True, array_like=True, tag="reduced"):
     """This rank has all results of the step's next unit. `unit` is its number, counted from 0.
 
-    A unit is what a script waits for at once: a backward pass, or one reduction of its own. When
-    the state machine counts it (`units`), the script gets the results, and nobody reduces them
-    again.
+    A unit is the reductions of one backward pass, or one reduction that the script has issued
+    itself. Once the state machine has counted the unit in `units`, the script gets the results, and
+    the unit is never reduced again.
     """
 
     quorum_id: QuorumId
@@ -286,7 +289,7 @@ class Compared(msgspec.Struct, frozen=True, array_like=True, tag="compared"):
 class AskToLeave(msgspec.Struct, frozen=True, array_like=True, tag="drains"):
     """The group is asked to leave at the next step boundary.
 
-    If none comes within `grace_s`, it leaves anyway. With 0 it waits for ever.
+    If it reaches no boundary within `grace_s`, it leaves anyway. 0 means no timeout.
     """
 
     grace_s: float = 0.0
@@ -317,7 +320,7 @@ _Result = (
     | LookForDonor
     | StepAside
 )
-# These happen on every rank of a group, and the followers report them to the leader.
+# These events happen on every rank of a group, and the followers report them to the leader.
 RankEvent = _Result | Ballot
 ReplicaEvent = LinkUp | LinkDown | _Result | Applied | VoteEnded | TrainAlone | Returned
 
@@ -343,10 +346,10 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Beginning(msgspec.Struct, frozen=True):
-    """A batch as it was when the group's leader began it, and so the same on every rank.
+    """A batch, and the quorum at the moment when the leader began it. All ranks get the same one.
 
-    `members` are the quorum's whole members, in rank order. Which samples a rank draws depends on
-    them.
+    `members` are the quorum's members without the partial ones, in rank order. They determine which
+    samples a rank draws.
     """
 
     batch: Batch
@@ -386,9 +389,9 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RankBeat(msgspec.Struct, frozen=True, array_like=True, tag="beat"):
-    """The rank is alive, and this is what its training thread does.
+    """A follower's heartbeat to its leader. The fields mean the same as in Heartbeat.
 
-    The fields are those of Heartbeat. If one rank is silent, so is the whole group.
+    While one rank is silent, the leader sends no heartbeat for the group (vouching.py).
     """
 
     activity: Activity = Activity.STARTING
@@ -400,13 +403,13 @@ class RankBeat(msgspec.Struct, frozen=True, array_like=True, tag="beat"):
 
 
 class RankFroze(msgspec.Struct, frozen=True, array_like=True, tag="froze"):
-    """The rank has aborted its collectives for this round."""
+    """The rank has aborted its collectives for this failure round."""
 
     round: FailureRound
 
 
 class RankDid(msgspec.Struct, frozen=True, array_like=True, tag="did"):
-    """An event has happened on the rank, in the attempt `key`. It is ignored if that is over."""
+    """A follower reports an event of the attempt `key`. It is ignored if that attempt is over."""
 
     event: RankEvent
     key: StepKey | None = None
@@ -434,7 +437,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     quorum: Quorum | None
     lineage: Lineage | None
     attempt: int
-    # Every rank's script is given this many units of the attempt, whatever else has happened.
+    # The number of final units in this attempt. Every rank's script gets them, whatever fails.
     units: int
     evictions: int
     is_settled: bool
@@ -461,7 +464,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
     """The leader's script has begun batch `number`, and the followers must begin it too.
 
-    Its quorum is that of the last View.
+    The batch belongs to the quorum in the last View.
     """
 
     number: int

@@ -5,13 +5,14 @@ copies it from its leader.
 
 One table lists every transition between the phases of a step, as in h11. A transition that is not
 in the table is our own bug: it raises LocalProtocolError and changes nothing. The freeze that a
-Notice causes is no transition. The phase stays, so that Ready can report it, and until the Grant
-only the transitions of L2 and L5 happen. docs/protocol.md shows the table and the rules.
+Notice causes is not a transition: the phase stays, so that Ready can report it. Until the Grant,
+the only transitions are those of rules L2 (the Grant is applied) and L5 (the member is evicted).
 
 A member is *frozen* from the lighthouse's Notice of a failure until its decision, the Grant. The
 *barrier* is the first collective of a new quorum. A member is *settled* once it has passed the
-barrier and has the state. Labels such as L2 and T1 name rules in docs/protocol.md. In the comments
-on the fields, "it" is this member.
+barrier and has the state. A *partial* member is a joiner that *runs along*: it follows the steps
+without contributing, while it copies the state (partial.py). Labels such as L2 and T1 name rules in
+docs/protocol.md, which also shows the table. In the comments on the fields, "it" is this member.
 """
 
 import enum
@@ -62,13 +63,14 @@ from everstep.core.types import (
     Report,
 )
 
-# The lighthouse takes a member for silent after this many missed heartbeats.
+# The lighthouse considers a member silent after this many missed heartbeats.
 BEATS_MISSED = 4
 # The value of `waiting_for` until the lighthouse's Welcome arrives.
 THE_LIGHTHOUSE = "the lighthouse"
 # A member keeps this many member lists, so that the lighthouse may send only differences.
 LISTS_KEPT_MAX = 16
-# A Hello names this many peers at most. Only a stranger's second Hello has its whole quorum.
+# The maximum number of peers that a Hello names. A member sends its whole quorum only after the
+# lighthouse has refused it as a *stranger*, a member whose state the lighthouse does not know.
 PEERS_NAMED_MAX = 16
 
 
@@ -99,7 +101,7 @@ TRANSITIONS: dict[tuple[Phase, Transition], Phase] = {
 
 
 def after(phase: Phase, transition: Transition) -> Phase:
-    """Return the phase after `transition`. Raises LocalProtocolError if it cannot happen here."""
+    """Return the next phase. Raises LocalProtocolError if `phase` has no such transition."""
     try:
         return TRANSITIONS[phase, transition]
     except KeyError:
@@ -125,7 +127,7 @@ class ReplicaState:
         # When the next heartbeat is due. It is None until a Welcome has come on this link.
         self._beat_at: float | None = None
         self._beat_interval_s = 0.0
-        # Why the lighthouse that it asked last has refused it as a stranger, or "".
+        # If the lighthouse has refused it as a stranger, this is the reason. Otherwise it is "".
         self._stranger_because = ""
         # The last warning for the operator. The same one is not logged twice in a row.
         self._warned_of = ""
@@ -134,7 +136,7 @@ class ReplicaState:
         self.quorum: Quorum | None = None
         # The quorum's barrier has ended, and this member holds the state.
         self.is_settled = False
-        # Who takes over the state from whom. The quorum's barrier yields this.
+        # Who takes over the state from whom. It is computed from the claims sent in the barrier.
         self.plan: RecoveryPlan | None = None
         self.min_replicas = config.min_replicas
         # What it waits for while it has no quorum, for the log.
@@ -145,14 +147,15 @@ class ReplicaState:
         # The newest quorums that it has heard of, entered or only proposed. The lighthouse sends a
         # new member list as a difference from one of these.
         self._lists: dict[QuorumId, Quorum] = Newest(LISTS_KEPT_MAX)
-        # The newest quorum that it has left, aborting the collectives. It can never re-enter that.
+        # The last quorum that it has left. Its collectives are aborted, so it cannot be re-entered.
         self._left_quorum: QuorumId | None = None
 
         # -- Its step.
         # The lineage is None while it holds no state.
         self.lineage: Lineage | None = None
         self.attempt = 0
-        # How many units of this attempt were handed to the script. Their results are final.
+        # How many units of this attempt were handed to the script. Their results are final. A unit
+        # is the reductions whose results the script gets at once, such as those of `backward()`.
         self.units = 0
         self.phase = Phase.RUNNING
         # Whether it has voted ok in this attempt. It is None until it has voted.
@@ -164,15 +167,15 @@ class ReplicaState:
         # A vote that has ended, but showed that the weights differ. Its outcome is applied only
         # after the comparison.
         self.vote_to_count: VoteEnded | None = None
-        # Why this group voted no last. A leader learns the objections of its followers this way.
+        # The reason for this group's latest vote of no. On a leader it may be a follower's reason.
         self.objection = ""
 
         # -- Failures.
         # The newest failure round. A member with state is frozen from the Notice until the Grant.
         self.round: FailureRound = NO_ROUND
         self.is_frozen = False
-        # This is set while the member is in doubt: a collective has failed, and the lighthouse has
-        # not decided yet. It is the time at which the failure is reported again.
+        # When to report a failed collective to the lighthouse again. It is None unless the member
+        # is *in doubt*: a collective has failed, and the lighthouse has not decided yet.
         self._doubt_at: float | None = None
         # These members seem to be gone. A Hello names them, in case the lighthouse does not know.
         self._gone: dict[MemberId, None] = {}
@@ -180,8 +183,8 @@ class ReplicaState:
         self.evictions = 0
         # The batch that was under way when it last lost its state, and the units given in it.
         self._dropped: tuple[Batch, int] | None = None
-        # It has dropped its state since it last entered a quorum: its weights differed, or it has
-        # only run along.
+        # It has dropped its state since it last entered a quorum, because its weights differed or
+        # because it was only a partial member.
         self.has_dropped = False
 
         self._init_running_along()
@@ -195,7 +198,7 @@ class ReplicaState:
         # The deadline of a request to leave. It leaves then, even if no step boundary has come.
         self._leave_at: float | None = None
         self.has_left = False
-        # The older members have finished the job, so it leaves in place of its next vote.
+        # The older members have finished the job, so it leaves instead of casting its next vote.
         self.is_relieved = False
         # It has left a job that goes on without it, or that others have finished.
         self.others_stay = False
@@ -204,21 +207,24 @@ class ReplicaState:
 
     def _init_running_along(self) -> None:
         """Set up what concerns partial members (partial.py)."""
-        # This process can run along, and let others do so. Its ranks then lend at these addresses.
+        # This process can run along, and let others do so.
         self.runs_along = False
+        # The addresses at which this group's ranks serve their state while they train.
         self._lends_at: tuple[str, ...] = (self.config.recovery,)
         # The quorum's partial members, by rank. The dict is replaced, and never changed.
         self.partial: dict[int, Standing] = {}
-        # This member is one of them. Its `lineage` then only says which step it follows, and is
+        # This member is partial. Its `lineage` then only says which step it follows, and is
         # reported neither to the lighthouse nor to other members.
         self.is_partial = False
         # The last vote has let joiners into the quorum.
         self.lets_in = False
         # Its tensors still hold the outdated values of a state that it has dropped.
         self._has_older_state = False
-        # It has stepped aside, and its script has not begun another iteration since.
+        # It has left the quorum after a failed try to catch up, and waits for its script to begin
+        # another iteration before it joins again.
         self.is_away = False
         self._setbacks = Setbacks()
+        # Copying in pieces has failed, so the others must pause while it fetches the whole state.
         self.needs_all_at_once = False
         # The lighthouse's last answer to AskDonor, and how many answers have come.
         self.donor = Donor()
@@ -240,13 +246,14 @@ class ReplicaState:
         self.saved_at: float | None = None
         self.failed_save: tuple[float, str] | None = None
         self.loss: tuple[int, float] | None = None
-        # The training thread sets this if the script's loop is a bare `range` (own_count.py).
+        # The script counts its steps itself, in a loop over a `range` (engine/own_count.py). The
+        # training thread sets this.
         self.counts_by_itself = False
 
     # ---- time and heartbeats
 
     def book(self, move: Move, now: float) -> None:
-        """Tell the stopwatch which account the time of this move belongs to.
+        """Tell the stopwatch what this move's time counts as, such as training or waiting.
 
         The training thread calls this under the lock, before it makes the move.
         """
@@ -329,7 +336,7 @@ class ReplicaState:
 
     @property
     def waits_since(self) -> float | None:
-        """When this member began to wait for others in a collective, or None if it is not."""
+        """When this member began to wait for others in a collective. It is None at other times."""
         activity, since = self.stopwatch.doing
         waits_for_lighthouse = self.is_frozen or self._doubt_at is not None
         if activity is not Activity.WAITING or waits_for_lighthouse or self.quorum is None:
@@ -340,13 +347,13 @@ class ReplicaState:
     def probe_after_s(self) -> float:
         """How long a collective may take before this member checks that its peers can be reached.
 
-        That is as long as the lighthouse waits for a heartbeat.
+        This equals the lighthouse's heartbeat timeout.
         """
         return BEATS_MISSED * self._beat_interval_s
 
     @property
     def step(self) -> int:
-        """How many steps have committed, or -1 while this member follows none."""
+        """How many steps have committed, or -1 while this member has no lineage."""
         return self.lineage.step if self.lineage is not None else -1
 
     @property
@@ -381,7 +388,7 @@ class ReplicaState:
 
     @property
     def awaits_plan(self) -> bool:
-        """Whether a rank of this group is still in the barrier, and nothing has interrupted it."""
+        """Whether a rank of this group is still in the barrier, which no failure has cut short."""
         is_undecided = self.plan is None and not self.is_settled and self._doubt_at is None
         return is_undecided and self.quorum is not None and not self.is_frozen and not self.has_left
 
@@ -440,8 +447,8 @@ class ReplicaState:
                 f"{len(self.whole_members)} replica groups are fewer than "
                 f"min_replicas={self.min_replicas}"
             )
-        # A quorum that is too small to commit votes no if it has a proposal. That lets the joiners
-        # in, because a proposal is adopted whether the step commits or not (T4).
+        # A quorum below `min_replicas` cannot commit, but votes no if a new quorum is proposed. The
+        # vote lets the joiners in, since a proposal is adopted even if the step aborts (T4).
         return Vote(quorum, must_be_no=is_short and self.vote is None)
 
     @property
@@ -452,8 +459,8 @@ class ReplicaState:
     def given_in(self, batch: Batch) -> int:
         """Return how many units the script gets in `batch`, even if the state was dropped since.
 
-        A slow rank must get them too. The other ranks' scripts have them, and may wait for this
-        rank in a collective of the group.
+        A slow rank must still get these units, because the other ranks' scripts already have them
+        and may be waiting for this rank in a collective of the group.
         """
         if batch == self.batch:
             return self.units
@@ -464,7 +471,7 @@ class ReplicaState:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the leader has begun this rank's next batch. Only on a follower is it True."""
+        """Whether the leader has begun this rank's next batch. It can be True only on followers."""
         return False
 
     def beginning(self) -> Beginning:
@@ -545,7 +552,7 @@ class ReplicaState:
         return out
 
     def _cut(self) -> list[Effect]:
-        """Abort the collectives of a member that has left. It may be in one that has no timeout."""
+        """Abort this member's collectives when it leaves, since one may be without a timeout."""
         return [Sever(self.quorum.id)] if self.quorum is not None else []
 
     def _enter(self, quorum: Quorum) -> None:
@@ -564,7 +571,7 @@ class ReplicaState:
             del self._proposals[older]
 
     def _resolve(self, quorum_id: QuorumId, change: MembersChange) -> Quorum | None:
-        """Return the quorum that `change` describes, or None if the list it builds on is gone."""
+        """Return the quorum that `change` describes, or None if its base is no longer kept."""
         base = self._lists.get(change.base) if change.base is not None else None
         if change.base is not None and base is None:
             return None

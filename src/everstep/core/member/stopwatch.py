@@ -1,13 +1,13 @@
-"""The one account of what a member's training thread does, and of where its time goes.
+"""Records what a member's training thread is doing, and where its time goes.
 
 The training thread tells the Stopwatch of each change. Heartbeats, `Manager.metrics` and the job's
-time are all read from it. From the heartbeats the lighthouse learns who is stuck and who is slow.
+goodput are all computed from it. From the heartbeats the lighthouse learns who is stuck or slow.
 Only one rule of the member depends on the Stopwatch: a joiner whose first steps are too slow leaves
 the quorum for a while (partial.py). A *section* is a named span of time, in which the member does
 not count as stuck.
 
-The training thread writes without the machine's lock, and other threads read at any time. So values
-that belong together are kept in a tuple, which is replaced in one assignment.
+The training thread writes without the state machine's lock, and other threads read at any time. So
+values that belong together are kept in a tuple, which is replaced in one assignment.
 """
 
 import dataclasses
@@ -18,13 +18,13 @@ from everstep.core.status.ledger import Account, JobTime, Ledger
 
 # The first steps of a process compile, allocate and fill caches. They say nothing about later ones.
 STEPS_WARM_UP = 3
-# `longest_s` shrinks by this factor in each step. So one slow step is forgotten after a few hundred
-# steps.
+# `longest_s` shrinks by this factor after each stretch of computing. So one slow step is forgotten
+# after a few hundred steps.
 LONGEST_DECAY = 0.99
 # `pace_s` is computed from this many of the last steps.
 STEPS_RECENT = 8
 SECTION_CHARS_MAX = 64
-# The script's time is counted under this many names at most.
+# The maximum number of names in the breakdown of the script's time (`computed_ms`).
 SECTIONS_MAX = 8
 # A heartbeat that is this late means that the whole process was paused.
 PAUSE_S = 1.0
@@ -36,7 +36,7 @@ class Stopwatch:
 
     # What the training thread does, and since when.
     doing: tuple[Activity, float] = (Activity.STARTING, 0.0)
-    # How many steps have committed in this process. The machine counts them.
+    # How many steps have committed in this process. The member's state machine counts them.
     steps: int = 0
     # The longest time that the script has lately computed without waiting for other members.
     longest_s: float = 0.0
@@ -50,9 +50,9 @@ class Stopwatch:
 
     # The open sections, with the innermost one last.
     _sections: tuple[str, ...] = ()
-    # A section has been open since the script began to compute, so this time is not typical.
+    # A section was open during the current stretch of computing, so its duration is not typical.
     _had_section: bool = False
-    # The longest time that the script has computed in the step at hand, and in each recent step.
+    # The longest stretch of computing in the current step, and in each recent step.
     _longest_in_step_s: float = 0.0
     _recent_s: tuple[float, ...] = ()
     # When the last pause of the whole process ended, and how long it was.
@@ -86,7 +86,7 @@ class Stopwatch:
         self._had_section = bool(self._sections)
 
     def note_failure(self, now: float) -> None:
-        """Note that a failure has struck. The wait up to now was spent on detecting it."""
+        """Note a failure. The time of the current activity so far counts as DETECTING."""
         if not self.is_disturbed:
             self.is_disturbed = True
             _, since = self.doing
@@ -95,7 +95,8 @@ class Stopwatch:
     def evaluate(self, now: float) -> None:
         """Note that a forward pass in eval mode begins.
 
-        It is a sign of life, after which anything may follow, such as a metric or more data.
+        Each pass is a sign of life, and restarts the activity's timer. The activity stays
+        EVALUATING after the pass, while the script computes a metric or loads more data.
         """
         self._count(now)
         activity, _ = self.doing
@@ -129,7 +130,7 @@ class Stopwatch:
         self._sections = (*self._sections, name[:SECTION_CHARS_MAX])
 
     def close_section(self, now: float) -> None:
-        """Close the innermost section. The time of the script's activity starts again."""
+        """Close the innermost section, and restart the timer of the script's activity."""
         self._count(now)
         self._sections = self._sections[:-1]
         activity, _ = self.doing
@@ -137,7 +138,7 @@ class Stopwatch:
             self.doing = (activity, now)
 
     def _count(self, now: float) -> None:
-        """Add the time since the last call to what the script was doing, if the script ran."""
+        """If the script was running, add the time since the last call to `_computed_s`."""
         activity, _ = self.doing
         if activity in OF_THE_SCRIPT:
             if self._sections:
@@ -173,7 +174,7 @@ class Stopwatch:
 
     @property
     def pace_s(self) -> float:
-        """For how long the script may be expected to compute at a stretch, or 0 before a step."""
+        """The script's longest recent stretch of computing, or 0 before its first step."""
         return max((self.longest_s, *self._recent_s))
 
     @property

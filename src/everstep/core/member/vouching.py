@@ -1,8 +1,9 @@
-"""How the leader of a replica group speaks to the lighthouse for all the group's ranks.
+"""Lets the leader (rank 0) of a replica group report to the lighthouse for all the group's ranks.
 
 A rank that is stopped or unreachable must not hide behind a healthy leader. The whole group must
-then look silent to the lighthouse, as a single process would. So the leader sends Ready only when
-every rank has aborted its collectives, and heartbeats and Hello only while it hears every rank.
+then look silent to the lighthouse, as a single process would. So the leader sends heartbeats and
+Hello only while it hears from every rank. And it sends Ready, its answer in a failure round, only
+when every rank has aborted its collectives. The other ranks are the leader's *followers*.
 """
 
 from collections.abc import Iterable, Mapping
@@ -34,8 +35,8 @@ class Vouching:
         """`ranks` are the followers."""
         # The heartbeat interval, or 0 until the Welcome. A rank not heard for this long is silent.
         self.interval_s = 0.0
-        # These hold, for each rank, when it was last heard, its latest beat, and the newest
-        # failure round for which it has aborted its collectives.
+        # For each follower: when it was last heard, its latest heartbeat, and the newest failure
+        # round for which it has aborted its collectives.
         self.heard_at = dict.fromkeys(ranks, now)
         self.beats: dict[int, RankBeat] = {}
         self._froze: dict[int, FailureRound] = dict.fromkeys(self.heard_at, NO_ROUND)
@@ -46,8 +47,8 @@ class Vouching:
     def heartbeat(self, own: Heartbeat) -> Heartbeat:
         """Return the group's heartbeat, made from the leader's and the followers' beats.
 
-        The group waits for other groups only when all its ranks do. Until then the heartbeat shows
-        a rank that is in a section, or else the one that has been busy for longest.
+        The group counts as WAITING only when all its ranks are. Until then the heartbeat shows a
+        busy rank: one that is in a named section (stopwatch.py), or else the one busy for longest.
         """
         beats: list[Heartbeat | RankBeat] = [own, *self.beats.values()]
         busy = [beat for beat in beats if beat.activity is not Activity.WAITING]
@@ -73,7 +74,7 @@ class Vouching:
     def may_send(self, effect: Send, now: float) -> bool:
         """Return whether to send this message now.
 
-        If not, a Ready or a Hello is made anew later, and a heartbeat is dropped.
+        A heartbeat that is held back is dropped. A Ready or a Hello is sent later, in a new copy.
         """
         match effect.message:
             case Ready(round_):
@@ -111,10 +112,10 @@ class Vouching:
 
 
 def _computed_by_group(by_rank: Mapping[int, Mapping[str, int]]) -> dict[str, int]:
-    """Return the group's milliseconds under each name: those of the rank that took longest.
+    """Merge the ranks' computing times, by taking the maximum under each name.
 
-    The model's time is the exception. Fast ranks wait for slow ones within the model, so its
-    shortest time is the true one.
+    For MODEL it takes the minimum. Fast ranks wait for slow ones within the forward and backward
+    pass, so the shortest time is the true one.
     """
     group: dict[str, int] = {}
     for computed_ms in by_rank.values():

@@ -1,6 +1,6 @@
-"""Decides when enough nodes are here for a rendezvous round. seats.py uses it, too.
+"""Decides when enough nodes have arrived for a rendezvous round, or for seats.py to number them.
 
-    who is here                                                   the round is
+    nodes that have arrived                                       the round is
     max_nodes, and no living node of the last round is absent     complete at once
     min_nodes, with all living nodes of the last round            complete at once
     min_nodes                                                     complete after the last call
@@ -30,7 +30,7 @@ class Verdict(enum.Enum):
 class Barrier:
     """Tracks which nodes have arrived and which are expected, and decides if they are enough.
 
-    Nodes that come while a round is complete are `here` as well. They wait for the next one.
+    Nodes that arrive while a round is complete are also put in `here`, and wait for the next round.
     """
 
     def __init__(self) -> None:
@@ -40,6 +40,7 @@ class Barrier:
         self.previous: dict[str, int] = {}
         # These nodes of `previous` have not come back yet.
         self.absent: dict[str, None] = {}
+        # When the join timeout ends, and when the last call ends.
         self.fail_at: float | None = None
         self.last_call_at: float | None = None
 
@@ -54,18 +55,18 @@ class Barrier:
         self.previous.pop(node_id, None)
 
     def reopen(self, previous: dict[str, int]) -> None:
-        """Await the living nodes of a round that is over. `previous` has them, with their ranks."""
+        """Expect the last round's living nodes back. `previous` maps their ids to their ranks."""
         self.previous = dict(previous)
         self.absent = {node_id: None for node_id in previous if node_id not in self.here}
         self._drop_deadlines()
 
     def rest(self) -> None:
-        """Await nobody any more, since a round is complete."""
+        """Stop waiting for absent nodes, and drop the deadlines, since a round is complete."""
         self.absent.clear()
         self._drop_deadlines()
 
     def clear(self) -> tuple[str, ...]:
-        """Remove the nodes that are here, which get into no round, and return them."""
+        """Remove all waiting nodes, since no round will take them, and return their ids."""
         removed = tuple(self.here)
         self.here.clear()
         self._drop_deadlines()

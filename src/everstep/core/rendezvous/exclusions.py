@@ -1,8 +1,8 @@
 """The machines that may not join any rendezvous of a job until an operator admits them.
 
 A machine is excluded when its agent asks for that, or when its agents are lost too often. Nothing
-of this is journalled (docs/protocol.md). Instead every node gets the list, and sends it back to a
-lighthouse that has restarted.
+of this is written to the lighthouse's journal (docs/protocol.md). Instead every node gets the list,
+and sends it back to a lighthouse that has restarted.
 """
 
 from typing import NamedTuple
@@ -57,7 +57,7 @@ class Exclusions:
         return True
 
     def lose(self, node: NodeSpec, why: str, now: float) -> None:
-        """Count a failure of the machine whose node was lost without having left."""
+        """Count a failure against the node's machine, since the node vanished without leaving."""
         losses = self._losses.get(node.excluded_as, {})
         recent = {nonce: loss for nonce, loss in losses.items() if now - loss.at < HOUR_S}
         if all(now - loss.at > AT_ONCE_S for loss in recent.values()):

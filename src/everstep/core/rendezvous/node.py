@@ -55,7 +55,7 @@ class NodeStage(enum.Enum):
     IDLE = "idle"
     # The node has asked for the next rendezvous round.
     JOINING = "joining"
-    # The node is in the rendezvous round `last`, which still stands as far as the node knows.
+    # The node is in the rendezvous round `last`, and has not heard that this round is over.
     MEMBER = "member"
 
 
@@ -73,7 +73,7 @@ class NodeMachine:
         self.stage = NodeStage.IDLE
         # This is the last completed round that the node was in.
         self.last: RoundInfo | None = None
-        # The lighthouse has asked this node to open the store of this round.
+        # The round whose store the lighthouse has asked this node to open, until the store is open.
         self.host: RendezvousRound | None = None
         # The group's workers were restarted this often after failures.
         self.restarts = 0
@@ -85,7 +85,8 @@ class NodeMachine:
         self.closed: RendezvousClosed | None = None
         # A refusal is kept here until `take_refusal` hands it out.
         self.refusal: NodeRefused | None = None
-        # A node that wants to be a replica group of its own sets this before its first link.
+        # This node's request for a replica group of its own (seats.py), if it wants one. It must be
+        # set before the first link opens.
         self.wish: SeatWish | None = None
 
         # Resent on each new link: the running workers, the ended workers, and the excluded nodes.
@@ -197,7 +198,7 @@ class NodeMachine:
         return [report]
 
     def report(self, report: Report) -> list[FromNode]:
-        """Send the report now, or keep it until the lighthouse is back. The oldest are dropped."""
+        """Send the report, or queue it while the link is down. A full queue drops its oldest."""
         if self.is_registered:
             return [report]
         self._unsent.append(report)
@@ -207,12 +208,12 @@ class NodeMachine:
 
     @property
     def why_dissolved(self) -> str:
-        """Why the last round has ended, or "" if it stands or this node has moved on."""
+        """Why the last round ended, or "" if it has not, or this node has joined anew or left."""
         return self.dissolved.reason if self.dissolved is not None else ""
 
     @property
     def needs_new_round(self) -> bool:
-        """Whether the round is over although this node did not ask, or other nodes wait to join."""
+        """Whether other nodes wait to join, or the round was dissolved by somebody else."""
         return self.waiting > 0 or (self.stage is NodeStage.IDLE and bool(self.why_dissolved))
 
     def take_refusal(self) -> NodeRefused | None:

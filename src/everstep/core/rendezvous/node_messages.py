@@ -75,7 +75,7 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     domain_size: int = 0
     # A round lasts while this many of its nodes are healthy. With 0, it lasts while all are alive.
     min_healthy: int = 0
-    # The agent may restart its workers this often after failures. This is only shown to people.
+    # The agent's maximum number of restarts after failures. It is used only for the status.
     max_restarts: int = 0
     # The node's workers have this role.
     role: str = ""
@@ -84,12 +84,13 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     # The node's machine. Exclusions apply to machines, since a `node_id` may name just one process.
     # If this is "", the `node_id` is used instead.
     machine: str = ""
-    # The node may be sent to another group of the job.
+    # If this node gets into no round of its own group, it may be sent to a group that lacks a node.
     any_group: bool = False
     # This many failures within an hour exclude the node's machine. 0 sets no limit.
     failures_max: int = 0
     # If the node's own group is full, it may move to any empty group numbered below this value.
-    # Several nodes may pick the same group, because each job of a scheduler counts from 0.
+    # This is needed because each job of a scheduler numbers its nodes from 0, so that several nodes
+    # may pick the same group.
     groups_to_choose_from: int = 0
     # How `everstep run` has started the group. Other agents leave this None.
     launched: Launched | None = None
@@ -107,7 +108,7 @@ class RoundInfo(msgspec.Struct, frozen=True, array_like=True):
     rank: int
     size: int
     store: str
-    # This is the highest count of restarts after failures that any of its nodes knew of.
+    # The number of restarts after failures: the highest that any node of the round has reported.
     restarts: int = 0
     # This node's workers have these ranks.
     workers: WorkerRanks | None = None
@@ -121,7 +122,7 @@ class ExcludedNode(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Seat(msgspec.Struct, frozen=True, array_like=True):
-    """The number of a node's own replica group, and with how many groups the job has begun."""
+    """The number of a node's own replica group, and how many groups the job began with."""
 
     number: int
     groups: int
@@ -130,7 +131,7 @@ class Seat(msgspec.Struct, frozen=True, array_like=True):
 class SeatWish(msgspec.Struct, frozen=True, array_like=True):
     """A node wants to be a replica group of its own, and takes part in no round of the world."""
 
-    # The node gets this number if it is free. It may be the node's --node-rank.
+    # The number that the node gets if it is free, such as the node's --node-rank.
     preferred: int | None = None
     # The node holds this seat, as far as it knows.
     seat: Seat | None = None
@@ -144,7 +145,7 @@ class NodeHello(msgspec.Struct, frozen=True, kw_only=True, tag="node_hello"):
 
     group: str
     node: NodeSpec
-    # The last NodeWelcome gave this name for the lighthouse.
+    # The lighthouse's id, from the last NodeWelcome.
     lighthouse: str = ""
     # This is the last completed round that the node was in.
     last: RoundInfo | None = None
@@ -200,13 +201,13 @@ class CloseRendezvous(msgspec.Struct, frozen=True, tag="close_rendezvous"):
 
 
 class NodeHeartbeat(msgspec.Struct, frozen=True, tag="node_heartbeat"):
-    """The node lives. It may have news for people."""
+    """The node is alive. `news` is for the job's status."""
 
     news: NodeNews | None = None
 
 
 class WorkersRunning(msgspec.Struct, frozen=True, tag="workers_running"):
-    """The node's agent runs these workers now. They have the names that members send in Hello."""
+    """The node's agent runs these workers now. They are named as in a member's `Hello.workers`."""
 
     workers: tuple[str, ...]
 
@@ -232,8 +233,8 @@ class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_fail
     what: str
     # This says what the agent does about it: "restart 2 of 10".
     then: str
-    # If the failure would come again, the job ends with this exit code, unless the job has
-    # committed a step.
+    # This is nonzero if a restart would fail in the same way. The job then ends with this exit
+    # code, unless it has already committed a step.
     ends_with: int = 0
     # This is the cause alone: "ValueError: bad record, train.py:48, gpu02".
     cause: str = ""
@@ -253,7 +254,7 @@ class Vouched(msgspec.Struct, frozen=True, tag="vouched"):
     """The node answers VouchFor with the state of the worker's process."""
 
     worker: str
-    # The letters are those of /proc: R, S and D live, and T is stopped. "" means that it is gone.
+    # The state's letter in /proc: R, S or D if alive, T if stopped, or "" if the process is gone.
     state: str
 
 
@@ -277,10 +278,10 @@ class RankReport(msgspec.Struct, frozen=True, kw_only=True, tag="rank_report"):
     # This is the rank's name for people, such as "rank 3".
     rank: str
     detail: str
-    # This section is open for too long. It is "" if another limit has run out.
+    # The named section of the script that has passed its timeout, or "" if another timeout has.
     section: str = ""
     age_s: Seconds = 0.0
-    # The others wait for this rank. It is "" if that cannot be told.
+    # The rank that the others wait for, or "" if it is unknown.
     culprit: str = ""
     # These ranks wait for the culprit.
     waiting: tuple[str, ...] = ()
@@ -323,7 +324,7 @@ class RoundDissolved(msgspec.Struct, frozen=True, tag="round_dissolved"):
 class NodesWaiting(msgspec.Struct, frozen=True, tag="nodes_waiting"):
     """The number of waiting nodes that the next round has room for.
 
-    It is sent when the first of them comes, and when none is left.
+    It is sent when the first such node arrives, and again when none is left.
     """
 
     count: int
@@ -349,7 +350,7 @@ class Seated(msgspec.Struct, frozen=True, tag="seated"):
     A node that was given up for dead may get another seat than it had.
     """
 
-    # This is None if another node has the seat that this node named. It then waits for a free one.
+    # This is None if the seat in the wish is taken. The node then waits for a free seat.
     seat: Seat | None
 
 
@@ -392,7 +393,7 @@ class Incident(msgspec.Struct, frozen=True, tag="incident"):
     text: str
     # Unless this is 0, the job ends, and every node exits with this code.
     ends_with: int = 0
-    # The lighthouse numbers its incidents, since an agent gets each on the links of all its groups.
+    # A serial number to detect duplicates: an agent gets each incident once for each of its groups.
     number: int = 0
     # Other groups hold trained state, so the job goes on whatever becomes of the failed one.
     others_train: bool = False

@@ -72,7 +72,7 @@ def _keeping_ranks(ids: list[str], previous: Mapping[str, int], nodes_max: int) 
         else:
             displaced.append(survivor)
 
-    # The gaps go first to the survivors whose ranks lie beyond the smaller world.
+    # Free ranks go first to the survivors whose old ranks no longer exist, and then to newcomers.
     for_gaps = iter(displaced + _in_natural_order(newcomers))
     return tuple(kept[rank] if rank in kept else next(for_gaps) for rank in range(size))
 
@@ -95,7 +95,7 @@ def _by_domain(nodes: "Sequence[NodeSpec]", domain_size: int) -> list[str]:
 
 
 class WorkerRanks(msgspec.Struct, frozen=True, array_like=True):
-    """A node's share of the ranks: its workers have `local_world_size` ranks from each base on."""
+    """The ranks of a node's workers. They count up from `base_rank`, and from `base_role_rank`."""
 
     base_rank: int
     world_size: int

@@ -4,9 +4,9 @@ The nodes agree on who takes part, on their ranks, and on the store's address. T
 which nodes are connected, have died or have come back. rounds.py handles the agreement itself,
 which is called a *round*.
 
-Nothing is journalled. After a restart of the lighthouse, the nodes say in their NodeHello which
-rendezvous round they are in, and the round is restored from that. No new round begins until they
-are all back, or until `return_timeout_s` have passed.
+Nothing is written to disk. After a restart of the lighthouse, each node reports its round in its
+NodeHello, and the round is restored from these reports. No new round begins until all its nodes are
+back, or until `return_timeout_s` have passed.
 
 A *world* is a job without replica groups, whose nodes all meet in one rendezvous, as with torchrun.
 It may be *regrouped*: its rendezvous is closed, and each node goes on as a replica group. The nodes
@@ -97,7 +97,7 @@ RendezvousEvent = NodeMessage | LinkClosed | AdmitNode | StopSeating
 
 
 class RendezvousMachine:
-    """The state machine of one rendezvous. The caller numbers the links, never two alike."""
+    """The state machine of one rendezvous. The caller gives each link a unique number."""
 
     def __init__(
         self,
@@ -114,22 +114,24 @@ class RendezvousMachine:
         self._rounds = Rounds(config, self._roster)
         # Only a world that was regrouped has seats.
         self._seats: Seats | None = None
-        # Maps the nonce of each process that claims a connected node's id to a time. If the
-        # connected node sends a message after that time, it is certainly alive.
+        # Maps the nonce of each contender to a time. If the node whose id it claims sends a message
+        # after that time, the node is certainly alive, and the contender is refused.
         self._contenders: dict[str, float] = Newest(CONTENDERS_MAX)
-        # The machine has asked for a tick at this instant, to give up a node that stays silent.
+        # The earliest deadline of any node, as `next_deadline` last computed it. A tick that comes
+        # much later shows that this process was stopped.
         self._wake_at = math.inf
 
         # If a node from before a restart of the lighthouse connects before this time, the machine
         # waits for the other such nodes.
         self._return_window_ends_at = 0.0
-        # While this is set, the machine waits for nodes from before a restart, and forms no round.
+        # The deadline for the nodes from before a restart. While it is set, no round is formed.
         self._return_until: float | None = None
 
         # The message that nodes get while the rendezvous is closed. It is None while it is open.
         self._closed: RendezvousClosed | None = None
         # A closed rendezvous whose nodes have all gone opens again at this instant.
         self._closed_until: float | None = None
+        # The ids of the nodes that have left, or were lost, since the rendezvous closed.
         self._gone_after_close: set[str] = set()
 
     def start(self, now: float) -> list[Effect]:
@@ -190,7 +192,7 @@ class RendezvousMachine:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no node is here, and nothing is remembered that a node could ask for."""
+        """Whether the rendezvous is open, has no node, and expects none back after a restart."""
         return not self._roster.nodes and self._closed is None and self._return_until is None
 
     @property
@@ -199,7 +201,7 @@ class RendezvousMachine:
         return self._seats is not None and bool(self._roster.nodes)
 
     def status(self) -> dict[str, object]:
-        """Return what people are shown of this rendezvous, as plain JSON values."""
+        """Return this rendezvous' entry in the job's status, as plain JSON values."""
         named = itertools.islice(self._rounds.ranks, MACHINES_MAX)
         nodes = self._roster.nodes
         specs = [nodes[node_id].spec for node_id in named if node_id in nodes]
@@ -311,7 +313,7 @@ class RendezvousMachine:
     # ---- a node connects
 
     def _on_hello(self, link: int, hello: NodeHello, now: float) -> list[Effect]:
-        """Refuse the node, or welcome it and go on from where it was."""
+        """Refuse the node, or welcome it and restore the state that it reports."""
         spec = hello.node
         wants_seat = hello.wish is not None and hello.wish.seat is None
         out = self._update_exclusions(hello, now)
@@ -347,8 +349,9 @@ class RendezvousMachine:
     def _contend(self, old: Node, link: int, hello: NodeHello, now: float) -> list[Effect]:
         """Answer a process that claims the node_id of a connected one.
 
-        The new process's link is closed, so it keeps reconnecting until the old process times out
-        or is heard. If the old process is heard, it is alive, and the new one is refused.
+        This closes the new process's link, so that it keeps reconnecting. If the old process times
+        out meanwhile, the new one gets the id. If the old process sends a message, it is alive, and
+        the new one is refused.
         """
         node_id = hello.node.node_id
         nonce = hello.node.nonce
@@ -415,7 +418,10 @@ class RendezvousMachine:
         return out + self._judge_round("its nodes are back")
 
     def _begins_new_run(self, hello: NodeHello) -> bool:
-        """Return whether a node that left after the closing was restarted, and is the only node."""
+        """Return whether this hello begins a new run, for which a closed rendezvous opens again.
+
+        It does if the node left after the closing, comes back to join, and is the only node here.
+        """
         is_about_to_join = hello.is_joining or (hello.last is None and not hello.is_closed)
         saw_the_close = hello.node.node_id in self._gone_after_close
         return is_about_to_join and saw_the_close and len(self._roster.nodes) == 1
@@ -523,7 +529,7 @@ class RendezvousMachine:
         return self._rounds.close(closed)
 
     def _regroup(self) -> list[Effect]:
-        """Close the world, also if it was closed for another reason, and number its nodes."""
+        """Close the world as regrouped, even if it is closed already, and set up the seats."""
         self._closed_until = None
         if self._seats is not None:
             return []

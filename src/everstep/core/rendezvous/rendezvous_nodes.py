@@ -31,12 +31,12 @@ class RendezvousConfig(msgspec.Struct, frozen=True, kw_only=True):
     group: str
     # An id of this instance of the rendezvous. It changes when the lighthouse restarts.
     life: str
-    # The job was served before this instance began, so nodes of an earlier round may come back.
+    # The job ran before this instance was created, so nodes of an earlier round may come back.
     is_return: bool = False
     heartbeat_interval_s: float = 1.0
     heartbeat_timeout_s: float = 6.0
     link_grace_s: float = 0.02
-    # After a restart, the nodes of an earlier round have this long to connect again.
+    # The timeout for the nodes of an earlier round to reconnect after the lighthouse has restarted.
     return_timeout_s: float = 5.0
     # Rank 0 has this long to open the round's store.
     host_timeout_s: float = 10.0
@@ -48,7 +48,7 @@ class Node(msgspec.Struct, kw_only=True):
     """A live node."""
 
     spec: NodeSpec
-    # This is None during the short grace after the node's connection has closed.
+    # The number of the node's connection. It is None during `link_grace_s` after that has closed.
     link: int | None
     # The group's workers were restarted this often, as far as this node knows.
     restarts: int = 0
@@ -105,7 +105,7 @@ class NodeRoster:
         return node
 
     def links(self, node_ids: Iterable[str]) -> tuple[int, ...]:
-        """Return the links of those of these nodes that are connected."""
+        """Return the links of these nodes. Nodes that are not connected are skipped."""
         links = (self.nodes[node_id].link for node_id in node_ids if node_id in self.nodes)
         return tuple(link for link in links if link is not None)
 

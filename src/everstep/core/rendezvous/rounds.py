@@ -5,12 +5,12 @@ A round is one agreement of nodes on their ranks and on their store. It goes thr
     FORMING    Nodes arrive, and barrier.py decides when there are enough.
     HOSTING    The nodes and their ranks are fixed, and rank 0 opens the store. If one of the nodes
                dies now, the round is FORMING again.
-    COMPLETE   Every node of the round knows it. The round is dissolved if one of them dies, leaves
-               or asks for the next round.
+    COMPLETE   Every node was sent its rank and the store's address. The round is dissolved if one
+               of its nodes dies, leaves or asks for the next round.
 
 At most one round is HOSTING or COMPLETE. Nodes that arrive later wait for the next one.
 
-After a restart of the lighthouse, the nodes say which round they are in. That round is then
+After a restart of the lighthouse, the nodes report which round they are in. That round is then
 *restored*: it is COMPLETE at once, and gains its nodes one by one as they come back.
 """
 
@@ -89,7 +89,7 @@ class Rounds:
         # These describe the newest round from before a restart of the lighthouse.
         self._former_number = 0
         self._former_size = 0
-        # Nodes have come back for these ranks of the restored round.
+        # The ranks of the restored round whose nodes have come back.
         self._restored_ranks: set[int] = set()
 
     # ---- forming a round
@@ -97,13 +97,13 @@ class Rounds:
     def join(
         self, node: Node, known: RendezvousRound | None, rank: int | None = None
     ) -> list[Effect]:
-        """Let a node ask for the next round. It was last in the round `known`, with this rank."""
+        """Handle a node's request for the next round. `known` and `rank` describe its last one."""
         node_id = node.spec.node_id
         if known is not None:
             self._over_up_to = max(self._over_up_to, known.n)
             if self.stage is Stage.COMPLETE and known == self.round:
                 self._barrier.come(node_id)
-                # A restored round may not have this node yet. The node is to keep its rank.
+                # A restored round may not have this node yet. Add it, so that it keeps its rank.
                 if rank is not None and rank not in self._restored_ranks:
                     self.ranks.setdefault(node_id, rank)
                 return self.dissolve(f"node {node_id} asks for the next round", asked_by=node_id)
@@ -202,7 +202,7 @@ class Rounds:
     # ---- nodes that wait
 
     def tell_waiting(self) -> list[Effect]:
-        """Tell the round's nodes when others begin to wait, and when none does any more."""
+        """Notify the round's nodes when the first new node waits, and when none is left."""
         count = self._waiting()
         if (count > 0) == (self._told_waiting > 0):
             return []
@@ -223,7 +223,7 @@ class Rounds:
         return min(len(self._barrier.here), room)
 
     def lacking(self) -> int:
-        """Return how many more nodes the next round needs, if all that are expected back return."""
+        """Return how many more nodes the next round needs, beyond those here or expected back."""
         if self._roster.nodes:
             self.wanted = self._spec.min_nodes
         if self.stage is not Stage.FORMING:
@@ -247,7 +247,10 @@ class Rounds:
 
     @property
     def is_short(self) -> bool:
-        """Whether the round is complete, but lacks nodes or has too few healthy ones."""
+        """Whether the round is COMPLETE, but has too few nodes to go on.
+
+        It needs `min_healthy` healthy nodes or, if that is 0, all of its nodes.
+        """
         if self.stage is not Stage.COMPLETE:
             return False
         min_healthy = self._min_healthy()
@@ -280,7 +283,7 @@ class Rounds:
         reason = f"node {node_id} is gone: {why}"
         if self.stage is not Stage.COMPLETE:
             self._end()
-            # The nodes that are left had come in time, so `last_call_s` is not waited again.
+            # The remaining nodes have already waited for latecomers, so skip `last_call_s`.
             self._barrier.last_call_at = now
             return [Log("round not completed", {"group": self._config.group, "why": reason})]
         if self.is_closed:
@@ -300,7 +303,7 @@ class Rounds:
         return self.dissolve(why)
 
     def dissolve(self, why: str, asked_by: str = "") -> list[Effect]:
-        """End the round, and tell its living nodes. A node that has asked for this is not told."""
+        """End the round, and send RoundDissolved to its living nodes, except to `asked_by`."""
         assert self.round is not None
         dissolved = RoundDissolved(self.round, why, is_asked_for=bool(asked_by))
         previous = self.ranks
@@ -369,7 +372,7 @@ class Rounds:
         return out
 
     def _restore(self, last: RoundInfo) -> list[Effect]:
-        """Make `last` the complete round, without nodes so far.
+        """Make `last` the COMPLETE round. It starts empty, and `take_up` adds its nodes.
 
         Nothing changes if a round is HOSTING, or if the complete round is at least as new.
         """
@@ -397,7 +400,7 @@ class Rounds:
         return stands and self.size == last.size and is_free
 
     def remember(self, node: Node, last: RoundInfo) -> None:
-        """Let a node keep its rank from a round that began before the restart, and is over now."""
+        """Note a node's rank in an ended round from before the restart, so that it can keep it."""
         if self.stage is not Stage.FORMING or last.round.life == self._config.life:
             return
         if last.round.n > self._former_number:
@@ -411,7 +414,7 @@ class Rounds:
 
     @property
     def are_all_back(self) -> bool:
-        """Whether all nodes of the round before the restart are back, even if it is over."""
+        """Whether all nodes of the last round before the lighthouse's restart have reconnected."""
         back = self.ranks if self.stage is Stage.COMPLETE else self._barrier.previous
         return self._former_size > 0 and len(back) == self._former_size
 
@@ -429,7 +432,7 @@ class Rounds:
 
     @property
     def _spec(self) -> NodeSpec:
-        """The settings of the first node. NodeRoster.flaw checks that the others have the same."""
+        """The first node's settings. NodeRoster.flaw checks those on which all must agree."""
         return next(iter(self._roster.nodes.values())).spec
 
     def _send(self, node: Node, message: ToNode) -> list[Effect]:

@@ -1,11 +1,11 @@
 """Numbers the nodes of a job in which each node is a replica group (`--replica-groups auto`).
 
 A node's *seat* is the number of its group. The first seats are assigned once enough nodes are here
-for a rendezvous round (barrier.py). A node keeps its seat while it lives. One that comes later, or
-comes back, gets a free seat, so the job has the same groups whichever machines run them. Beyond
+for a rendezvous round (barrier.py). A node keeps its seat while it lives. A node that comes later,
+or comes back, gets a free seat, so the job has the same groups whichever machines run them. Beyond
 `max_nodes`, nodes wait as spares.
 
-Nothing is journalled: after a restart of the lighthouse the nodes say which seats they hold.
+Nothing is written to disk: after a restart of the lighthouse, the nodes report their seats.
 """
 
 from everstep.core.messages import Effect, SendToNodes
@@ -38,11 +38,11 @@ class Seats:
         self._end: RendezvousClosed | None = None
 
     def has(self, node_id: str) -> bool:
-        """Return whether this node has come for a seat."""
+        """Return whether this node has a seat, or waits for one."""
         return node_id in self._preferred
 
     def come(self, spec: NodeSpec, wish: SeatWish) -> list[Effect]:
-        """Let a node that has connected keep the seat that it names, or else wait for one."""
+        """Handle a node that connects: it keeps its earlier seat if that is free, or else waits."""
         node_id = spec.node_id
         self._preferred[node_id] = wish.preferred
         if self._end is not None:

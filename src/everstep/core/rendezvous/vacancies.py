@@ -11,7 +11,7 @@ class _Vacancy(NamedTuple):
 
 
 class Vacancies:
-    """What each group of one job lacks. The rendezvous of all its groups share one such object."""
+    """How many nodes each group of a job lacks. All the job's rendezvous share one such object."""
 
     def __init__(self) -> None:
         self._of_group: dict[str, _Vacancy] = {}
@@ -31,7 +31,7 @@ class Vacancies:
                 self._of_group[name] = _Vacancy(nodes, now)
 
     def tell(self, group: str, lacking: int, now: float) -> None:
-        """Note how many nodes a group lacks. Its wait begins anew only when that number changes."""
+        """Note how many nodes a group lacks. The vacancy's age restarts if that number changes."""
         known = self._of_group.get(group)
         if not lacking:
             self._of_group.pop(group, None)

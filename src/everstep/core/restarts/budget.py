@@ -20,9 +20,9 @@ class BudgetPolicy:
 
     # With 0 the workers never start again, even if they have made progress.
     max_restarts: int = 0
-    # The user has said `--max-restarts auto` in place of a number.
+    # The user has passed `--max-restarts auto` instead of a number.
     is_automatic: bool = False
-    # These are the first pause and the longest one.
+    # The first and the longest pause before a restart.
     pause_s: float = 1.0
     pause_max_s: float = 60.0
     # A start that fails within this time has failed quickly.
@@ -41,7 +41,7 @@ class Exhausted(msgspec.Struct, frozen=True):
     """The answer of a budget that grants no further restart."""
 
     why: str
-    # Restarts were allowed, and they did not help.
+    # True if restarts were allowed and did not help. False if none were allowed.
     was_given: bool
 
 
@@ -54,17 +54,17 @@ class RestartBudget:
     the group has had.
 
     Apart from that, a group is given up if `no_progress_max` starts in a row fail without passing
-    the furthest step of an earlier start. Before the group's first step, only starts that raise
-    the same exception count for this. A start does not count then if it failed because the
-    lighthouse, a peer or the network was unreachable.
+    the furthest step of an earlier start. Until the group has made its first step, this rule counts
+    only starts that raise the same exception, and none that failed because the lighthouse, a peer
+    or the network was unreachable.
 
-    The first restart is immediate. If several starts in a row fail within `quick_s`, pauses follow
-    that double each time, however large the budget is: a broken node must not spin.
+    The first restart is immediate. If several starts in a row fail within `quick_s`, restarts back
+    off exponentially, however large the budget is: a broken node must not spin.
     """
 
     def __init__(self, policy: BudgetPolicy) -> None:
         self._policy = policy
-        # Each group has had this many restarts.
+        # The number of restarts of each group.
         self._restarts: dict[str, int] = {}
         # How many of each group's restarts came before the last progress, and no longer count.
         self._forgiven: dict[str, int] = {}
@@ -78,7 +78,7 @@ class RestartBudget:
         self._quick_failures = 0
 
     def agreed(self, group: str, restarts: int) -> None:
-        """Take over the count of restarts that the nodes of a new rendezvous round agree on."""
+        """Adopt the count of restarts that the nodes of a new rendezvous round have agreed on."""
         self._restarts[group] = max(restarts, self.restarts(group))
 
     def restarts(self, group: str) -> int:
@@ -159,7 +159,7 @@ class RestartBudget:
 class _Failures:
     """What an automatic budget remembers of the failed starts of one group."""
 
-    # This is the last step of the latest start that has committed one.
+    # The last step that the group has committed, in the latest start that committed any.
     reached: int = 0
     # This many starts in a row made too few steps to count as progress. The pause grows with them.
     short: int = 0

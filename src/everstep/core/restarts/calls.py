@@ -47,7 +47,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
 
     # Calls are counted from 0.
     number: int
-    # These ranks take part. They are named by the numbers that they were started with.
+    # The ranks that take part, by the original numbers that they were started with.
     ranks: tuple[int, ...]
     # Why the previous call ended, and the rank that caused it.
     why: str = ""
@@ -75,13 +75,14 @@ Send = tuple[int, ToRank]
 class _Stage(enum.Enum):
     """How far one rank is. The top of this file has a drawing."""
 
+    # The rank has not sent its first Ready yet.
     AWAY = enum.auto()
     READY = enum.auto()
     RUNNING = enum.auto()
     FINISHED = enum.auto()
     ENDING = enum.auto()
-    # Like ENDING, but the rank has sent Failed or is late. If it is lost now, that does not replace
-    # the recorded cause.
+    # Like ENDING, but the rank has sent Failed, or has not left its function in time. If the rank
+    # is lost in this stage, its loss is not recorded as the reason why the call ended.
     FAILED = enum.auto()
 
 
@@ -93,7 +94,7 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True):
     min_ranks: int = 1
     # The timeout for missing ranks to join.
     join_timeout_s: float = 600.0
-    # A rank has this long to leave its function. Then it is late, and the others go on without it.
+    # The timeout for a rank to leave its function. After it, the others go on without that rank.
     end_timeout_s: float = 60.0
 
 

@@ -55,7 +55,7 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
     detail: str = ""
     # The cause is a mistake in the script, or in how the script was called.
     would_fail_again: bool = False
-    # This is the exception that was the cause. It is "" for a signal, the network or a peer.
+    # The exception that ended the worker, or "" if the cause was a signal, the network or a peer.
     raised: str = ""
 
     @property
@@ -64,7 +64,7 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def cause(self) -> str:
-        """Say for people why the worker has ended."""
+        """Why the worker has ended, as text for people."""
         if self.detail:
             return self.detail
         if self.signal is not None:
@@ -235,7 +235,7 @@ class Exit(msgspec.Struct, frozen=True):
 
 
 class TellFailure(msgspec.Struct, frozen=True):
-    """Say in the log of every node of the job that workers of this group have failed here."""
+    """Have every node of the job log that this group's workers have failed on this node."""
 
     group: str
     why: str
@@ -253,7 +253,7 @@ class Report(msgspec.Struct, frozen=True):
 
     event: str
     fields: dict[str, object]
-    # Another node has said already why this happens, so the line is only for debugging.
+    # Another node has already reported the cause, so the line is only for debugging.
     is_told_by_others: bool = False
 
 

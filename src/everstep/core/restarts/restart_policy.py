@@ -1,7 +1,8 @@
 """Decides when the workers of a node start, stop, and start again.
 
-launcher/agent.py feeds this machine with the events of restart_events.py, and performs the actions
-that it returns. Each group of the node is in one of these stages:
+This is a state machine. launcher/agent.py feeds it the events of restart_events.py, and performs
+the actions that it returns. A *start* is one life of a group's workers, and to *give up* a group is
+to stop restarting it. Each replica group of the node is in one of these stages:
 
     JOINING    The node has asked for the next rendezvous round. No worker runs.
     RUNNING    The workers were started. Some of them may have ended since.
@@ -11,12 +12,12 @@ that it returns. Each group of the node is in one of these stages:
     ENDED      The group has ended on this node, with an exit code. Only an operator revives it.
 
 `RestartPolicyName` says which workers start again after a failure, and budget.py says how often.
-Only failures use up the budget. A restart is free if its cause is that others have dissolved the
-rendezvous round, that new nodes have come, or that this node was evicted.
+Only failures use up the budget. A restart is free if other nodes have dissolved the rendezvous
+round, if new nodes have come, or if this node was evicted.
 
 Two kinds of failure are never followed by a restart:
 
-- A failure that would come again, such as a missing module, ends the job. This holds only while
+- A failure that would recur, such as a missing module, ends the job. This holds only while
   no start of the group has committed a step.
 - A worker that exits with a code of NEVER_AGAIN ends its group on all nodes.
 
@@ -81,8 +82,8 @@ class RestartPolicyName(str, enum.Enum):
 
     # All workers of the world start again, as under torchrun.
     ANY_FAILED = "any-failed"
-    # All start again, but only when fewer than the minimum of nodes have all their workers
-    # running. The lighthouse signals that by ending the rendezvous round.
+    # All workers start again, but only once fewer than `min_healthy` nodes are free of failures.
+    # The lighthouse signals that by ending the rendezvous round.
     MIN_HEALTHY = "min-healthy"
     # The workers of the failed replica group start again, on all its nodes. The others never stop.
     GROUP = "group"
@@ -164,7 +165,7 @@ class _Group(msgspec.Struct):
     link_lost_at: float | None = None
     # The group's rendezvous is closed, so there is no next rendezvous round.
     is_closed: bool = False
-    # The operator has stopped the job, and these workers are the group's last.
+    # The operator has stopped the job, so the current workers are not started again.
     is_last_start: bool = False
 
     @property
@@ -198,7 +199,7 @@ class RestartMachine:
         self._groups = {name: _Group(name) for name in config.groups}
         self._is_draining = False
         self._has_exited = False
-        # The training is complete, so a group that pauses ends instead of starting again.
+        # The training is complete, so a group in PAUSING ends instead of starting again.
         self._ends_paused_groups = False
 
     def start(self, now: float) -> list[RestartAction]:
@@ -370,8 +371,8 @@ class RestartMachine:
                 TellFailure(group.name, why, "no restart while enough nodes are healthy"),
                 TellHealth(group.name, NodeHealth.UNHEALTHY),
             ]
-        # The budget counts equal exceptions before the first step. A script without an es.Manager
-        # never makes a first step, so its exceptions must not be counted.
+        # The budget gives up a group that keeps raising the same exception before its first step. A
+        # script without an es.Manager never reports a step, so its exceptions must not be counted.
         counts_steps = bool(group.name) or gone.steps is not None
         return self._ask_budget(group, why, now, gone.raised if counts_steps else "")
 
@@ -451,7 +452,7 @@ class RestartMachine:
         return out
 
     def _limit_stop(self, group: _Group, within_s: float | None, now: float) -> None:
-        """Kill stopping workers after at most `within_s`, or with None after `drain_timeout_s`."""
+        """Set when stopping workers are killed: within `within_s`, else after `drain_timeout_s`."""
         if group.kill_at is None:
             return
         if within_s is not None:
@@ -472,7 +473,7 @@ class RestartMachine:
         ran_s = now - group.started_at
         answer = self._budget.ask(group.name, ran_s, group.steps, group.reached, raised)
         if isinstance(answer, Exhausted):
-            # If no restarts were asked for, the node exits with the code that torchrun has.
+            # If no restarts were allowed, the node exits with the same code as torchrun would.
             code = CODE_DO_NOT_RESTART if answer.was_given else CODE_FAILED
             return self._give_up(group, code, why, answer.why, now)
         return self._restart_after_failure(group, why, answer, now)
@@ -610,7 +611,7 @@ class RestartMachine:
         return self._alone_until(group)
 
     def _alone_until(self, group: _Group) -> float | None:
-        """Return until when a group whose workers are gone waits for an unreachable lighthouse.
+        """Return the deadline for an unreachable lighthouse, if the group's workers are gone.
 
         Such a group waits for news of its other nodes, and only the lighthouse can bring that.
         """

@@ -1,7 +1,7 @@
-"""Advice for the operator, with gaps in its commands for options such as `--lighthouse`.
+"""Advice for the operator. Options such as `--lighthouse` are inserted into its commands later.
 
 Only the web page or the terminal that shows the advice knows how its reader reaches the lighthouse.
-So advice is a tuple of strings, and the code that shows it inserts those options between them.
+So advice is a tuple of strings, which the code that shows it joins with the right options.
 """
 
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ Advice = tuple[str, ...]
 
 
 def advice(*parts: str | Sequence[str]) -> Advice:
-    """Put texts and pieces of other advice together."""
+    """Concatenate strings and other Advice, and keep the places where options will be inserted."""
     pieces = [""]
     for part in parts:
         first, *rest = [part] if isinstance(part, str) else part

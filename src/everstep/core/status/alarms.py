@@ -1,11 +1,12 @@
-"""Decides when a person is to be notified of a job: only if they can do something, and not often.
+"""Decides when to notify a person about a job: only if they can do something, and not often.
 
 A *receiver* is the URL or command that gets notifications. An *asker* is an agent that polls for
 the alarms that are due, and sends them (launcher/notifier.py). The lighthouse records what it has
 handed out, so a receiver gets each alarm once, however many agents ask for it. An agent that gets
 no answer raises the alarm LIGHTHOUSE_GONE by itself.
 
-Everything is judged from the job's summary, and times are the Unix times in it.
+All alarms are derived from the job's summary (summary.py), and all times are Unix times from it.
+*Goodput* is the fraction of wall time that goes into training.
 """
 
 import collections
@@ -24,7 +25,8 @@ HOUR_S = 3600.0
 STANDS_S = 60.0
 # A job that starts, validates, compiles or uploads is reported only after this long without a step.
 BUSY_S = 1800.0
-# Goodput and speed are judged over the last hour, once the samples cover at least this long.
+# Goodput and speed are sampled every SAMPLE_S. They are judged over the last hour, as soon as the
+# samples span JUDGED_S.
 JUDGED_S = 600.0
 SAMPLE_S = 30.0
 GOODPUT_MIN = 0.8
@@ -32,7 +34,7 @@ GOODPUT_MIN = 0.8
 SPEED_SHARE_MIN = 0.55
 RECEIVERS_MAX = 100
 ASKERS_MAX = 10_000
-# Each asker pauses for ASK_S, or for longer if the askers together would exceed this rate.
+# Each asker polls every ASK_S, or less often if all askers together would exceed ASKS_PER_S.
 ASK_S = 2.0
 ASKS_PER_S = 5.0
 
@@ -51,7 +53,7 @@ class AlarmCause(str, enum.Enum):
 
 
 class Alarm(msgspec.Struct, frozen=True):
-    """One notification. Its title has our own words and numbers only, and no name or error text."""
+    """One notification. Its title has only fixed text and numbers, and no name or error text."""
 
     cause: AlarmCause
     title: str
@@ -64,7 +66,7 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     receiver: str
     asker: str = ""
     goodput_min: float = GOODPUT_MIN
-    # The asker would die with the lighthouse.
+    # The asker would die together with the lighthouse, so it could not report LIGHTHOUSE_GONE.
     is_beside_lighthouse: bool = False
     # Under failover, the asker elects the lighthouse. It reports an outage whatever its turn is.
     is_voter: bool = False
@@ -77,8 +79,10 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
 
     alarms: tuple[Alarm, ...] = ()
     summary: dict[str, Any]
+    # The asker polls again after this many seconds.
     again_s: float = ASK_S
-    # If the lighthouse dies, the asker sends LIGHTHOUSE_GONE after this many hours.
+    # The asker's index among the askers. If the lighthouse dies, the asker waits this many hours
+    # before it sends LIGHTHOUSE_GONE, so that they do not all send it at once.
     turn: int = 0
 
 
@@ -198,7 +202,7 @@ class Alarms:
         return raised
 
     def _how_bad_the_hour(self, ask: Ask, summary: Summary) -> str:
-        """Say what was wrong with the last hour, or return "" if nothing was."""
+        """Return the title of a LOW_GOODPUT alarm about the last hour, or "" if none is due."""
         if not self._samples or not ask.goodput_min or summary["state"] == "finished":
             return ""
         first = self._samples[0]

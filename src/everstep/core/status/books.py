@@ -40,7 +40,7 @@ class Books:
         """Note the time that a heartbeat reports. A new nonce means a new process of the group."""
         group = self._groups.get(replica_id)
         if group is None:
-            # The process has counted its time since before it was heard of.
+            # The process began to count its time before its first heartbeat, so backdate it.
             self._groups[replica_id] = _Group(now - spent.total_ms / 1e3, now, nonce, spent)
             return
         if group.nonce != nonce:
@@ -50,7 +50,7 @@ class Books:
         group.heard_at = now
 
     def status(self) -> dict[str, dict[str, float]]:
-        """Return each group's seconds by account, up to its last heartbeat. `wall_s` is the sum."""
+        """Return each group's seconds per Account, up to its last heartbeat. `wall_s` sums them."""
         return {name: _seconds(group) for name, group in self._groups.items()}
 
 

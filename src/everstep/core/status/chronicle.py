@@ -1,4 +1,4 @@
-"""Follows a job's events, and keeps what became of each group.
+"""Follows a job's events, and keeps each replica group's state, timeline and failures.
 
 The web page and the commands `status`, `top` and `why` show this. The events do not tell
 everything: after a restart of the lighthouse, no event lists the existing members. So call
@@ -22,22 +22,22 @@ TIMELINE_MAX = 60
 
 
 class GroupState(str, enum.Enum):
-    """How a replica group is, in one word."""
+    """The state of a replica group, in one word."""
 
     TRAINING = "training"
     # The group fetches the live state from its peers.
     RECOVERING = "recovering"
     # The group is ready, and has not been let in yet.
     WAITING = "waiting"
-    # The group trains on a state that is not the job's, until the operator chooses one.
+    # The group trains on other weights than the job's. The operator must choose which to keep.
     RIVAL = "rival"
     # The group's processes run, but its first step has not begun.
     STARTING = "starting"
-    # The workers' script has no Manager, so at most its steps are known.
+    # The workers run a script without a Manager, so nothing is known of it but perhaps its steps.
     RUNNING = "running"
     # Nothing is heard of the group. The others are about to go on without it.
     SILENT = "silent"
-    # The group has failed, and nobody is known to start it again.
+    # The group has failed, and no agent has announced a restart.
     FAILED = "failed"
     # The group has failed, and its agent starts it again.
     RESTARTING = "restarting"
@@ -126,10 +126,10 @@ class Incident(msgspec.Struct):
 
 
 class Resumed(msgspec.Struct, frozen=True):
-    """Everything had died, and the job began again."""
+    """A restart of the whole job, after all its groups had died."""
 
     at: float
-    # It began at this step. That is None for a script without a Manager.
+    # The step at which the job began again, or None for a script without a Manager.
     step: int | None
 
 
@@ -162,7 +162,7 @@ class Chronicle:
             case EventKind.QUORUM_CHANGED:
                 self._quorum_changed(event)
             case EventKind.HISTORY_LOST:
-                # The event names no quorum if the operator has asked for this.
+                # The event names no quorum if the operator has discarded the state on purpose.
                 self._is_history_lost = bool(event.quorum_id)
             case EventKind.MEMBER_FAILED:
                 self._member_failed(event)
@@ -192,7 +192,7 @@ class Chronicle:
         self.incidents.append(Incident(at, name, cause="", is_ordered=True))
 
     def agree(self, states: dict[str, GroupState], at: float) -> None:
-        """Take over the states that the lighthouse's machine knows, which outrank the events."""
+        """Set the groups' states to the lighthouse's current ones, which override the events."""
         for name, state in states.items():
             record = self._record(name)
             if record.state is not state:

@@ -14,7 +14,7 @@ from everstep.core.status.chronicle import GroupState
 DEGRADED_SHARE = 0.67
 # In a job that is degraded anyway, the headline names a speed below this share.
 NAMED_SHARE = 0.9
-# A last step this high is a placeholder of a script that ends by epochs or by time, and is ignored.
+# A `last_step` this high is ignored. It is a placeholder in a script that stops by epochs or time.
 LAST_STEP_MAX = 10**9
 STEPPING = ("training", "running")
 
@@ -23,7 +23,7 @@ Job = Mapping[str, Any]
 
 
 def condition(shown: Job, job: Job, states: Collection[GroupState]) -> dict[str, object]:
-    """Return the further entries of the summary `shown`. The job's groups are in these `states`."""
+    """Return the entries to add to the summary `shown`. `states` are those of the job's groups."""
     last_step = max((row.get("last_step", 0) for row in job["members"]), default=0)
     agents = job.get("agents", {})
     ending = _ending(shown, job, states)
@@ -55,7 +55,7 @@ def condition(shown: Job, job: Job, states: Collection[GroupState]) -> dict[str,
 
 
 def _shortfalls(shown: Job, share: float | None) -> list[str]:
-    """Return what a job lacks while it steps, or nothing if it is not degraded."""
+    """Return the ways in which a training job is degraded: missing groups, and low speed."""
     lacks_groups = shown["state"] == "training" and shown["training"] < shown["wanted"]
     found = [f"{shown['training']} of {shown['wanted']} groups"] if lacks_groups else []
     if share is not None and share < (NAMED_SHARE if lacks_groups else DEGRADED_SHARE):

@@ -1,9 +1,10 @@
 """The events of a job, and the bounded, numbered log from which readers get them.
 
-A reader gets every event once and in order. Its cursor names the stream, and the number of the last
-event that it has. The log cannot continue a cursor if the reader fell too far behind, or if the
-lighthouse restarted. The reader then gets a RESYNC event with the current state, so there is never
-a silent gap. Events only inform, and do not control members: only a Notice message freezes one.
+A reader gets every event once and in order. Its *cursor* is the log's id (the *stream*) and the
+number of the last event that it has read. The log cannot continue from a cursor if the reader fell
+too far behind, or if the lighthouse restarted. The reader then gets a RESYNC event with the current
+state, so there is never a silent gap. Events only inform. Members are controlled by messages, such
+as Notice (core/messages.py).
 """
 
 import collections
@@ -40,15 +41,15 @@ class EventKind(str, enum.Enum):
     # current state.
     RESYNC = "resync"
     LIGHTHOUSE_STARTED = "lighthouse-started"
-    # A group said Hello, and waits to be let in.
+    # A group has connected, and waits to be let in.
     MEMBER_WAITING = "member-waiting"
     # The first quorum of a new history was formed.
     JOB_FOUNDED = "job-founded"
     # The event says who comes and who goes at the next step boundary.
     QUORUM_PROPOSED = "quorum-proposed"
-    # Another membership trains from here on.
+    # A new quorum trains from here on.
     QUORUM_CHANGED = "quorum-changed"
-    # The members freeze, and say how far they are.
+    # A failure round has begun: the members pause their step, and report how far they are.
     ROUND_OPENED = "round-opened"
     # There is evidence against a member. A later QUORUM_CHANGED without the member makes it final.
     MEMBER_FAILED = "member-failed"
@@ -80,14 +81,14 @@ class EventKind(str, enum.Enum):
     RENDEZVOUS_CLOSED = "rendezvous-closed"
     # `node` was silent in a complete round. It is told so when it is heard of again.
     NODE_EVICTED = "node-evicted"
-    # A script on `node` asked to exclude it. The node stays out until the operator admits it.
+    # `node` has asked to be excluded, or has failed too often. It stays out until it is admitted.
     NODE_EXCLUDED = "node-excluded"
     # The operator has admitted an excluded node.
     NODE_ADMITTED = "node-admitted"
 
     # A member fetches the live state of `step` from `donors`.
     RECOVERY_STARTED = "recovery-started"
-    # Connections of a recovery failed. It is sent for the first, and whenever `retries` doubles.
+    # A recovery's connection failed. This is sent the first time, and whenever `retries` doubles.
     RECOVERY_RETRIED = "recovery-retried"
     # A part arrived damaged, and is fetched again. It is sent whenever `digest_errors` doubles.
     RECOVERY_DIGEST_ERROR = "recovery-digest-error"
@@ -138,10 +139,10 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     node: str = ""
     # The rank is written as `rank 3`, or as `rank 3 of group g`.
     rank: str = ""
-    # This section of the rank has been open for too long, namely for `age_s`.
+    # The named section of the rank's script that has passed its timeout, and the section's age.
     section: str = ""
     age_s: float = 0.0
-    # The node's other ranks wait for this one. It is "" if that cannot be told.
+    # The rank that the node's other ranks wait for, or "" if it is unknown.
     culprit: str = ""
     # These ranks wait for the culprit.
     waiting: tuple[str, ...] = ()

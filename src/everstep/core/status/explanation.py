@@ -106,7 +106,7 @@ def of_group(summary: Summary, group: Summary, from_here: str) -> str:
 
 
 def _last_failure(summary: Summary, group: Summary) -> str:
-    """Tell of the failure from which a group has come back."""
+    """Describe the failure from which a group has come back."""
     # The incident also says how the job went on, but the summary has only the newest ones.
     failures = (it for it in summary["incidents"] if not it.get("is_ordered"))
     told = (it["text"] for it in failures if it["group"] == group["name"])
@@ -116,7 +116,7 @@ def _last_failure(summary: Summary, group: Summary) -> str:
 
 
 def troubles(summary: Summary, from_here: str) -> list[str]:
-    """Return a paragraph for each of the first groups that are in trouble."""
+    """Return a paragraph for each group that is in trouble, up to TROUBLES_SHOWN_MAX."""
     in_trouble = [group for group in summary["groups"] if not group["is_well"]]
     return [of_group(summary, group, from_here) for group in in_trouble[:TROUBLES_SHOWN_MAX]]
 
@@ -139,7 +139,7 @@ def of_job(summary: Summary, from_here: str) -> str:
 
 
 def title(summary: Summary) -> str:
-    """Name the job as people know it, by its script and its start."""
+    """Return a line with the job's id, its script, and how long ago it started."""
     about = [summary.get("script", "")]
     if summary.get("started_at"):
         about.append(f"started {exact_span(summary['at'] - summary['started_at'])} ago")

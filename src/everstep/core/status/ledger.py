@@ -1,9 +1,9 @@
 """Accounts for where wall time goes: training, detecting, reconfiguring, recovering and waiting.
 
-A `Ledger` covers one process. It is part of the member's Stopwatch (core/member/stopwatch.py).
-`JobTime` covers the whole job: after each committed step it grows by what the ledger has gained. It
-is part of the live state and of checkpoints, so it goes on over all restarts. Heartbeats carry
-both.
+Each of these five is an *account*. A `Ledger` has the totals of one process, and is part of the
+member's Stopwatch (core/member/stopwatch.py). `JobTime` covers the whole job: after each committed
+step, the ledger's new time is added to it. JobTime is part of the live state and of checkpoints, so
+it survives all restarts. Heartbeats carry both.
 """
 
 import enum
@@ -49,8 +49,8 @@ class Ledger(msgspec.Struct):
     Only the training thread writes, and any thread may read.
     """
 
-    # This holds the total of each account, the current account, and the time since when that one
-    # has been running. It is replaced in one assignment, so that a reader sees them together.
+    # The total of each account, the current account, and when the current one was entered. The
+    # tuple is replaced in one assignment, so that a reader always sees values that belong together.
     _booked: tuple[tuple[float, ...], Account, float] = (
         (0.0,) * len(Account),
         Account.WAITING,
@@ -63,7 +63,7 @@ class Ledger(msgspec.Struct):
         self._booked = (totals, Account.WAITING, now)
 
     def enter(self, account: Account, now: float) -> None:
-        """Book the time from now on to `account`. This is cheap if that is the current one."""
+        """Count the time from now on under `account`. This is cheap if it is current already."""
         _, current, _ = self._booked
         if current is not account:
             self._booked = (self._totals_at(now), account, now)
@@ -93,10 +93,10 @@ class Ledger(msgspec.Struct):
 
 
 class JobTime(msgspec.Struct, frozen=True, array_like=True):
-    """The seconds since the job's first step, divided by what they went to.
+    """The seconds since the job's first step, split by what they were spent on.
 
-    While groups are missing, their share of each second counts as missing. The rest of the wall
-    time is on no account: no group trained in it, or a restart has lost the steps made in it.
+    While groups are missing, their share of each second counts as missing. The three totals leave
+    out the time in which no group was training, and the time of steps that a restart has lost.
     """
 
     # The Unix time at which the job's first step began. It is 0 until a step has committed.
@@ -128,9 +128,9 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     def taken_over(self, spent: Spent, at: float) -> "JobTime":
         """Return the job's time for a member that loads it at `at`. `spent` is its own ledger.
 
-        If the member's process already ran at `until`, it got the state from a peer, which has been
-        waiting since. The gap from `until` to `at` then counts as disturbed. Otherwise the gap
-        counts as a restart of the whole job.
+        If the member's process was already running at `until`, the state has come from a peer that
+        has been waiting since then. The gap from `until` to `at` then counts as disturbed.
+        Otherwise the gap counts as a restart of the whole job.
         """
         gap_s = at - self.until
         if not self.began_at or not 0 < gap_s < spent.total_ms / 1e3:

@@ -1,8 +1,8 @@
 """Keeps what the agents of one job have reported for its status (node_news.py).
 
 Agents report the script and its command, the steps and stalls of scripts without a Manager, and how
-each group has ended. NodeBook also tracks the links to each group's agents, to route an operator's
-orders.
+each group has ended. A *stall* is a time in which a node's ranks make no step. NodeBook also tracks
+the links (connections) to each group's agents, to route an operator's orders.
 """
 
 import collections
@@ -35,7 +35,8 @@ class _Node:
     spec: NodeSpec
     news: NodeNews = dataclasses.field(default_factory=NodeNews)
     heard_at: float = 0.0
-    # The last news with a stall, until a step follows. Workers that have ended report no stall.
+    # The last report with a stall. It is kept until the next step or rendezvous round, because the
+    # reports no longer show the stall once the workers have ended.
     stalled: NodeNews | None = None
 
 
@@ -44,13 +45,13 @@ class _Group:
     launched: Launched
     # The keys are the open links of the group's agents.
     links: dict[int, None] = dataclasses.field(default_factory=dict)
-    # The group has ended in this way, on the nodes with these ids.
+    # How the group has ended, and the ids of the nodes that have reported its end.
     ended: NodeNews | None = None
     ended_on: dict[str, None] = dataclasses.field(default_factory=lambda: Newest(NODES_KEPT_MAX))
 
 
 class NodeBook:
-    """Follows the agents of one job. News cost O(1), and times are on the monotonic clock."""
+    """Follows the agents of one job. A report costs O(1), and times are on the monotonic clock."""
 
     def __init__(self) -> None:
         self._nodes: dict[int, _Node] = {}
@@ -62,7 +63,7 @@ class NodeBook:
         self._ended_last: str | None = None
         # The operator has stopped the current run.
         self.is_stopped = False
-        # This says where the run stood still when it was stopped, or when a group of it ended.
+        # A text about the stall that a group was in when it ended or was stopped, or "".
         self.last_stall = ""
 
         # The pace is measured on one group. Each restart counts its steps from 0, so the steps of
@@ -134,7 +135,7 @@ class NodeBook:
             node.stalled = None
 
     def _stall_at_end(self, group: _Group) -> str:
-        """Say where the group's ranks have stood since their last step, or return "" if nowhere."""
+        """Describe the stall that the group is in as it ends, or return "" if there is none."""
         told = {link: self._nodes[link].stalled for link in group.links}
         stalls = {link: news.stall for link, news in told.items() if news and news.stall}
         if not stalls:
@@ -184,7 +185,10 @@ class NodeBook:
         return [links[node_id] for node_id in group.ended_on if node_id in links]
 
     def link_of_hung(self, link: int, now: float) -> tuple[str, int] | None:
-        """Return this link's group and the link of the node to blame, if all its nodes are overdue."""
+        """If this link's group hangs, return its name and the link of the node that is to blame.
+
+        The group hangs if every node with a recent report of steps reports an overdue stall.
+        """
         node = self._nodes.get(link)
         if node is None:
             return None
@@ -204,7 +208,7 @@ class NodeBook:
     # ---- for people
 
     def status(self, now: float) -> dict[str, object]:
-        """Return what the agents have told, as plain JSON values."""
+        """Return what the agents have reported, as plain JSON values."""
         alive = {node.spec.node_id for node in self._nodes.values()}
         pace = None
         if self._paced_group is not None:
@@ -249,7 +253,11 @@ class NodeBook:
 
 
 def _most_to_blame(stalls: dict[int, Stall]) -> int:
-    """Return the link of a busy node, or else of the node at the line with the fewest ranks."""
+    """Return the link of the node that most likely causes the stall.
+
+    Nodes whose ranks only wait for others come last. Among the rest, a busy node comes first, and
+    then the node that is at the line of code with the fewest ranks.
+    """
     ranks_at: collections.Counter[str] = collections.Counter()
     for stall in stalls.values():
         ranks_at[stall.line] += stall.ranks

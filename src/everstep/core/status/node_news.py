@@ -17,20 +17,20 @@ class Launched(msgspec.Struct, frozen=True, kw_only=True):
 
     # This is the script with its arguments, as a shell reads them.
     script: str
-    # This whole command starts the group again. It is in pieces, as advice.py explains.
+    # The command that starts the group again, split where options like `--lighthouse` are inserted.
     command: Annotated[tuple[str, ...], msgspec.Meta(min_length=1, max_length=2)]
     # The agent began at this Unix time.
     started_at: Seconds = 0.0
 
 
 class Stall(msgspec.Struct, frozen=True, kw_only=True):
-    """Ranks of a node have made no step for longer than their limit."""
+    """A node's ranks have made no step for `for_s` seconds, which is longer than their timeout."""
 
     for_s: Seconds
     # This says where the ranks are: "rank 1 hangs at train.py:17; rank 0 waits at train.py:19".
     where: str
-    # The first line that `where` names, and the number of ranks at it. `line` is "" if those ranks
-    # only wait for others.
+    # The first line of code that `where` names, and the number of ranks at that line. `line` is ""
+    # if those ranks only wait for others.
     line: str = ""
     ranks: int = 0
     # A rank still moves through its code, or reads or writes, as in a validation or an upload.
@@ -41,7 +41,7 @@ class Stall(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeNews(msgspec.Struct, frozen=True, kw_only=True):
-    """The steps that an agent sees a script without a Manager make, or how a group has ended."""
+    """An agent's report: the progress of a script without a Manager, or how a group has ended."""
 
     # The workers of this rendezvous round have made this many optimizer steps.
     round: str = ""
@@ -71,8 +71,9 @@ class Order(msgspec.Struct, frozen=True, tag="order"):
     """The lighthouse passes an operator's request on to an agent."""
 
     kind: OrderKind
-    # The link of a group that was given up is closed, so the order may come on another group's.
+    # The group that the order is for. The order may arrive on another group's link, because an
+    # agent closes the link of a group that it has given up.
     group: str
     why: str = ""
-    # The workers have this long from SIGTERM to SIGKILL. With None they have their usual time.
+    # The time from SIGTERM to SIGKILL. With None, the agent's own timeout applies.
     within_s: Seconds | None = None

@@ -1,6 +1,7 @@
-"""The raw status of a job: its quorum, its round, and each process with its latest recovery.
+"""The raw status of a job: its quorum, its failure round, and each process with its last recovery.
 
-summary.py turns this into what people are shown.
+A *recovery* is a joiner's fetch of the live state from other members, its *donors*. summary.py
+turns the raw status into what people are shown.
 """
 
 from collections.abc import Collection
@@ -15,7 +16,7 @@ from everstep.core.types import MemberId, Newest, Phase
 
 # The latest recovery is kept for this many members. The one that began first is dropped first.
 MEMBERS_MAX = 10_000
-# When one of these counters of a RecoveryReport doubles, the event beside it is published.
+# Counters of a RecoveryReport, each with the event that is published whenever it doubles.
 COUNTS = (
     ("retries", EventKind.RECOVERY_RETRIED),
     ("digest_errors", EventKind.RECOVERY_DIGEST_ERROR),
@@ -23,7 +24,7 @@ COUNTS = (
 
 
 class RecoveryBook:
-    """Keeps the latest recovery of each member, and makes events of what the heartbeats say of it.
+    """Keeps each member's latest RecoveryReport from its heartbeats, and turns changes into events.
 
     A recovery makes a bounded number of events, whatever its donors do. There is one at its start,
     one at its end, and one each time that the count of retries or of digest errors has doubled.
@@ -116,7 +117,7 @@ def overview(
     recoveries: RecoveryBook,
     now: float,
 ) -> dict[str, object]:
-    """Return the job's status as plain JSON values, with a row for each process that said Hello."""
+    """Return the job's status as plain JSON values, with a row for each process that sent Hello."""
     peers = list(roster.peers())
     rows = []
     for peer in peers:

@@ -1,4 +1,4 @@
-"""Says where a job or a group stands still, and whether that may be on purpose.
+"""Describes where in its script a job or a group has stalled, and whether that may be on purpose.
 
 Members report their current line of the script in heartbeats. For a script without a Manager, the
 agents report it (node_book.py).
@@ -53,7 +53,7 @@ def of_group(
 
 
 def who_holds_up(job: Job) -> str:
-    """Return a clause that says where the members of a stalled job are, or "" if that is unknown."""
+    """Return a clause that names the group which holds up a stalled job, or "" if none is known."""
     members = _members(job)
     busy = [row for row in members if row["activity"] != "waiting"]
     if not busy:

@@ -56,7 +56,7 @@ def summary(
             told = _told_by_agents(job, record.name)
             restart = restart_command(job_id, record.name) if told.get("can_restart") else None
             row |= standstill.of_group(record, present.get(record.name), told, restart, at)
-    # The job does not wait for these. RUNNING workers belong to no replica group.
+    # Groups in these states do not count as wanted. RUNNING workers belong to no replica group.
     uncounted = (GroupState.RUNNING, GroupState.LEFT, GroupState.FINISHED)
     wanted = [record for record in records if record.state not in uncounted]
     training = sum(record.state in (GroupState.TRAINING, GroupState.LEAVING) for record in records)
@@ -120,13 +120,17 @@ def history(job: Job) -> object:
 
 
 def _told_by_agents(job: Job, name: str) -> Job:
-    """Return the group's row in the book of the agents (node_book.py), which may be empty."""
+    """Return what the group's agents have reported (node_book.py), which may be nothing."""
     told: Job = job.get("agents", {}).get("groups", {}).get(name, {})
     return told
 
 
 def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
-    """Return the groups' records, without that of group "" if its nodes became replica groups."""
+    """Return the groups' records.
+
+    The group "" stands for a job without replica groups. It is left out if its nodes have since
+    become replica groups.
+    """
     records = list(chronicle.groups.values())
     if len(records) == 1:
         return records
@@ -134,11 +138,11 @@ def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
 
 
 def _known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, GroupState]:
-    """Return the group states that the raw status knows better than the events do."""
+    """Return the groups' states from the raw status, where they should override the events."""
     missed = dict.fromkeys(row["group"] for row in job["missed"])
     states: dict[str, GroupState | None] = {}
     for name in missed:
-        # If the events say that the group is dead, they know better how it has failed.
+        # If the events show the group as dead, keep that state, which tells more than SILENT.
         if name not in chronicle.groups or chronicle.groups[name].state not in DEAD:
             states[name] = GroupState.SILENT
     for name, told in job.get("agents", {}).get("groups", {}).items():
@@ -154,7 +158,7 @@ def _known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, Gro
 
 
 def _state_by_agents(told: Job, by_events: GroupState) -> GroupState | None:
-    """Return a group's state as its agents see it, or None if the events know as much."""
+    """Return a group's state by its agents' reports, or None to keep the state `by_events`."""
     if told["exit_code"] is None:
         is_plain = told["step"] is not None and by_events is GroupState.STARTING
         return GroupState.RUNNING if is_plain else None
@@ -178,7 +182,7 @@ def _of_a_missed_group(missed: Job, record: GroupRecord, job: Job, at: float) ->
 
 
 def _state_of(row: Job) -> GroupState | None:
-    """Return a connected group's state as the lighthouse sees it, or None if events know better."""
+    """Return a connected group's state by its raw row, or None to keep the state from events."""
     match row["state"]:
         case "member":
             is_fetching = row["recovery"] is not None and row["recovery"]["outcome"] == "fetching"
@@ -243,7 +247,8 @@ def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict
         "is_well": record.state in WELL,
         "since": round(record.since, 3),
         "host": host,
-        # All that train are at one step; their heartbeats are up to half a second old.
+        # Show the job's step for all groups that train. They are at the same step, but their own
+        # heartbeats are up to half a second old, and would differ.
         "step": job["pace"]["step"] if record.state is GroupState.TRAINING else step,
         "doing": doing,
         "restarts": record.restarts,
@@ -294,7 +299,7 @@ def _why(record: GroupRecord, job: Job) -> str:
 
 
 def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
-    """Return how a person starts a group that is given up, or whose agent is gone."""
+    """Return advice on how to start a failed group, if it is given up or its agent is gone."""
     told = _told_by_agents(job, record.name)
     if record.state is not GroupState.FAILED:
         return None
@@ -345,7 +350,7 @@ def _next(record: GroupRecord, member: Job | None, job: Job) -> str:
 def progress(recovery: Mapping[str, Any]) -> str:
     """Describe a member's recovery in one phrase, whether or not it has ended.
 
-    An example is `512 of 1074 MB, 431 MB/s, from 0#1, 1#1`.
+    An example is `512 of 1074 MB, 431 MB/s, from 0#1, 1#2`.
     """
     done_mb = recovery["done_bytes"] / 1e6
     total_mb = recovery["total_bytes"] / 1e6

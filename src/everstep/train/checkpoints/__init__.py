@@ -1,4 +1,4 @@
-"""What a Checkpointer does in its folder. docs/checkpoints.md describes the files for users.
+"""Writes, reads and deletes a Checkpointer's files. docs/checkpoints.md describes them for users.
 
 | file | subject |
 |---|---|

@@ -33,7 +33,7 @@ class BackgroundSave:
     ) -> None:
         """Both callbacks get the time at which the save began, and `on_failure` also the reason."""
         self.was_given_up = False
-        # If the checkpoint was not written, this says why.
+        # The reason why the checkpoint was not written, or "".
         self.failure = ""
         self._step = step
         self._rank = writer.rank
@@ -79,7 +79,7 @@ class BackgroundSave:
         of_rank = f"rank {self._rank}'s part of " if self._rank else ""
         return f"{of_rank}the checkpoint of step {self._step}"
 
-    # ---- its own threads
+    # ---- these run on the save's background threads
 
     def _run(self) -> None:
         try:
@@ -91,7 +91,7 @@ class BackgroundSave:
         except GivenUp:
             pass
         except Exception as error:
-            # This is a thread's boundary, and training goes on.
+            # No exception may escape this thread. The failure is logged, and training goes on.
             is_ours = isinstance(error, EverstepError)
             self._say_failed(str(error) if is_ours else f"{type(error).__name__}: {error}")
         finally:

@@ -1,4 +1,4 @@
-"""The format of torch.distributed.checkpoint, written and read without its collectives.
+"""Writes and reads the file format of torch.distributed.checkpoint, without using collectives.
 
 A data file is a sequence of *parts*, each made by `torch.save`. `.metadata` is a pickle that says
 which part holds which value, or which *box* (a rectangular slice) of which tensor.
@@ -44,7 +44,7 @@ _SAVE_ID_PREFIX = "written-with-digests-by-"
 
 
 def leaves(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, object]]:
-    """Take a state apart as torch does: a list of plain values is one value."""
+    """Flatten a state into (path, value) pairs as torch does. A list of plain values is a leaf."""
     if isinstance(value, Mapping):
         for key, item in value.items():
             yield from leaves(item, (*path, str(key)))
@@ -65,7 +65,7 @@ def _is_taken_apart(items: Sequence[object]) -> bool:
 
 
 def shard_of(tensor: torch.Tensor) -> Shard:
-    """Return the box that this rank holds of a tensor."""
+    """Describe the slice of the tensor that this rank holds."""
     shape = tuple(tensor.shape)
     if not is_sharded(tensor):
         return Shard(dtype_name(tensor.dtype), shape, (0,) * len(shape), shape)
@@ -114,14 +114,14 @@ class PartWriter:
         self._write_blocks(memoryview(pieces))
 
     def write(self, data: bytes | memoryview) -> int:
-        """Take the next bytes of a part, as a file does."""
+        """Append bytes to the current part. `torch.save` calls this, as it would on a file."""
         view = memoryview(data)
         try:
             if self._error is None:
                 self._append(view)
         except Exception as error:
-            # Raised through torch's C++ code, the error would lose its class and its errno, which
-            # shows a full disk. So it is stored, and `add` raises it.
+            # Store the error for `add` to raise. On its way through torch's C++ code it would lose
+            # its class and its errno, which are needed to recognize a full disk.
             self._error = error
         return len(view)
 
@@ -210,9 +210,10 @@ def parse_metadata(data: bytes) -> Metadata:
 
 
 def is_of_earlier_release(metadata: bytes) -> bool:
-    """Return whether `.metadata` lacks our save id: earlier releases used torch's own writer.
+    """Return whether an earlier release of Everstep has written this `.metadata`.
 
-    The bytes are searched and not unpickled, since they may be damaged.
+    Those releases used torch's own writer, so their files lack _SAVE_ID_PREFIX. The bytes are
+    searched and not unpickled, since they may be damaged.
     """
     return _SAVE_ID_PREFIX.encode() not in metadata
 

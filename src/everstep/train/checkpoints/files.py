@@ -2,10 +2,10 @@
 
     step-20/
         __0_0.distcp                the data of rank 0, in torch's format; a file for each rank
-        .metadata                   torch's index of the data; written last, it makes the whole valid
-        everstep-WRITER.json        the Proof: digests of the files above, and the job's name
-        everstep-WRITER.begun.json  the Intent; there only while the checkpoint is being written
-        everstep-WRITER.rank1.json  a Receipt; also there only during the writing
+        .metadata                   torch's index; written last, it completes the checkpoint
+        everstep-WRITER.json        the Proof: the job's name, and digests (checksums) of the above
+        everstep-WRITER.begun.json  the Intent: announces a save; exists only during the save
+        everstep-WRITER.rank1.json  a Receipt: what rank 1 has written; exists only during the save
         damaged.txt                 left by a job that found this checkpoint damaged
 
 WRITER is an id of the replica group that writes. It changes when the group restarts, and when the
@@ -27,7 +27,7 @@ VERSION = 1
 
 METADATA = ".metadata"
 DAMAGE_NOTE = "damaged.txt"
-# The job name of checkpoints that have no Proof, and of those saved after a resume from one.
+# The job name of a checkpoint without a Proof. A job that resumes from it inherits this name.
 EARLIER_RELEASE = "earlier-release"
 
 _STEP = re.compile(r"step-(0|[1-9][0-9]*)")
@@ -42,7 +42,7 @@ _OF_A_CHECKPOINT = re.compile(
 
 
 class Damaged(Exception):
-    """The storage has answered, and what it holds is not what was written."""
+    """The storage works, but a checkpoint's files are missing or differ from what was written."""
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
@@ -63,7 +63,7 @@ class Shard(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """A part under its name. `shard` is None for a value that is no tensor."""
+    """A Part together with its value's name. `shard` is None if the value is not a tensor."""
 
     name: str
     shard: Shard | None
@@ -94,8 +94,9 @@ class Receipt(msgspec.Struct, frozen=True):
 class Proof(msgspec.Struct, frozen=True):
     """The digests of a checkpoint.
 
-    A job that resumes from it inherits the name `job`. `metadata` is the digest of `.metadata`, and
-    `files` has the parts of each data file. `saved_at` is for people, in seconds since 1970.
+    A job that resumes from the checkpoint inherits the name `job`. `history` identifies the run
+    that saved it (ownership.py). `metadata` is the digest of `.metadata`, and `files` has the parts
+    of each data file. `saved_at` is a Unix time, and is only for display.
     """
 
     version: int
@@ -114,7 +115,7 @@ _File = TypeVar("_File", Intent, Receipt, Proof)
 
 
 def decode(data: bytes, kind: type[_File], url: str) -> _File:
-    """Read one of the files above. Raises Damaged, and ConfigError for a newer version."""
+    """Decode one of the files above. Raises Damaged if it is malformed, ConfigError if too new."""
     try:
         version = msgspec.json.decode(data, type=_Versioned).version
         if version > VERSION:

@@ -2,8 +2,8 @@
 
 The owner is a *history*: one unbroken run of a job's steps, from step 0 or from a checkpoint.
 
-A file cannot show whether its writer is alive, and a job that is started again must go on at once.
-So the later history takes the folder over. If the earlier one still runs, it notices the takeover
+A file cannot show whether its writer is still alive, and a restarted job must not have to wait. So
+a new history always takes the folder over. If the former owner still runs, it notices the takeover
 before its next write or deletion, and saves into a subfolder `job-HISTORY` from then on.
 
 A history claims the folder with an empty file, `.owner-NUMBER-HISTORY-TIME`, which fits even on a
@@ -31,7 +31,7 @@ log = logging.getLogger("everstep")
 class _Claim:
     number: int
     history: str
-    # Seconds since 1970, for people.
+    # A Unix time, only for display.
     made_at: int
 
     @property
@@ -51,7 +51,7 @@ def subfolders_among(names: Iterable[str]) -> list[str]:
 
 
 class Ownership:
-    """Tracks whether one history owns a folder. Only rank 0 of a group claims it, and logs."""
+    """Tracks whether one history owns a folder. Only a group's rank 0 writes claims and logs."""
 
     def __init__(self, storage: Storage, history: str, *, is_first_rank: bool) -> None:
         self.history = history

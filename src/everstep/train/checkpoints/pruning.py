@@ -1,8 +1,10 @@
-"""Deletes old checkpoints: beyond `keep`, and when the disk is full.
+"""Deletes old checkpoints: all but the newest `keep`, and more when the disk is full.
 
-Of the complete checkpoints only this job's are deleted, including those of its earlier starts. One
-that is damaged, of a newer version, or of unknown origin stays, and so does any file that a user
-has added. Any error of the storage ends the pruning at once.
+A complete checkpoint is deleted only if this job wrote it, in this start or an earlier one. A
+checkpoint stays if it is damaged, of a newer version, or of unknown origin. So does any file that a
+user has added. Any error of the storage ends the pruning at once.
+
+`home` is the subfolder that the job saves into, or "" for the folder itself (ownership.py).
 """
 
 import enum
@@ -34,13 +36,13 @@ class Pruner:
         self._storage = storage
         self._ownership = ownership
         self._keep = keep
-        # The folders known to be complete and this job's. This saves look-ups with a large `keep`.
+        # A cache of the folders of this job's complete checkpoints, for speed with a large `keep`.
         self._own: set[str] = set()
         # The steps beyond this job's newest that `say_strangers` has already checked.
         self._later: set[int] = set()
 
     def prune(self, home: str, newest: int, job: str, on_progress: Callable[[], None]) -> None:
-        """Keep `keep` checkpoints up to step `newest`, which has just been written."""
+        """Delete all but the last `keep` checkpoints up to step `newest`, which was just saved."""
         kept = 0
         for step in self._steps(home, up_to=newest):
             on_progress()
@@ -91,7 +93,7 @@ class Pruner:
         own = [checkpoint for checkpoint, kind in kinds if kind is _Kind.OWN]
         if unfinished:
             return self._delete(home, unfinished[-1], on_progress)
-        # The oldest may go only if a newer checkpoint is undamaged, and only reading it shows that.
+        # Delete the oldest checkpoint only after a newer one was read and found undamaged.
         if not any(_is_whole(checkpoint, on_progress) for checkpoint in own[:-1]):
             return False
         log.warning("the storage is full: %s is deleted to make room", own[-1].url)
@@ -107,8 +109,8 @@ class Pruner:
         self._own.discard(checkpoint.folder)
         names = [name for name in checkpoint.sizes if files.is_of_a_checkpoint(name)]
         intents = files.intents_among(names)
-        # Delete `.metadata` first and the JSON files last. What a kill leaves behind must not pass
-        # for a checkpoint, and must still name its job.
+        # Delete `.metadata` first and the JSON files last. If the process is killed midway, the
+        # remaining files must not look like a complete checkpoint, and must still name their job.
         names.sort(key=lambda name: (name != METADATA, name.endswith(".json"), name in intents))
         for name in names:
             on_progress()

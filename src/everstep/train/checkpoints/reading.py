@@ -1,7 +1,8 @@
 """Reads and verifies one checkpoint, and finds out whether it is complete and which job wrote it.
 
-A *Proof* is the file with a checkpoint's digests. An *Intent* is a file that exists only while the
-checkpoint is being written. A *part* is the bytes of one value in a data file (files.py).
+A *Proof* is the file with a checkpoint's *digests* (checksums). An *Intent* is a file that exists
+only while the checkpoint is being written. A *part* is the bytes of one value in a data file.
+files.py defines all three.
 
 Three kinds of errors are kept strictly apart:
 
@@ -32,7 +33,7 @@ _Result = TypeVar("_Result")
 
 
 class Checkpoint:
-    """The folder of one step, as it was when it was listed."""
+    """One `step-N` folder. `sizes` has its files' names and sizes, from when it was listed."""
 
     def __init__(self, storage: Storage, folder: str, sizes: Mapping[str, int]) -> None:
         self._storage = storage
@@ -60,7 +61,7 @@ class Checkpoint:
         return files.DAMAGE_NOTE in self.sizes
 
     def note_damage(self, damage: str) -> None:
-        """Write DAMAGE_NOTE for people, and for later jobs, which then keep the checkpoint."""
+        """Write DAMAGE_NOTE, which informs users and keeps later jobs from deleting the files."""
         text = f"Everstep found this checkpoint damaged: {damage}\nIt will not delete it.\n"
         with contextlib.suppress(StorageFailed):
             self._storage.put(f"{self.folder}/{files.DAMAGE_NOTE}", text.encode())
@@ -74,7 +75,7 @@ class Checkpoint:
     def jobs(self) -> set[str]:
         """Return the jobs that have written here, as their Proofs and Intents name them.
 
-        A complete checkpoint without such files counts as EARLIER_RELEASE's.
+        A complete checkpoint without such files gets the job name EARLIER_RELEASE.
         """
         jobs = {proof.job for proof in self._proofs()}
         for name in files.intents_among(self.sizes):
@@ -86,11 +87,11 @@ class Checkpoint:
 
     @property
     def proof(self) -> Proof | None:
-        """The Proof that belongs to `.metadata`, or None if an earlier release has saved it."""
+        """The Proof that matches `.metadata`, or None for a checkpoint of an earlier release."""
         return self._index[1]
 
     def load(self, rank: int, own: Mapping[str, object]) -> dict[str, object]:
-        """Return the state of this rank. Raises ConfigError if it does not fit `own`."""
+        """Read this rank's state. Raises ConfigError unless it fits `own`, the script's state."""
         manifest = _retrying(lambda: self._manifest(rank))
         tree.check_same_script(manifest, own, self.url)
         state, tensors = tree.empty_state(manifest, own)
@@ -109,7 +110,7 @@ class Checkpoint:
         return state
 
     def check(self, on_progress: Callable[[], None]) -> None:
-        """Read the whole checkpoint to verify it. Raises Damaged."""
+        """Read the whole checkpoint, and raise Damaged if any part is missing or corrupt."""
         for _ in self._parts(self._index[0].storage_data):
             on_progress()
 
@@ -224,7 +225,7 @@ class Checkpoint:
 
 
 def _may_join(first: Any, last: Any, place: Any) -> bool:
-    """Tell whether a part belongs into the request that runs from `first` to `last`."""
+    """Return whether the part at `place` can be appended to the read from `first` to `last`."""
     is_next = (place.relative_path, place.offset) == (last.relative_path, last.offset + last.length)
     return is_next and place.offset + place.length - first.offset <= _REQUEST_BYTES
 

@@ -33,10 +33,10 @@ def newest_step(storage: Storage, home: str = "") -> int | None:
 def resume(
     storage: Storage, rank: int, exchange: Exchange, own: Mapping[str, object], expected: int | None
 ) -> Resumed | None:
-    """Read this rank's state, together with the other ranks. None: there is no checkpoint.
+    """Read this rank's state, or return None if there is no checkpoint. All ranks must call this.
 
-    `expected` is the step of a checkpoint that the job counts on, or None. Raises RecoveryFailed if
-    there is no checkpoint of that step or a later one, and ConfigError if all are damaged.
+    If `expected` is given, a checkpoint of that step or a later one must exist, or RecoveryFailed
+    is raised. Raises ConfigError if all checkpoints are damaged.
     """
     candidates = _candidates(storage, expected) if rank == 0 else iter(())
     damaged: list[str] = []

@@ -5,8 +5,8 @@
    writes a Receipt, which lists what it has written.
 3. Rank 0 waits for the Receipts, and writes the Proof (the checksums) and then `.metadata`.
 
-So no process group is needed, and a rank may be killed at any moment: without `.metadata` the
-folder is no checkpoint.
+So no process group is needed, and a rank may be killed at any moment: a folder without `.metadata`
+does not count as a checkpoint.
 """
 
 import contextlib
@@ -54,7 +54,7 @@ class Writer:
 
 
 class Saving:
-    """One rank's share in one checkpoint. It runs on a thread of its own."""
+    """Writes one rank's part of one checkpoint. It runs on a background thread."""
 
     def __init__(
         self, writer: Writer, job: str, step: int, copy: StateCopy, progress: Progress
@@ -165,7 +165,7 @@ class Saving:
         """Delete the files of a failed save. Any that stay are deleted after a later checkpoint."""
         with contextlib.suppress(StorageFailed):
             for name in reversed(self._written):
-                # A rank that is late must still find the Intent, or it would wait for it.
+                # With several ranks the Intent stays, or a late rank would keep waiting for it.
                 if self._writer.ranks == 1 or name != files.intent_name(self._writer.name):
                     self._storage.delete(f"{self._folder}/{name}")
             self._storage.delete_if_empty(self._folder)
@@ -223,10 +223,10 @@ class Saving:
         return Receipt(files.VERSION, name, entries)
 
     def _free_data_name(self) -> str:
-        """Return the data file's name: torch's usual one only if no other writer has been here.
+        """Return torch's usual data file name, or a unique name if another writer used the folder.
 
-        Each writer lists the folder only after its Intent is written. So of two writers, at least
-        one sees the other.
+        Each writer lists the folder only after its Intent is written. So if two write at the same
+        time, at least one sees the other.
         """
         writer = self._writer
         usual = files.data_name(writer.rank)

@@ -1,4 +1,4 @@
-"""The folder of a job's checkpoints, on a disk or wherever fsspec reaches.
+"""Reads and writes the files in a job's checkpoint folder, on a disk or any fsspec file system.
 
 A call that fails is retried, and raises StorageFailed after the last try. A file counts as missing
 only if a listing of its folder lacks it. fsspec's `exists` and `isdir` are never used, since they
@@ -24,12 +24,13 @@ from everstep.errors import ConfigError
 # The maximum number of tries of one call. Each pause is twice as long as the one before.
 TRIES = 8
 RETRY_S = 4.0
-# S3 lists 1,000 entries a request, and the folder is listed for each checkpoint.
+# The maximum number of entries in a folder on S3. Listing takes one request per 1,000 entries, and
+# the folder is listed for each checkpoint.
 S3_ENTRIES_MAX = 10_000
 # The suffix of a file's name until the file is complete.
 UNFINISHED = ".tmp"
 
-# These have no folders, and an object appears in one piece when its upload ends.
+# These storages have no real folders, and an object appears atomically when its upload ends.
 _OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "abfs", "az"})
 # This file keeps the folder from being empty, on a storage that reports an empty folder as missing.
 _PLACEHOLDER = ".everstep"
@@ -67,7 +68,7 @@ class Storage:
         self._protocols: frozenset[str] = frozenset()
 
     def open(self) -> None:
-        """Find the file system that the URL names. Raises ConfigError."""
+        """Find the file system that the URL names. Raises ConfigError if fsspec cannot."""
         try:
             self._files, root = fsspec.core.url_to_fs(self.url)
         except (OSError, ValueError, ImportError) as error:
@@ -76,7 +77,7 @@ class Storage:
         protocol = self._files.protocol
         self._protocols = frozenset([protocol] if isinstance(protocol, str) else protocol)
         if "://" not in self.url:
-            # The script may change its working directory later.
+            # Keep the absolute path, since the script may change its working directory later.
             self.url = root
 
     def url_of(self, name: str) -> str:
@@ -85,7 +86,7 @@ class Storage:
     # ---- reading
 
     def list(self, folder: str = "") -> dict[str, int]:
-        """Return the names in a folder, with their sizes. A folder that is not there has none."""
+        """Return the names in a folder with their sizes, or {} if the folder does not exist."""
         return self._retry("listed", folder, lambda: self._list(folder))
 
     def read(self, name: str, start: int | None = None, end: int | None = None) -> bytes | None:
@@ -133,7 +134,7 @@ class Storage:
         return {posixpath.basename(name): size for name, size in sizes.items() if name != path}
 
     def _list_on_s3(self, folder: str) -> dict[str, int]:
-        """List page by page. s3fs's own listing cannot be stopped, however long it gets."""
+        """List page by page, up to S3_ENTRIES_MAX. s3fs's own listing cannot be cut short."""
         bucket, _, key = self._path(folder).partition("/")
         prefix = f"{key}/" if key else ""
         request = {"Bucket": bucket, "Prefix": prefix, "Delimiter": "/"}
@@ -209,7 +210,7 @@ class Storage:
                 result = fill(file)
                 self.sync(file)
         except Exception:
-            # Half a file would keep a full disk full.
+            # Delete the partial file, which would otherwise use up space on a full disk.
             with contextlib.suppress(Exception):
                 self._files.rm_file(self._path(name))
             raise
@@ -225,7 +226,7 @@ class Storage:
         if type(self._files) is not LocalFileSystem:
             self._files.mv(old, new)
             return
-        # After an error fsspec's `mv` would copy the file instead, and a kill may cut a copy short.
+        # fsspec's `mv` is not used: if the rename fails it copies the file, which is not atomic.
         os.replace(old, new)
         folder = os.open(posixpath.dirname(new), os.O_RDONLY)
         try:

@@ -1,8 +1,8 @@
 """Runs a save in the background, and gives it up when it makes no progress for too long.
 
 A call to a storage may never return, and nothing can interrupt it. So the work runs on a daemon
-thread, which is abandoned in that case, and a second thread enforces the timeout. The second thread
-is no daemon, so a script that ends by an error still finishes the checkpoint that it has begun.
+thread, which is abandoned if it hangs. A second thread enforces the timeout. That second thread is
+not a daemon, so a script that ends by an error still finishes the checkpoint that it has begun.
 """
 
 import threading
@@ -15,7 +15,7 @@ from everstep.train.checkpoints.storage import GivenUp
 class Progress:
     """Tracks when a save last made progress. The saving thread reports progress with `note`."""
 
-    # What the save is waiting for, in the words of the log.
+    # What the save is waiting for, as text for log messages.
     waits_for = "the storage"
 
     def __init__(self) -> None:
@@ -73,7 +73,7 @@ class TimedWork:
         try:
             worker.start()
         except RuntimeError:
-            # Some versions of Python start no thread in `atexit`, where a Manager may end.
+            # A Manager may end in an `atexit` handler, where some Python versions start no threads.
             self._run()
         else:
             clock.start()

@@ -42,7 +42,7 @@ def tree_name(rank: int) -> str:
 
 @dataclasses.dataclass
 class _Held:
-    """This rank's part of a tensor. `values` is None if another rank writes the same."""
+    """This rank's part of a tensor. `values` is None if another rank writes it, or once freed."""
 
     shard: Shard
     strides: tuple[int, ...]
@@ -53,8 +53,8 @@ class _Held:
 class StateCopy:
     """What one rank puts into a checkpoint. It is made on the training thread, and read on another.
 
-    With `is_last` the state changes no more, so its tensors are copied one by one as they are
-    written. Raises ConfigError for a value that cannot be saved.
+    Normally all tensors are copied at once. With `is_last` the state will not change any more, so
+    each is copied only when it is written. Raises ConfigError for a value that cannot be saved.
     """
 
     def __init__(self, state: Mapping[str, object], rank: int, *, is_last: bool) -> None:
@@ -64,7 +64,8 @@ class StateCopy:
         self._held = {path: self._hold(tensor) for path, tensor in tensors.items()}
         self._names = {path: path for path in tensors}
         self.size = sum(local_of(tensor).nbytes for tensor in tensors.values())
-        # The next two are saved only for other tools. Everstep reads the same from the tree.
+        # The non-tensor values, and all values' key paths. They are saved only for other tools,
+        # since Everstep gets the same information from the tree.
         self._plain_values: dict[str, bytes] = {}
         self.paths: dict[str, dcp_format.KeyPath] = {}
         for path, value in dcp_format.leaves(state if rank == 0 else {}):
@@ -112,7 +113,7 @@ class StateCopy:
                 yield self._names[path], held.shard, self._contiguous(held.values)
 
     def release(self) -> None:
-        """Free the tensors. Any thread may call this. A file still being written is invalid."""
+        """Free the tensors, from any thread. A file that is being written may then lack some."""
         for held in self._held.values():
             held.values = None
 
@@ -137,7 +138,7 @@ def _on_host(tensor: torch.Tensor) -> torch.Tensor:
 def _is_written_here(tensor: Any) -> bool:
     """Return whether this rank writes its shard of the tensor.
 
-    Of the ranks that hold the same shard, the first one does. An empty shard is not written.
+    If several ranks hold the same shard, the first of them writes it. No empty shard is written.
     """
     if not is_sharded(tensor):
         return True
@@ -219,10 +220,10 @@ def empty_state(
 def _counterparts(
     saved: object, own: object
 ) -> Iterator[tuple[tuple[str, tuple[int, ...]], torch.Tensor]]:
-    """For each saved tensor that was sharded, yield its (spread, shape) and this process's tensor.
+    """Yield ((spread, shape), own tensor) for each saved sharded tensor that `own` has too.
 
-    The spread is how the tensor was sharded when it was saved. An optimizer's state has no
-    counterpart yet, so it is sharded like the parameters of the same spread and shape.
+    The *spread* is how the tensor was sharded when it was saved. `own` has no optimizer state yet,
+    so `empty_state` shards that state like a parameter that has the same spread and shape.
     """
     if isinstance(saved, Sharded) and isinstance(own, torch.Tensor):
         yield (saved.node.spread, saved.node.shape), own
