@@ -301,8 +301,7 @@ class JobState:
         self.gone: dict[str, None] = Newest(GONE_KEPT_MAX)
         # The highest quorum id in the record as it was loaded, or in any Hello since.
         self.counter = record.newest
-        # The branches whose state is obsolete.
-        self.closed = record.closed
+        self.closed = record.closed  # the obsolete branches
         self.start_step = record.start_step
         self.lighthouse = record.lighthouse
         # A quorum id is (epoch, seq). Each start of the lighthouse begins a new epoch.
@@ -328,11 +327,7 @@ class JobState:
         self.incarnation_limit = record.incarnation_limit
         self.gaps: tuple[Gap, ...] = record.gaps
         if may_be_old:
-            self.epoch = max(self.epoch, config.ids_above + 1)
-            self.incarnation_limit = max(
-                self.incarnation_limit, config.ids_above * INCARNATIONS_RESERVED
-            )
-            self.gaps = with_gap(record.gaps, record.newest, self.epoch)
+            self._skip_ids_that_may_be_used(record)
         if self.ended:
             # The records of earlier releases have no `closed` field.
             self.close(self.issued)
@@ -359,6 +354,13 @@ class JobState:
         self._known_of: tuple[QuorumId | None, ...] = (None,)
         self._known: dict[MemberId, Member] = {}
         self._known_as: dict[str, list[MemberId]] = {}
+
+    def _skip_ids_that_may_be_used(self, record: JournalRecord) -> None:
+        """Go on with higher ids than a newer, lost record could have issued."""
+        ids_above = self.config.ids_above
+        self.epoch = max(self.epoch, ids_above + 1)
+        self.incarnation_limit = max(self.incarnation_limit, ids_above * INCARNATIONS_RESERVED)
+        self.gaps = with_gap(record.gaps, record.newest, self.epoch)
 
     def begin(self, now: float) -> None:
         """Start waiting for the members and the missed groups in the record to reconnect."""
