@@ -262,7 +262,8 @@ class WatchedParameters:
             after = [next(theirs) for _ in before]
             if before == after:
                 continue
-            found = found or f"{key}={before[0]} of {name!r} ({after[0]} there)"
+            at = next(index for index, own in enumerate(before) if own != after[index])
+            found = found or f"{key}={before[at]} of {name!r} ({after[at]} there)"
             if isinstance(group[key], Tensor):
                 group[key].fill_(after[0])
             elif isinstance(group[key], tuple):

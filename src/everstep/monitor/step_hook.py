@@ -139,5 +139,6 @@ class _AwaitOptimizers:
 
     def find_spec(self, name: str, *_: object) -> importlib.machinery.ModuleSpec | None:
         if name.startswith("torch.") and self._counter.register():
-            sys.meta_path.remove(self)
+            # This makes a new list. Python is looping over the old one, and would skip a finder.
+            sys.meta_path = [finder for finder in sys.meta_path if finder is not self]
         return None

@@ -324,7 +324,7 @@ class RendezvousMachine:
         old = self._roster.nodes.get(spec.node_id)
         if old is not None and old.spec.nonce != spec.nonce:
             if old.link is not None and old.link != link:
-                return self._contend(old, link, hello, now)
+                return out + self._contend(old, link, hello, now)
             superseded = Suspicion(spec.node_id, Cause.SUPERSEDED, "a new process has its node_id")
             out += self._lose(superseded, now)
 
